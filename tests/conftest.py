@@ -8,7 +8,7 @@ from collections.abc import Iterator
 
 import pytest
 
-import tests.scale  # noqa: F401 # loads the profile of hypothesis
+import tests.support.scale  # noqa: F401 # loads the profile of hypothesis
 from raftkv.testing import LocalCluster
 
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -20,12 +20,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite",
         action="store_true",
-        help="renew the output in tests/scripts and the examples in docs; read the diff before you commit it",
+        help="renew the output in tests/unit/scripts and the examples in docs; read the diff before you commit it",
     )
     parser.addoption(
         "--configurations",
         metavar="PATTERN",
-        help="run tests/contract in these configurations, such as 'moving-*-rest-new'; '*': in all",
+        help="run tests/system/contract in these configurations, such as 'moving-*-rest-new'; '*': in all",
     )
     parser.addoption("--promises", metavar="TEXT", default="", help="only those with TEXT in their name")
 

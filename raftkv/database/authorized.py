@@ -1,7 +1,7 @@
 """The database as one user may use it: this module says which permission each operation needs.
 
 ``UserDatabase`` wraps a ``Database``, and inherits nothing. So it lacks an operation that isn't listed here:
-mypy reports that, and ``tests/database/test_authorized.py`` verifies that each one checks a permission.
+mypy reports that, and ``tests/unit/database/test_authorized.py`` verifies that each one checks a permission.
 
 Checks use the state of this node at the time of the operation: for a read, that is after ``refresh``.
 """

@@ -1,6 +1,6 @@
 """The OpenAPI 3.1 document of the API, generated from the declared routes.
 
-It is only imported when ``/openapi.json`` is requested. ``tests/api/test_openapi.py`` and
+It is only imported when ``/openapi.json`` is requested. ``tests/unit/api/test_openapi.py`` and
 ``test_described.py`` check it against a real node.
 """
 

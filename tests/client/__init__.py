@@ -1,1 +1,0 @@
-"""The Python clients, against nodes that answer as they are told, and against a real cluster."""

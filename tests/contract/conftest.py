@@ -1,7 +1,0 @@
-"""Promises aren't in test files, but their assertions should explain themselves, too."""
-
-import pytest
-
-pytest.register_assert_rewrite(
-    *(f"tests.contract.{name}" for name in ("guarantees", "security", "unsupported", "workloads"))
-)

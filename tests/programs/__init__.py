@@ -1,1 +1,0 @@
-"""Tests of ``raftkv.testing.simulate``. All sleeps here are in virtual time."""

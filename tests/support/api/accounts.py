@@ -1,0 +1,86 @@
+"""Users with different permissions on one node, and what each sends to authenticate."""
+
+from __future__ import annotations
+
+import time
+from base64 import b64encode
+from dataclasses import dataclass
+from math import inf
+
+from raftkv.database.auth.accounts import TOKEN, _digest, _put
+from raftkv.database.auth.passwords import _scrypt
+from raftkv.database.auth.permissions import Action, Permission
+from raftkv.kv.commands.commands import encode
+from tests.support.api.node import RestNode
+from tests.support.kv.encoded import encode_txn
+
+ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
+PASSWORD = "correct horse"
+HASHED = "scrypt$2$1$1$" + "$".join(
+    b64encode(each).decode() for each in (b"salt", _scrypt(PASSWORD, b"salt", 2, 1, 1))
+)
+ON_K = (b"k", b"k\0")
+ROLES: dict[str, list[Permission]] = {
+    "state": [],  # sees the state of the cluster
+    "reader": [Permission(frozenset({Action.READ}), *ON_K)],
+    "writer": [Permission(frozenset({Action.WRITE}), *ON_K)],
+    "watcher": [Permission(frozenset({Action.READ, Action.WATCH}), *ON_K)],
+    "elsewhere": [Permission(frozenset({Action.READ, Action.WRITE, Action.WATCH}), b"other/", b"other0")],
+    "everywhere": [Permission(frozenset({Action.READ, Action.WRITE, Action.WATCH}))],
+    "admin": [Permission(frozenset({Action.ADMIN}))],
+}
+
+
+@dataclass
+class Accounts:
+    """``headers`` by user: each has the role of the same name; "none" has no role."""
+
+    headers: dict[str, list[tuple[str, str]]]
+    invalid: dict[str, list[tuple[str, str]]]  # by what is wrong
+
+
+def bearer(token: str) -> list[tuple[str, str]]:
+    return [("Authorization", f"Bearer {token}")]
+
+
+def basic(user: str, password: str) -> list[tuple[str, str]]:
+    return [("Authorization", f"Basic {b64encode(f'{user}:{password}'.encode()).decode()}")]
+
+
+def create_accounts(node: RestNode) -> Accounts:
+    return node.run(_create(node))
+
+
+async def _create(node: RestNode) -> Accounts:
+    accounts = node.service.database.accounts
+    tokens = {"root": ROOT_TOKEN}
+    for name, permissions in ROLES.items():
+        await accounts.put_role(name, permissions, deadline=inf)
+    for name in (*ROLES, "none", "former"):
+        roles = [name] if name in ROLES else []
+        await accounts.put_user(name, roles=roles, password=HASHED, deadline=inf)
+        _, tokens[name] = await accounts.create_token(name, ttl_s=None, description="", deadline=inf)
+    token, deleted = await accounts.create_token("admin", ttl_s=None, description="", deadline=inf)
+    await accounts.delete_token(token.id, deadline=inf)
+    former = tokens.pop("former")
+    await accounts.delete_user("former", deadline=inf)
+    token, expired = await accounts.create_token("admin", ttl_s=None, description="", deadline=inf)
+    fields = token._replace(expires_s=int(time.time()) - 1)._asdict()
+    del fields["id"]
+    await node.service.propose(encode_txn([], [encode(_put(TOKEN, token.id, fields))], []))
+    other = tokens["reader"].rpartition("~")[2]
+    return Accounts(
+        {name: bearer(token) for name, token in tokens.items()},
+        {
+            "nothing": [],
+            "garbage": bearer("garbage"),
+            "wrong secret": bearer(f"{tokens['admin'].rpartition('~')[0]}~{other}"),
+            "deleted": bearer(deleted),
+            "deleted user": bearer(former),
+            "expired": bearer(expired),
+            "unknown scheme": [("Authorization", f"Digest {ROOT_TOKEN}")],
+            "no base64": [("Authorization", "Basic ?")],
+            "two headers": [*bearer(ROOT_TOKEN), *bearer("garbage")],
+            "digest": bearer(_digest(ROOT_TOKEN).hex()),
+        },
+    )

@@ -1,0 +1,373 @@
+"""A node's REST server on a loopback socket. Its service answers at once, and fails when told to.
+
+The server's event loop has a thread of its own, so that tests are plain code with blocking sockets. The
+machine is the real one: what a condition or a revision means is not told twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from collections import deque
+from collections.abc import Callable, Coroutine, Sequence
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from math import inf
+from pathlib import Path
+from typing import Any, TypeVar, cast
+
+from raftkv.api import ApiLimits, AuditLog, RestServer
+from raftkv.api.http.budget import ByteBudget
+from raftkv.archive.archive import Archive
+from raftkv.archive.file import ArchiveFile
+from raftkv.base.metrics import NodeHistograms
+from raftkv.consensus.types import Change, Index, NodeId, SnapshotMeta, Term
+from raftkv.database import NodeDatabase
+from raftkv.database.node_interface import Backup
+from raftkv.database.rejections import REJECTIONS, rejection
+from raftkv.database.sharding.sharding import OtherGroups
+from raftkv.database.types import Quota
+from raftkv.errors import NotReached
+from raftkv.etcd.api.extension import EtcdApi
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.store import Store
+from raftkv.kv.store.watch import Hub
+from raftkv.replica.excerpt import Excerpt
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.os_environment import client_acceptor
+from raftkv.server.snapshots.backup import MachineBackup
+from raftkv.storage.segment import FileOwner
+from raftkv.transport.tls.reloading import Certificates
+from tests.support.archive.archived import SameThread
+from tests.support.kv.encoded import encode_level
+
+T = TypeVar("T")
+N1, N2 = NodeId("n1"), NodeId("n2")
+OWNER, BACKED_UP = FileOwner("0123456789abcdef", N1), SnapshotMeta(Index(7), Term(2), 1234)
+DEADLINE_S = 60.0  # for what takes milliseconds
+
+LIMITS = ApiLimits(
+    max_key_bytes=64,
+    max_value_bytes=4096,
+    max_request_bytes=16384,
+    request_timeout_ms=5000,
+    max_request_timeout_ms=60_000,
+)
+
+
+class _SkippingLoop(asyncio.SelectorEventLoop):
+    skipped_s = 0.0
+    stands_at_s: float | None = None
+
+    def time(self) -> float:
+        return super().time() + self.skipped_s if self.stands_at_s is None else self.stands_at_s
+
+
+class LoopThread:
+    """An event loop that runs in the background."""
+
+    def __init__(self) -> None:
+        self.loop = _SkippingLoop()
+        self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
+        self._thread.start()
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        return asyncio.run_coroutine_threadsafe(work, self.loop).result(DEADLINE_S)
+
+    def skip(self, seconds: float) -> None:
+        """Let so much time pass at once."""
+
+        async def skip() -> None:
+            self.loop.skipped_s += seconds
+
+        self.run(skip())
+
+    def close(self) -> None:
+        self.run(self._cancel_all())
+        self.loop.call_soon_threadsafe(self.loop.stop)
+        self._thread.join(DEADLINE_S)
+        self.loop.close()
+
+    @staticmethod
+    async def _cancel_all() -> None:
+        tasks = asyncio.all_tasks() - {asyncio.current_task()}
+        for task in tasks:
+            task.cancel()
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@dataclass
+class FakeService:
+    """``NodeInterface``, immediate. It raises ``propose_error`` and ``barrier_error`` if
+    set.
+    """
+
+    machine: KvMachine = field(default_factory=KvMachine)
+    node_id: NodeId = N1
+    cluster_id: str = OWNER.cluster_id
+    previous_cluster_ids: Sequence[str] = ("fedcba9876543210",)
+    leader: NodeId | None = N2
+    staleness: float | None = 12.4
+    confirmed_age: float | None = None
+    by_lease: list[bool] = field(default_factory=list)  # of each barrier
+    revisions_awaited: list[tuple[int, int]] = field(default_factory=list)  # and for how long at most
+    propose_error: BaseException | None = None
+    barrier_error: BaseException | None = None
+    transfer_error: BaseException | None = None
+    change_error: BaseException | None = None
+    changes: list[tuple[Change, bool]] = field(default_factory=list)  # of members, and whether forced
+    backup_error: BaseException | None = None
+    snapshot_error: BaseException | None = None
+    term: int = 2
+    stopping: bool = False
+    is_log_stuck: bool = False
+    timeouts_ms: list[int] = field(default_factory=list)  # until each deadline that it was given
+    commands: list[bytes] = field(default_factory=list)
+    status_report: dict[str, Any] = field(default_factory=dict)
+    peer_views: list[PeerView] = field(default_factory=list)
+    seq: int = 0
+    time_ms: int = 0  # the cluster's
+    leads: bool = False
+    histograms: NodeHistograms = field(default_factory=NodeHistograms)
+    root_token: str | None = None
+    other_groups: OtherGroups | None = None
+    quota_bytes: int = 0
+    archive_path: Path | None = None
+
+    def __post_init__(self) -> None:
+        self._applying = asyncio.Lock()
+        self.hub = Hub(self.machine.store, lambda work: asyncio.get_running_loop().call_soon(work))
+        tokens = [self.root_token] if self.root_token else []
+        self.archive = None
+        if self.archive_path is not None:
+            file = ArchiveFile(self.archive_path, self.cluster_id)
+            self.archive = Archive(
+                self.machine,
+                file,
+                SameThread(),
+                max_bytes=1 << 30,
+                max_age_ms=inf,
+                cluster_ms=lambda: self.time_ms,
+            )
+        self.database = NodeDatabase(
+            self,
+            self.machine,
+            self.hub,
+            quota=Quota(self.quota_bytes or inf),
+            root_tokens=tokens,
+            other_groups=self.other_groups,
+            archive=self.archive,
+        )
+
+    def _note(self, deadline: float) -> None:
+        self.timeouts_ms.append(_left_ms(deadline))
+
+    async def propose(self, command: bytes, deadline: float = inf) -> Any:
+        self._note(deadline)
+        if self.propose_error is not None:
+            raise self.propose_error
+        self.commands.append(command)
+        self.seq += 1
+        batch = BatchId("n1", 1, self.seq, self.seq)
+        applied = await self._apply(self.machine.encode_batch(batch, [command]))
+        assert applied is not None
+        assert applied.results is not None
+        self.hub.look()
+        result = applied.results[0]
+        if isinstance(result, REJECTIONS):
+            raise rejection(result)
+        return result
+
+    async def _apply(self, data: bytes) -> Applied | None:
+        """As a replica does: one batch after the other, and one slice in each pass of the event loop."""
+        async with self._applying:
+            slices = self.machine.apply_in_slices(self.time_ms, data)
+            try:
+                while True:
+                    next(slices)
+                    await asyncio.sleep(0)
+            except StopIteration as done:
+                return cast("Applied | None", done.value)
+            finally:
+                deque(slices, 0)  # also if the request is cancelled
+
+    async def require(self, feature: str, deadline: float = inf) -> None:
+        if self.machine.level < FEATURES[feature]:
+            await self.propose(encode_level(FEATURE_LEVEL), deadline)
+
+    async def transfer(self, target: NodeId | None, deadline: float) -> tuple[NodeId, Term]:
+        self._note(deadline)
+        if self.transfer_error is not None:
+            raise self.transfer_error
+        self.leader = target or NodeId("n3")
+        return self.leader, Term(7)
+
+    async def change_members(self, change: Change, *, force: bool, deadline: float) -> Index:
+        self._note(deadline)
+        if self.change_error is not None:
+            raise self.change_error
+        self.changes.append((change, force))
+        return Index(8)
+
+    def members(self) -> dict[str, Any]:
+        return {"members": [{"id": "n1"}]}
+
+    async def take_snapshot(self, deadline: float) -> dict[str, Any]:
+        self._note(deadline)
+        if self.snapshot_error is not None:
+            raise self.snapshot_error
+        return {"index": 7, "term": 2, "time_ms": 5, "bytes": 900}
+
+    async def barrier(self, deadline: float, *, by_lease: bool = False) -> None:
+        self._note(deadline)
+        self.by_lease.append(by_lease)
+        if self.barrier_error is not None:
+            raise self.barrier_error
+        self.confirmed_age = 0.0
+
+    async def reached(self, revision: int, deadline: float) -> None:
+        self.revisions_awaited.append((revision, _left_ms(deadline)))
+        if self.machine.store.revision < revision:
+            raise NotReached(f"not yet at {revision}", retry_after_ms=1000)
+
+    def confirmed_age_ms(self) -> float | None:
+        return self.confirmed_age
+
+    def cluster_time(self) -> tuple[int, bool]:
+        return self.time_ms, self.leads
+
+    def staleness_ms(self) -> float | None:
+        return self.staleness
+
+    def client_url(self, node: NodeId) -> str | None:
+        return f"http://{node}:8001"
+
+    async def backup(self) -> Backup:
+        if self.backup_error is not None:
+            raise self.backup_error
+        return MachineBackup(
+            FileOwner(node_id=OWNER.node_id, cluster_id=self.cluster_id), BACKED_UP, self.machine.export()
+        )
+
+    async def read_log(self, after: int, deadline: float) -> bytes:
+        await self.barrier(deadline)
+        return Excerpt(SnapshotMeta(Index(after), Term(2), 0), (), self.machine.level, 1).encode()
+
+    def status(self) -> dict[str, Any]:
+        return self.status_report
+
+    brief_status = status
+
+    def peers(self) -> Sequence[PeerView]:
+        return self.peer_views
+
+
+def _left_ms(deadline: float) -> int:
+    """Exact only with the fixture ``still_clock``."""
+    left_s = deadline - asyncio.get_running_loop().time()
+    return 0 if left_s == inf else round(left_s * 1000)
+
+
+class RestNode:
+    """The server, its service and its store. ``port`` is where it listens."""
+
+    certificates: Certificates | None = None  # with them, it only accepts TLS
+
+    def __init__(
+        self,
+        thread: LoopThread,
+        limits: ApiLimits = LIMITS,
+        *,
+        cluster_id: str = OWNER.cluster_id,
+        root_token: str | None = None,
+        audit_log: Path | None = None,
+        other_groups: OtherGroups | None = None,
+        archive: Path | None = None,
+    ) -> None:
+        self._thread = thread
+        self._limits = limits
+        self.service = FakeService(
+            cluster_id=cluster_id, root_token=root_token, other_groups=other_groups, archive_path=archive
+        )
+        self.service.machine.work_limit = limits.work_budget
+        self._audit_log = audit_log
+        self._audit: AuditLog | None = None
+        self._server: RestServer | None = None
+        self.port: int = thread.run(self._start(0))
+
+    def restart(self, service: FakeService) -> None:
+        """At the same port, over another service; all connections are lost."""
+        self.close()
+        self.service = service
+        self._thread.run(self._start(self.port))
+
+    @property
+    def store(self) -> Store:
+        """To be looked at between requests only."""
+        return self.service.machine.store
+
+    @property
+    def budget(self) -> ByteBudget:
+        """What clients make it hold."""
+        assert self._server is not None
+        return self._server.clients.budget
+
+    @property
+    def connections(self) -> list[Any]:
+        """The server's ends of them."""
+        assert self._server is not None
+        return self._server.clients.all()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether it has answered or given up all requests."""
+        assert self._server is not None
+        traffic = self._server.traffic
+        return traffic.begun == traffic.ended
+
+    async def _start(self, port: int) -> int:
+        if self._audit_log is not None:
+            self._audit = AuditLog(self._audit_log, self.service.node_id)
+        self._server = RestServer(self.service.database, self._limits, self._audit, EtcdApi)
+        self._acceptor = client_acceptor(self._server, self.certificates, self._server.clients.make_room)
+        await self._acceptor.open("127.0.0.1", port)
+        return self._acceptor.port
+
+    def drain(self, within_s: float) -> Future[None]:
+        """Begin to let the connections go, as a node that stops does."""
+        assert self._server is not None
+        return asyncio.run_coroutine_threadsafe(self._server.drain(within_s), self._thread.loop)
+
+    def wait_for_no_connections(self) -> None:
+        """Until the server has seen that its clients are gone."""
+        server = self._server
+        assert server is not None
+        self.wait(lambda: not (server.clients or server._http.connections))
+
+    def run(self, work: Coroutine[Any, Any, T]) -> T:
+        """Have ``work`` done on the server's loop."""
+        return self._thread.run(work)
+
+    def wait(self, condition: Callable[[], bool]) -> None:
+        """Until ``condition``, which is asked on the server's loop, holds."""
+        self._thread.run(self._holds(condition))
+
+    async def _holds(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            while not condition():  # noqa: ASYNC110 (nothing tells of it)
+                await asyncio.sleep(0)
+
+    def close(self) -> None:
+        self._thread.run(self._close())
+
+    async def _close(self) -> None:
+        assert self._server is not None
+        await self._acceptor.close()
+        await self._server.close(1.0)
+        if self._audit is not None:
+            await self._audit.close()
+        if self.service.archive is not None:
+            await self.service.archive.close()

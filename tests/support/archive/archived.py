@@ -1,0 +1,76 @@
+"""A state machine with an archive in a real file, without a node around them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+from raftkv.archive.archive import Archive
+from raftkv.archive.file import ArchiveFile
+from raftkv.database.listing import RangeView
+from raftkv.database.watching import Change, Watch
+from raftkv.kv.commands.commands import Command, Trim, encode
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.watch import Hub
+from tests.support.kv.driven import Driven
+
+START_MS = 1_800_000_000_000
+DAY_MS = 86_400_000
+NEVER = float("inf")
+
+
+class SameThread:
+    """Other tasks run before and after each call, as with a real thread."""
+
+    async def do(self, call: Callable[[], Any]) -> Any:
+        result = call()
+        await asyncio.sleep(0)
+        return result
+
+
+class Archived(Driven):
+    def __init__(self, path: Path, machine: KvMachine | None = None, max_bytes: int = 1 << 30) -> None:
+        super().__init__()
+        self.machine = machine or self.machine
+        self.store, self.wall_ms = self.machine.store, START_MS
+        self.machine.wall_clock = lambda: self.wall_ms
+        self.hub = Hub(self.store, lambda call: None)
+        self.file = ArchiveFile(path, "cluster")
+        self.archive = Archive(
+            self.machine,
+            self.file,
+            SameThread(),
+            max_bytes=max_bytes,
+            max_age_ms=7 * DAY_MS,
+            cluster_ms=lambda: self.time_ms,
+        )
+
+    def run(self, *commands: Command) -> int:
+        """One a second. Returns the revision."""
+        for command in commands:
+            self.wall_ms += 1000
+            self.time_ms += 1000
+            self.do(encode(command))
+        return self.store.revision
+
+    def trim(self) -> None:
+        self.run(Trim(self.store.revision))
+
+    def view(self, revision: int, start: bytes = b"\x01", end: bytes | None = None) -> RangeView:
+        return RangeView(self.store, revision, start, end, archive=self.archive)
+
+    async def values(
+        self, revision: int, start: bytes = b"\x01", end: bytes | None = None
+    ) -> dict[bytes, bytes]:
+        return {key: item.value for key, item in (await self.view(revision, start, end).page(None)).items}
+
+    async def watched(self, after: int, start: bytes = b"\x01", end: bytes | None = None) -> list[Change]:
+        found, more = [], True
+        with Watch(self.hub, start, end, after, self.archive) as watch:
+            while more:
+                await watch.load()
+                changes, more = watch.pull()
+                found += changes
+        return found

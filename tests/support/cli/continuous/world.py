@@ -1,0 +1,125 @@
+"""Clusters in memory that have a log and a clock, their copiers, and a bucket."""
+
+from __future__ import annotations
+
+import io
+from collections.abc import Iterator
+from contextlib import contextmanager
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from obstore.store import MemoryStore
+
+from raftkv.cli.backup.continuous.bucket import Bucket
+from raftkv.cli.backup.continuous.catalog import Chain, chains_of
+from raftkv.cli.backup.continuous.copier import Copier
+from raftkv.cli.backup.continuous.replay import backup_at
+from raftkv.cli.backup.parts import parts_of
+from raftkv.consensus.log import Log
+from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.interface import Applied
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.slices import Sliced
+from raftkv.server.snapshots.backup import MachineBackup, excerpt_of
+from raftkv.storage.backup import check_backup
+from raftkv.storage.segment import FileOwner
+from tests.support.etcd.servers import until
+from tests.support.kv.encoded import encode_put
+
+START_MS = 1_800_000_000_000
+HOME_ID = "1" * 16
+
+
+class Cluster(KvMachine):
+    """A state machine that keeps what it applies in a log (``copier.Source``)."""
+
+    def __init__(self, world: World, cluster_id: str) -> None:
+        super().__init__()
+        self.id, self.log, self.term = cluster_id, Log(), Term(1)
+        self.skew_ms = 0  # of its clock
+        self.wall_clock = lambda: world.now_ms + self.skew_ms
+        self._world = world
+        self._append(EntryKind.NOOP, 0, b"")
+
+    def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
+        self._append(EntryKind.BATCH, time_ms, data)
+        self._world.now_ms += 1
+        return super().apply_in_slices(time_ms, data)
+
+    def _append(self, kind: EntryKind, time_ms: int, data: bytes) -> None:
+        self.log.append(Entry(Index(self.log.last_index + 1), self.term, kind, time_ms, data))
+
+    def execute(self, command: bytes) -> None:
+        seq = self.log.last_index
+        self.apply(self._world.now_ms - START_MS, self.encode_batch(BatchId("test", 1, seq, seq), [command]))
+
+    def read_log(self, after: int) -> bytes:
+        replica: Any = SimpleNamespace(node=self, last_applied=self.log.last_index)
+        excerpt = excerpt_of(replica, self, Index(after), self.wall_clock())
+        self._world.now_ms += 1
+        return excerpt.encode()
+
+    @contextmanager
+    def snapshot(self) -> Iterator[io.BytesIO]:
+        meta = self.log.meta_at(self.log.last_index)
+        yield io.BytesIO(b"".join(MachineBackup(FileOwner(self.id, NodeId("n1")), meta, self.export())))
+
+
+class World:
+    def __init__(self) -> None:
+        self.now_ms = START_MS
+        self.store = MemoryStore()
+        self.bucket = Bucket("there", self.store)
+        self.home = Cluster(self, HOME_ID)
+        self.warnings: list[str] = []
+
+    def chain(self, cluster_id: str = HOME_ID) -> Chain:
+        return chains_of(self.bucket.sizes()).get(cluster_id, Chain(HOME_ID, cluster_id))
+
+    def copier(self, cluster: Cluster | None = None, every_s: float = 1e9, *, copies: bool = True) -> Copier:
+        """``copies``: it has copied what there is."""
+        cluster = cluster or self.home
+        copier = Copier(
+            self.bucket,
+            self.chain(cluster.id),
+            cluster,
+            every_s=every_s,
+            warn=self.warnings.append,
+            clock=lambda: self.now_ms / 1000,
+        )
+        if copies:
+            copy(copier)
+        return copier
+
+    def write(self, value: int, after_ms: int = 100) -> int:
+        """Set the key ``k``. Returns when."""
+        self.now_ms += after_ms
+        self.home.execute(encode_put(b"k", b"%d" % value))
+        return self.now_ms - 1
+
+    def restored(self, moment_ms: int | None) -> dict[str, KvMachine]:
+        """By the names of the groups."""
+        moment = None if moment_ms is None else datetime.fromtimestamp(0, UTC) + timedelta(0, 0, 0, moment_ms)
+        found = {}
+        with backup_at(self.bucket, moment, "json") as (file, _):
+            for part in parts_of(Path("backup"), file):
+                restore = KvMachine().restorer()
+                check_backup(part.path, part.open(), restore.feed)
+                found[part.group] = restore.finish()
+        return found
+
+    def value_at(self, moment_ms: int | None) -> int | None:
+        item = self.restored(moment_ms)[""].store.get(b"k")
+        return None if item is None else int(item.value)
+
+
+def copy(*copiers: Copier) -> None:
+    """All that is new, and the snapshots that are due."""
+    for copier in copiers:
+        for _ in range(2):  # the second step notices the end of a snapshot
+            while copier.step():
+                pass
+            until(lambda: not copier.is_taking_snapshot)  # noqa: B023

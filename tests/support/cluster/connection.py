@@ -1,0 +1,93 @@
+"""A raw HTTP/1.1 connection to one node. Unlike an HTTP library, it never retries a request."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from tests.support.cluster.access import credentials, tls
+
+
+class NotSent(Exception):
+    """No part of the request was sent: the connection failed."""
+
+
+class NoResponse(Exception):
+    """The request may have been received, but there was no complete response."""
+
+
+@dataclass(slots=True)
+class Response:
+    status: int
+    headers: Mapping[str, str]  # lower-case names
+    body: bytes
+
+    @property
+    def json(self) -> dict[str, Any]:
+        parsed: dict[str, Any] = json.loads(self.body)
+        return parsed
+
+
+@dataclass(slots=True)
+class Connection:
+    """Opened when needed, also again."""
+
+    host: str
+    port: int
+    opened: int = field(default=0, init=False)  # how often; identifies the node's process
+    _streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = field(default=None, init=False)
+
+    @property
+    def is_open(self) -> bool:
+        return self._streams is not None and not self._streams[0].at_eof()
+
+    async def request(
+        self, method: str, target: str, timeout_s: float, headers: Mapping[str, str], body: bytes = b""
+    ) -> Response:
+        """Headers with an empty value are left out. Raises NotSent or NoResponse."""
+        was_sent = False
+        try:
+            async with asyncio.timeout(timeout_s):
+                reader, writer = await self.open()
+                lines = [f"{method} {target} HTTP/1.1", f"Host: {self.host}:{self.port}"]
+                lines += [f"{name}: {value}" for name, value in {**credentials(), **headers}.items() if value]
+                lines += [f"Content-Length: {len(body)}", "", ""]
+                was_sent = True
+                writer.write("\r\n".join(lines).encode() + body)
+                response = await _read_response(reader)
+        except (OSError, EOFError, TimeoutError, ValueError) as error:
+            self.close()
+            raise (NoResponse if was_sent else NotSent)(repr(error)) from error
+        except asyncio.CancelledError:
+            self.close()
+            raise
+        if response.headers.get("connection") == "close":
+            self.close()
+        return response
+
+    async def open(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+        """Open it, unless it is open. Raises OSError."""
+        if not self.is_open:
+            self.close()
+        if self._streams is None:
+            self._streams = await asyncio.open_connection(self.host, self.port, ssl=tls())
+            self.opened += 1
+        return self._streams
+
+    def close(self) -> None:
+        if self._streams is not None:
+            with suppress(OSError):
+                self._streams[1].transport.abort()
+            self._streams = None
+
+
+async def _read_response(reader: asyncio.StreamReader) -> Response:
+    head = (await reader.readuntil(b"\r\n\r\n")).decode("latin-1").split("\r\n")
+    pairs = (line.partition(":") for line in head[1:] if line)
+    headers = {name.lower(): value.strip() for name, _, value in pairs}
+    body = await reader.readexactly(int(headers.get("content-length", "0")))
+    return Response(int(head[0].split()[1]), headers, body)

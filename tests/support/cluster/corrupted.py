@@ -1,0 +1,32 @@
+"""Run a node with corrupted data: ``python -m tests.support.cluster.corrupted KEY serve ...``.
+
+Its state machine reverses values that are put at KEY. Everything else is the real node.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable
+
+from raftkv.cli import main
+from raftkv.kv.store.store import Store, Write
+
+
+def corrupt(corrupted_key: bytes) -> None:
+    original = Store.put_all
+
+    def put_all(self: Store, puts: Iterable[Write]) -> list[int]:
+        return original(
+            self,
+            [
+                (key, value[::-1] if value and key == corrupted_key else value, kind)
+                for key, value, kind in puts
+            ],
+        )
+
+    Store.put_all = put_all  # type: ignore[method-assign]
+
+
+if __name__ == "__main__":
+    corrupt(sys.argv.pop(1).encode())
+    main()

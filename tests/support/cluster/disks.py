@@ -1,0 +1,66 @@
+"""Disk faults for tests. A test is skipped, with the reason, if this machine can't make the fault."""
+
+from __future__ import annotations
+
+import resource
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.disk_faults import mount_tmpfs, strace_options, unmount, why_no_strace
+from tests.support.cluster.harness import Node
+
+FILLER = "other-data"
+
+
+def limit_file_size(node: Node, more_bytes: int) -> Callable[[], None]:
+    """Let no file of the running node grow more than this beyond its largest one. Return a function that
+    lifts the limit.
+    """
+    if not hasattr(resource, "prlimit"):
+        pytest.skip("NOT TESTED: this system has no prlimit")
+    largest = max(path.stat().st_size for path in (*node.data_dir.glob("*.log"), node.log_path))
+    pid = node.pid
+    _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, (largest + more_bytes, hard))
+
+    def lift() -> None:
+        resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard, hard))
+
+    return lift
+
+
+@contextmanager
+def small_filesystem(directory: Path, size: str) -> Iterator[None]:
+    """Mount a tmpfs of ``size`` at ``directory``."""
+    if why := mount_tmpfs(directory, size):
+        pytest.skip(f"NOT TESTED: {why}")
+    try:
+        yield
+    finally:
+        unmount(directory)
+
+
+def fill(directory: Path) -> None:
+    """Write to ``FILLER`` until the filesystem is full."""
+    with (directory / FILLER).open("ab", buffering=0) as file:
+        for size in (1 << 20, 4096, 1):
+            with suppress(OSError):
+                while True:
+                    file.write(bytes(size))
+
+
+def strace(directory: Path, fault: str) -> list[str]:
+    """A command prefix for ``Node.start`` that injects ``fault`` into the node's fdatasync calls.
+
+    strace counts calls by thread: the first is in the main thread, which rewrites the log at the start, the
+    others are in the disk thread.
+    """
+    if why := why_no_strace(directory):
+        pytest.skip(f"NOT TESTED: {why}")
+    # -D: the tracer is the grandchild, so the started process is the node itself.
+    command = ["strace", "-D", "-f", *strace_options(fault, directory / "strace.out")]
+    # With --seccomp-bpf, a node starts a second faster, but strace can't inject signals.
+    return command if fault.startswith("signal=") else [*command, "--seccomp-bpf"]

@@ -1,0 +1,69 @@
+"""Start nodes without importing the server again, which takes longer than everything else at a node's start.
+
+``multiprocessing``'s fork server has imported it, and forks each node. A forked node has its own session,
+signals, disk and ports, like any other process; only its command line isn't ``raftkv serve``.
+"""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import subprocess
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from pathlib import Path
+
+_context = multiprocessing.get_context("forkserver")
+_context.set_forkserver_preload(["tests.support.cluster.preloaded"])
+
+
+class ForkedNode(subprocess.Popen[bytes]):
+    """``raftkv serve`` with these arguments, or else ``main``. Its output is appended to ``log_path``.
+
+    It has the methods of ``Popen`` that ``launcher.NodeProcess`` needs.
+    """
+
+    def __init__(
+        self, arguments: Sequence[str], log_path: Path, main: Callable[[], None] | None = None
+    ) -> None:
+        # NB: Popen's would run a program.
+        self.args = ["raftkv", "serve", *arguments]
+        self._process = _context.Process(
+            target=_run, args=(self.args, dict(os.environ), log_path, main), daemon=True
+        )
+        self._process.start()
+        assert self._process.pid is not None
+        self.pid = self._process.pid
+        self.returncode: int | None = None
+
+    def poll(self) -> int | None:
+        self.returncode = self._process.exitcode
+        return self.returncode
+
+    def wait(self, timeout: float | None = None) -> int:
+        self._process.join(timeout)
+        status = self.poll()
+        if status is None:
+            raise subprocess.TimeoutExpired(self.args, timeout or 0.0)
+        return status
+
+    def send_signal(self, sig: int) -> None:
+        if self.poll() is None:
+            os.kill(self.pid, sig)
+
+
+def _run(
+    arguments: list[str], environment: Mapping[str, str], log_path: Path, main: Callable[[], None] | None
+) -> None:
+    """Runs in the new process."""
+    os.setsid()
+    os.environ.clear()
+    os.environ.update(environment)
+    with Path(os.devnull).open("rb") as nothing, log_path.open("ab") as log:
+        os.dup2(nothing.fileno(), 0)
+        os.dup2(log.fileno(), 1)
+        os.dup2(log.fileno(), 2)
+    from raftkv import cli  # noqa: PLC0415 # already imported, see preloaded.py
+
+    sys.argv = arguments
+    (main or cli.main)()

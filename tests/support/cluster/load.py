@@ -1,0 +1,277 @@
+"""Write load that records the outcome of every write, and a check that compares them with a cluster's data.
+
+Every key is written once, by one request that is never retried. So afterwards:
+- an acknowledged key exists, with its value and version 1 (a second write would make it 2);
+- a key with the outcome ``not_applied`` doesn't exist;
+- a key with an unknown outcome may exist, with version 1;
+- there are no other keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from time import perf_counter
+from types import TracebackType
+from typing import Any, Self
+
+import aiohttp
+
+from tests.support.cluster.connection import Connection, NoResponse, NotSent
+from tests.support.cluster.harness import DEADLINE_S, Cluster, Node, until
+
+CLIENT_TIMEOUT_S = 20.0  # longer than the server's, which should respond first
+
+Put = Callable[[aiohttp.ClientSession, str, str, bytes], Awaitable[tuple[str, str]]]
+"""(session, node's URL, new key, value) -> (outcome, error). The outcome is the name of a field of
+``Writes``.
+"""
+
+
+async def raftkv_put(session: aiohttp.ClientSession, url: str, key: str, value: bytes) -> tuple[str, str]:
+    async with session.put(f"{url}/v1/kv/{key}", data=value) as reply:
+        return outcome_of(reply.status, await reply.text())
+
+
+def outcome_of(status: int, text: str) -> tuple[str, str]:
+    """(outcome, error) of a response to a PUT of a new key."""
+    if status == 201:
+        return "acknowledged", ""
+    return "duplicated" if status == 200 else json.loads(text)["outcome"], f"{status} {text.strip()}"
+
+
+@dataclass(slots=True)
+class Writes:
+    """Keys by the outcome of their write, with their value or the error."""
+
+    acknowledged: dict[str, str] = field(default_factory=dict)
+    not_applied: dict[str, str] = field(default_factory=dict)
+    unknown: dict[str, str] = field(default_factory=dict)
+    duplicated: dict[str, str] = field(default_factory=dict)  # acknowledged as a second write of the key
+
+    @property
+    def failures(self) -> dict[str, str]:
+        return self.not_applied | self.unknown | self.duplicated
+
+    def violations(self, data: Mapping[str, Mapping[str, Any]]) -> list[str]:
+        """Compare with a cluster's data (see ``Cluster.items``)."""
+        known = self.acknowledged.keys() | self.failures.keys()
+        found = {
+            "lost": [key for key in self.acknowledged if key not in data],
+            "changed": [k for k, v in self.acknowledged.items() if k in data and data[k]["value"] != v],
+            "written twice": [key for key, item in data.items() if item["version"] != 1],
+            "applied, but answered as not applied": [key for key in self.not_applied if key in data],
+            "never written": [key for key in data if key not in known],
+        }
+        return [f"{len(keys)} keys {what}: {', '.join(keys[:3])}" for what, keys in found.items() if keys]
+
+    async def check(self, cluster: Cluster, node: Node, prefix: str) -> None:
+        """Compare with a linearizable listing of ``prefix`` by ``node``. Raises AssertionError."""
+        violations = self.violations(await cluster.items(node, prefix))
+        assert not violations, f"{node.name}: {'; '.join(violations)}"
+
+
+@dataclass(frozen=True, slots=True)
+class Ack:
+    """Times of an acknowledged write, from ``time.perf_counter``."""
+
+    sent_at: float
+    acked_at: float
+
+    @property
+    def latency_s(self) -> float:
+        return self.acked_at - self.sent_at
+
+
+class _Writers:
+    """Tasks that run while ``async with`` is active. At the end, they finish their requests."""
+
+    def __init__(self, nodes: Sequence[Node], prefix: str, writes: Writes) -> None:
+        self.acks: list[Ack] = []
+        self.writes = writes
+        self._nodes = list(nodes)
+        self._prefix = prefix
+        self._stopping = False
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.stop()
+        if error is not None:
+            for task in self._tasks:
+                task.cancel()
+        for result in await asyncio.gather(*self._tasks, return_exceptions=True):
+            if error is None and isinstance(result, BaseException):
+                raise result
+
+    def stop(self) -> None:
+        """Send no further writes."""
+        self._stopping = True
+
+    def _record(self, node: Node, key: str, value: str, result: tuple[str, str], sent_at: float) -> None:
+        outcome, error = result
+        if outcome == "acknowledged":
+            self.writes.acknowledged[key] = value
+            self.acks.append(Ack(sent_at, perf_counter()))
+        else:
+            getattr(self.writes, outcome)[key] = f"{node.name}: {error}"
+
+
+class Load(_Writers):
+    """``writers``: closed-loop clients, each connected to one node. They stop when their node does.
+    ``per_s``: open-loop writes per second, sent through the nodes in turn.
+    """
+
+    def __init__(
+        self,
+        nodes: Sequence[Node],
+        prefix: str,
+        *,
+        writes: Writes,
+        writers: int = 8,
+        per_s: float = 0.0,
+        value_bytes: int = 64,
+        put: Put = raftkv_put,
+        timeout_s: float = CLIENT_TIMEOUT_S,
+    ) -> None:
+        super().__init__(nodes, prefix, writes)
+        self._writers = writers
+        self._per_s = per_s
+        self._filler = "." * value_bytes
+        self._put = put
+        self._timeout = aiohttp.ClientTimeout(timeout_s)
+
+    async def __aenter__(self) -> Self:
+        # Its own session: aiohttp retries a PUT if a reused connection is broken.
+        self._session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), timeout=self._timeout)
+        for number in range(self._writers):
+            self._start(self._closed_loop(self._nodes[number % len(self._nodes)], number))
+        if self._per_s:
+            self._start(self._open_loop())
+        return self
+
+    async def __aexit__(self, *error: Any) -> None:
+        try:
+            await super().__aexit__(*error)
+        finally:
+            await self._session.close()
+
+    def _start(self, coroutine: Coroutine[Any, Any, Any]) -> None:
+        self._tasks.append(asyncio.create_task(coroutine))
+
+    def probe(self) -> None:
+        """Send one write through each node now: all writers may be waiting for a response."""
+        for node in self._nodes:
+            self._start(self._write(node, f"{self._prefix}probe/{node.name}"))
+
+    async def until_acknowledged(
+        self, count: int, deadline_s: float = DEADLINE_S, since: float | None = None
+    ) -> None:
+        """Wait until ``count`` writes that were sent after ``since`` (default: now) are acknowledged."""
+        since = perf_counter() if since is None else since
+
+        def enough() -> bool:
+            if all(task.done() for task in self._tasks):
+                raise AssertionError(f"All writers have stopped: {self._last_failures()}")
+            return sum(ack.sent_at >= since for ack in self.acks) >= count
+
+        await until(enough, f"{count} writes are acknowledged; {self._last_failures()}", deadline_s)
+
+    def _last_failures(self) -> str:
+        return f"last failures: {list(self.writes.failures.items())[-3:]}"
+
+    async def _closed_loop(self, node: Node, writer: int) -> None:
+        for number in itertools.count(1):
+            if self._stopping or not await self._write(node, f"{self._prefix}{writer:02}/{number:06}"):
+                return
+
+    async def _open_loop(self) -> None:
+        started_at = perf_counter()
+        for number, node in enumerate(itertools.cycle(self._nodes), 1):
+            if self._stopping:
+                return
+            self._start(self._write(node, f"{self._prefix}{number:07}"))
+            await asyncio.sleep(started_at + number / self._per_s - perf_counter())
+
+    async def _write(self, node: Node, key: str) -> bool:
+        """Return whether the node is still there."""
+        value, sent_at = key + self._filler, perf_counter()
+        is_there = True
+        try:
+            result = await self._put(self._session, node.url, key, value.encode())
+        except (aiohttp.ClientError, TimeoutError) as problem:
+            result, is_there = ("unknown", repr(problem)), isinstance(problem, TimeoutError)
+        self._record(node, key, value, result, sent_at)
+        return is_there and "shutting_down" not in result[1]
+
+
+class ReconnectingLoad(_Writers):
+    """Closed-loop clients that reconnect to another node, but only when no request can be lost by it.
+
+    That is if a connection is refused, if the connection was closed before they sent a request, or after a
+    response with ``Connection: close``. An error after a request was sent is a failed request.
+    """
+
+    def __init__(self, nodes: Sequence[Node], prefix: str, *, writes: Writes, writers: int = 4) -> None:
+        super().__init__(nodes, prefix, writes)
+        self.reconnects = 0
+        self._acknowledged = [0] * writers
+
+    async def __aenter__(self) -> Self:
+        self._tasks = [asyncio.create_task(self._write(i)) for i in range(len(self._acknowledged))]
+        return self
+
+    async def until_acknowledged(self, count: int, deadline_s: float = DEADLINE_S) -> None:
+        """Wait until each writer has had ``count`` more writes acknowledged."""
+        targets = [acknowledged + count for acknowledged in self._acknowledged]
+
+        def enough() -> bool:
+            return all(n >= target for n, target in zip(self._acknowledged, targets, strict=True))
+
+        await until(enough, f"{count} more writes of each client are acknowledged", deadline_s)
+
+    async def _write(self, writer: int) -> None:
+        first = writer % len(self._nodes)
+        nodes = itertools.cycle(self._nodes[first:] + self._nodes[:first])
+        node, connection = await self._connect(nodes)
+        for number in itertools.count(1):
+            if self._stopping:
+                break
+            if not connection.is_open:
+                node, connection = await self._connect(nodes)
+                self.reconnects += 1
+            key, sent_at = f"{self._prefix}{writer:02}/{number:06}", perf_counter()
+            try:
+                response = await connection.request(
+                    "PUT", f"/v1/kv/{key}", CLIENT_TIMEOUT_S, {}, key.encode()
+                )
+                result = outcome_of(response.status, response.body.decode())
+            except (NotSent, NoResponse) as problem:
+                result = "unknown", repr(problem)
+            self._record(node, key, key, result, sent_at)
+            self._acknowledged[writer] += result[0] == "acknowledged"
+        connection.close()
+
+    async def _connect(self, nodes: Iterator[Node]) -> tuple[Node, Connection]:
+        """Connect to the next node that accepts a connection."""
+        accepted: list[tuple[Node, Connection]] = []
+
+        async def connected() -> bool:
+            for node in itertools.islice(nodes, len(self._nodes)):
+                connection = Connection(node.host, node.port)
+                with suppress(OSError):
+                    await connection.open()
+                    accepted.append((node, connection))
+                    return True
+            return False
+
+        await until(connected, "a node accepts a connection")
+        return accepted[0]

@@ -1,0 +1,66 @@
+"""Clusters whose nodes are connected by relays, and the partitions that tests make with them."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from raftkv.playground.relays import Relay, make_relays
+from tests.support.cluster.harness import Cluster, Node, running
+
+
+class Network:
+    def __init__(self, relays: Sequence[Relay]) -> None:
+        self._relays = relays
+
+    def _relays_of(self, node: Node) -> list[Relay]:
+        return [relay for relay in self._relays if node in (relay.source, relay.target)]
+
+    def isolate(self, node: Node) -> None:
+        """Silently drop everything between ``node`` and all others."""
+        for relay in self._relays_of(node):
+            relay.block()
+
+    def mute(self, node: Node) -> None:
+        """Drop what ``node`` sends, also its replies on the connections of others. It still receives
+        messages.
+        """
+        for relay in self._relays_of(node):
+            if relay.source == node:
+                relay.block()
+
+    def half_open(self, node: Node) -> None:
+        """Reset the others' connections with ``node``, which notices nothing."""
+        for relay in self._relays_of(node):
+            relay.reset(relay.target if relay.source == node else relay.source)
+
+    def disconnect(self, one: Node, other: Node) -> None:
+        """Reset the connections between two nodes, and refuse new ones."""
+        for relay in self._relays:
+            if {relay.source.name, relay.target.name} == {one.name, other.name}:
+                relay.reset(one)
+                relay.reset(other)
+
+    def heal(self) -> None:
+        for relay in self._relays:
+            relay.heal()
+
+
+@asynccontextmanager
+async def running_with_relays(
+    directory: Path, size: int = 3, options: Sequence[str] = ()
+) -> AsyncIterator[tuple[Cluster, Network]]:
+    """Start a cluster whose nodes are connected by relays."""
+    async with running(directory, size, options=options, start=False) as cluster:
+        relays = make_relays(cluster.nodes)
+        try:
+            for relay in relays:
+                await relay.open()
+            for node in cluster.nodes:
+                node.start()
+            await cluster.leader()
+            yield cluster, Network(relays)
+        finally:
+            for relay in relays:
+                await relay.close()

@@ -1,0 +1,145 @@
+"""A sharded store in memory: groups with a real state machine and database, and movers between them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from raftkv.database.sharding.mover import Mover
+from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
+from raftkv.database.types import GroupApi
+from raftkv.errors import NoQuorum, ShardMoved
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.restore import initial_chunks
+from raftkv.kv.machine.sharding.owners import GroupIdentity, Table
+from tests.support.api.node import FakeService
+
+_MAX_ROUNDS = 2_000
+
+
+class Backup(NamedTuple):
+    chunks: list[bytes]
+    clusters: list[str]  # that it is from, and the ancestors
+
+
+class Link:
+    """A connection to the cluster at an address. ``fails`` decides before and after each call whether it is
+    lost.
+    """
+
+    def __init__(self, store: ShardedStore, address: str, identity: GroupIdentity | None) -> None:
+        self._store = store
+        self._address = address
+        self._identity = identity
+
+    async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
+        store, address = self._store, self._address
+        if store.fails() or address not in store.services or address in store.cut_off:
+            raise NoQuorum("no connection")
+        if self._identity and not self._identity.means(store.services[address].database.sharding.identity):
+            raise NoQuorum(f"another cluster is at {address}")
+        try:
+            async with asyncio.timeout_at(deadline):
+                result = await store.admins[address].own.call(method, *arguments, deadline=deadline)
+        except TimeoutError:
+            raise NoQuorum("no response in time") from None
+        await asyncio.sleep(0)
+        if store.fails():
+            raise NoQuorum("the connection is lost")
+        return result
+
+
+class ShardedStore:
+    """``services`` and ``admins``: by address, which at first is the group's name."""
+
+    def __init__(self, names: Sequence[str] = (HOME, "g2", "g3")) -> None:
+        self.services: dict[str, FakeService] = {}
+        self.admins: dict[str, ShardAdmin] = {}
+        self.fails = lambda: False
+        self.cut_off: set[str] = set()  # addresses that no other group reaches
+        self._restores = 0
+        for name in names:
+            self.start(name, FakeService(cluster_id=f"cluster of {name}"))
+
+    def start(self, address: str, service: FakeService) -> None:
+        """Run a cluster at ``address``, instead of the one that may be there."""
+        service.client_url = lambda node: address
+        service.status_report = {"members": [service.node_id]}
+        self.services[address] = service
+        service.database._shard_admin = ShardAdmin(service.database, service.machine, self.connect)
+        self.admins[address] = service.database.shard_admin
+
+    def stop(self, address: str) -> FakeService:
+        del self.admins[address]
+        return self.services.pop(address)
+
+    def backup(self, address: str) -> Backup:
+        service = self.services[address]
+        return Backup(list(service.machine.export()), [service.cluster_id, *service.previous_cluster_ids])
+
+    def restore(self, address: str, backup: Backup) -> None:
+        """Start a new cluster from a backup."""
+        machine, self._restores = KvMachine(), self._restores + 1
+        restoring = machine.restorer()
+        for chunk in initial_chunks(backup.chunks, self._restores * 1_000_000):
+            restoring.feed(chunk)
+        restoring.finish()
+        cluster_id = f"restored cluster {self._restores}"
+        self.start(
+            address, FakeService(machine=machine, cluster_id=cluster_id, previous_cluster_ids=backup.clusters)
+        )
+
+    def connect(self, urls: Sequence[str], identity: GroupIdentity | None) -> GroupApi:
+        return Link(self, urls[0], identity)
+
+    @property
+    def deadline(self) -> float:
+        return asyncio.get_running_loop().time() + 60
+
+    async def begin(self) -> None:
+        """All groups join, and the home cluster owns all shards."""
+        for name in list(self.services)[1:]:
+            await self.admins[HOME].add(name, [name], self.deadline)
+
+    def mover(self, home: str = HOME) -> Mover:
+        """``home``: its address. Calls to it can be lost, too."""
+        admin = self.admins[home]
+        return Mover(lambda: admin.groups() | {HOME: Link(self, home, None)}, admin.table, admin.change_table)
+
+    @property
+    def table(self) -> Table:
+        table = self.admins[HOME].table()
+        assert table is not None
+        return table
+
+    async def settle(self, home: str = HOME) -> None:
+        """Have the mover at this address move what shall move."""
+        mover = self.mover(home)
+        for _ in range(_MAX_ROUNDS):
+            if not await mover.round():
+                return
+        raise AssertionError(f"shards still move: {[each for each in self.table.owners if each.target]}")
+
+    def owners(self, shard: int) -> list[str]:
+        """The groups that serve ``shard``: never more than one."""
+        return [
+            name
+            for name, service in self.services.items()
+            if service.machine.shards is not None and service.machine.shards.serving[shard]
+        ]
+
+    def check(self) -> None:
+        serving = [
+            service.machine.shards.serving for service in self.services.values() if service.machine.shards
+        ]
+        assert not any(sum(each) > 1 for each in zip(*serving, strict=True))
+
+    async def call(self, method: str, *arguments: Any, **options: Any) -> Any:
+        """A call of the ``Database`` that serves it. Raises ``ShardMoved`` if none does now."""
+        for service in self.services.values():
+            try:
+                return await getattr(service.database, method)(*arguments, deadline=self.deadline, **options)
+            except ShardMoved:
+                continue
+        raise ShardMoved("no group serves it")

@@ -1,0 +1,101 @@
+"""A node for the tests of queues: a real machine, which may be behind. What happened "elsewhere" is applied
+when it is asked to confirm, or to decide, something. Time is virtual, and is the cluster's too.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+from typing import Any
+
+from raftkv.database import NodeDatabase, QueueRequest
+from raftkv.database.rejections import REJECTIONS, rejection
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.locks import LOCK, Place, Places, Queue
+from raftkv.kv.store.watch import Hub
+from tests.support.kv.encoded import encode_grant, encode_level
+from tests.support.virtual_time import settle
+
+JOB = Queue(LOCK, b"job")
+TIMEOUT_MS = 1_000.0  # of each write and confirmation
+
+
+class Table:
+    cluster_id = "0" * 16
+
+    def __init__(self) -> None:
+        self.machine = KvMachine()
+        self.hub = Hub(self.machine.store, asyncio.get_running_loop().call_soon)
+        service: Any = self
+        self.queues = NodeDatabase(service, self.machine, self.hub).queues
+        self.elsewhere: list[bytes] = []
+        self.commands: list[bytes] = []
+        self.failure: Exception | None = None
+        self.barriers = 0
+        self._seq = 0
+        self.apply(encode_level(FEATURE_LEVEL))
+
+    def apply(self, command: bytes) -> Any:
+        self._seq += 1
+        batch = BatchId("n1", 1, self._seq, self._seq)
+        time_ms = round(asyncio.get_running_loop().time() * 1000)
+        applied = self.machine.apply(time_ms, self.machine.encode_batch(batch, [command]))
+        assert applied is not None
+        assert applied.results is not None
+        self.hub.look()
+        return applied.results[0]
+
+    def catch_up(self) -> None:
+        commands, self.elsewhere = self.elsewhere, []
+        for command in commands:
+            self.apply(command)
+
+    def grant(self, ttl_ms: int) -> int:
+        lease: int = self.apply(encode_grant(ttl_ms)).lease
+        return lease
+
+    # -- of the service --------------------------------------------------------------------------------------
+
+    async def propose(self, command: bytes, deadline: float) -> Any:
+        if self.failure is not None:
+            raise self.failure
+        self.catch_up()
+        self.commands.append(command)
+        result = self.apply(command)
+        if isinstance(result, REJECTIONS):
+            raise rejection(result)
+        return result
+
+    async def barrier(self, deadline: float) -> None:
+        self.barriers += 1
+        if self.failure is not None:
+            raise self.failure
+        self.catch_up()
+
+    async def require(self, feature: str, deadline: float) -> None:
+        pass
+
+    # -- what the tests ask ----------------------------------------------------------------------------------
+
+    def acquire(self, *, wait_ms: float = 1e6, queue: Queue = JOB, **fields: Any) -> asyncio.Task[Place]:
+        candidate = QueueRequest(**fields)
+        return asyncio.create_task(self._acquire(queue, candidate, wait_ms))
+
+    async def _acquire(self, queue: Queue, candidate: QueueRequest, wait_ms: float) -> Place:
+        return await self.queues.acquire(queue, candidate, wait_ms=wait_ms, timeout_ms=TIMEOUT_MS)
+
+    async def release(self, place: Place, queue: Queue = JOB) -> int:
+        done = await self.queues.release(queue, lease=place.lease, deadline=inf)
+        await settle()
+        return done.deleted
+
+    def queued(self, queue: Queue = JOB) -> list[int]:
+        """The leases in the queue, in order."""
+        return [place.lease for place in list(Places(self.machine.store, queue))]
+
+
+async def waiting(*tasks: asyncio.Task[Place]) -> None:
+    await settle()
+    assert not any(task.done() for task in tasks)

@@ -1,0 +1,48 @@
+"""A client over grpcio, which shares no HTTP/2 code with the server."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import grpc
+import pytest
+
+import raftkv.etcd.api.server  # noqa: F401 - declares the methods
+from raftkv.etcd.api.calls import GRPC_METHODS
+from raftkv.etcd.formats.messages import class_of
+from tests.support.etcd.servers import DEADLINE_S
+
+METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items() if not each.is_probe}
+_PHYSICAL = b"\x10\x01"  # a field that raftkv doesn't declare: etcd responds when its compaction is complete
+
+
+def message_types(name: str) -> tuple[str, Any, Any]:
+    """The path of one of etcd's methods, such as "Put", and the classes of its request and response."""
+    method = METHODS[name]
+    return method.grpc_path, class_of(method.request), class_of(method.response)
+
+
+class Grpc:
+    def __init__(self, port: int) -> None:
+        self.channel = grpc.insecure_channel(f"127.0.0.1:{port}", [("grpc.max_receive_message_length", -1)])
+        self.metadata: dict[str, str] = {}
+
+    def stream(self, name: str, *requests: dict[str, Any]) -> Any:
+        path, request, response = message_types(name)
+        sent = [request(**each).SerializeToString() + _PHYSICAL * (name == "Compact") for each in requests]
+        call = self.channel.stream_stream(path, None, response.FromString)
+        return call(iter(sent), timeout=DEADLINE_S, metadata=list(self.metadata.items()))
+
+    def __call__(self, name: str, /, **request: Any) -> Any:
+        (response,) = self.stream(name, request)
+        return response
+
+
+@contextmanager
+def fails(code: str, text: str) -> Iterator[None]:
+    with pytest.raises(grpc.RpcError) as caught:
+        yield
+    assert caught.value.code().name == code
+    assert text in caught.value.details()

@@ -1,0 +1,163 @@
+"""Starts the programs of ``examples/`` and the servers around them, and sends them requests."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import re
+import shlex
+import shutil
+import signal
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.launcher import free_ports
+from tests.support.cluster.harness import Cluster, until
+
+EXAMPLES = Path(__file__).parents[3] / "examples"
+PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
+TROUBLE = re.compile(r"ERROR|CRITICAL|Traceback|Fatal Python error|Exception ignored|was sent SIG|Monkey")
+_STOP_DEADLINE_S = 45.0  # Celery may take 30 s if a task ends during its shutdown
+NGINX_MAIN = """
+daemon off; master_process off; pid nginx.pid; events {}
+http {
+    access_log off; client_body_temp_path body; proxy_temp_path proxy;
+    fastcgi_temp_path fastcgi; scgi_temp_path scgi; uwsgi_temp_path uwsgi;
+    include site.conf;
+}
+"""
+
+
+def needs(program: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(shutil.which(program, path=PATH) is None, reason=f"{program} isn't installed")
+
+
+class Program:
+    """A process and its children. They append to one log, so its lines are in the order of the events."""
+
+    def __init__(self, command: str, log: Path, environment: dict[str, str]) -> None:
+        self.command, self._log = command, log
+        with log.open("ab") as output:
+            self.process = subprocess.Popen(
+                shlex.split(command),
+                cwd=log.parent,
+                env=os.environ | environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+
+    @property
+    def log(self) -> str:
+        return self._log.read_text(errors="replace")
+
+    def find(self, pattern: str) -> list:
+        return re.findall(pattern, self.log)
+
+    async def logs(self, pattern: str, times: int = 1) -> None:
+        """Wait until the log has ``times`` different matches."""
+        await until(lambda: len(set(self.find(pattern))) >= times, f"{self.command} logs {pattern!r}")
+
+    async def stop(self) -> None:
+        """SIGTERM. No process may crash, stay behind, or have logged an error."""
+        self.process.terminate()
+        await until(lambda: self.process.poll() is not None, f"{self.command} ends", _STOP_DEADLINE_S)
+        assert self.process.returncode == 0
+        assert not TROUBLE.search(self.log)
+
+    def kill(self) -> None:
+        with suppress(ProcessLookupError):
+            os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+
+
+class Site:
+    """A cluster, and the programs that use it."""
+
+    def __init__(self, cluster: Cluster) -> None:
+        self.cluster = cluster
+        self.programs: list[Program] = []
+        self.app_port, self._nginx_port, self.broker_port = free_ports(3)
+        self.url = f"http://127.0.0.1:{self._nginx_port}"
+        endpoints = ",".join(node.url for node in cluster.nodes)
+        self.client = AsyncClient(endpoints)
+        self._environment = {
+            "PATH": PATH,
+            "PYTHONPATH": str(EXAMPLES),
+            "PYTHONFAULTHANDLER": "1",
+            "HOME": str(cluster.directory),  # for gunicorn's control socket
+            "RAFTKV_ENDPOINTS": endpoints,
+            "CELERY_BROKER_URL": f"redis://127.0.0.1:{self.broker_port}",
+        }
+
+    def start(self, command: str) -> Program:
+        log = self.cluster.directory / f"program-{len(self.programs)}.log"
+        self.programs.append(Program(command, log, self._environment))
+        return self.programs[-1]
+
+    async def start_nginx(self) -> None:
+        """With the example's configuration, in which only the ports are replaced."""
+        directory, text = self.cluster.directory, (EXAMPLES / "nginx.conf").read_text()
+        urls = {"8000": f"http://127.0.0.1:{self.app_port}", "8080": self.url}
+        urls |= {f"800{number}": node.url for number, node in enumerate(self.cluster.nodes, 1)}
+        text = re.sub(r"127\.0\.0\.1:(\d+)", lambda match: urls[match[1]].removeprefix("http://"), text)
+        (directory / "site.conf").write_text(text)
+        (directory / "nginx.conf").write_text(NGINX_MAIN)
+        self.start(f"nginx -e stderr -p {directory} -c nginx.conf")
+        await self.serves("/raftkv/readyz")
+
+    async def get(self, path: str) -> tuple[int, str]:
+        """The status and the body of nginx's response."""
+        async with self.cluster.session.get(self.url + path) as response:
+            return response.status, await response.text()
+
+    async def serves(self, path: str, text: str = "") -> None:
+        async def does() -> bool:
+            with suppress(aiohttp.ClientConnectorError):
+                status, body = await self.get(path)
+                return status == 200 and text in body
+            return False
+
+        await until(does, f"{path} has {text!r}")
+
+    @asynccontextmanager
+    async def visitors(self, *paths: str) -> AsyncIterator[Counter[int]]:
+        """One for each path, which requests it again and again. Yields the counts of the statuses."""
+        statuses, has_ended = Counter[int](), False
+
+        async def visit(path: str) -> None:
+            while not has_ended:
+                status, _ = await self.get(path)
+                statuses[status] += 1
+
+        async with asyncio.TaskGroup() as group:
+            for path in paths:
+                group.create_task(visit(path))
+            yield statuses
+            has_ended = True
+
+    async def kill_nodes(self, progress: Callable[[], int], step: int) -> None:
+        """Kill the leader, and then the other nodes, one at a time. Before and after each kill, ``progress``
+        must grow by ``step``.
+        """
+
+        async def goes_on(when: str) -> None:
+            target = progress() + step
+            await self.cluster.until(lambda: progress() >= target, f"progress {when}")
+
+        leader = await self.cluster.leader()
+        await goes_on("at first")
+        for node in (leader, *self.cluster.others(leader)):
+            node.kill()
+            await goes_on(f"without {node.name}")
+            node.start()
+            await self.cluster.caught_up(node)

@@ -1,0 +1,51 @@
+"""A cluster whose links have a bandwidth, in virtual time: large messages take long, and hold up what follows
+them on the same connection.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from heapq import heapify, heappop, heappush
+from itertools import count
+from typing import Any
+
+from raftkv.consensus import Envelope
+from raftkv.transport.wire.codec import encode_envelope
+from tests.support.replica.harness import Cluster
+
+LATENCY_MS = 5.0
+
+
+class SlowCluster(Cluster):
+    """Each of the two connections from one node to another has half of ``mbit_per_s``."""
+
+    def __init__(self, mbit_per_s: float, *, connections: int = 2, **settings: Any) -> None:
+        self._bytes_per_ms = mbit_per_s * 1e6 / 8 / 1000 / connections
+        self._connections = connections
+        self._free_ms: dict[tuple[str, str, bool], float] = {}  # when all that was sent before has left
+        self._due: list[tuple[float, int, Envelope]] = []
+        self._number = count()
+        self.sent_bytes: Counter[tuple[str, str]] = Counter()
+        super().__init__(**settings)
+
+    def send(self, envelope: Envelope) -> None:
+        if {envelope.sender, envelope.receiver} & self.cut:
+            return
+        size = len(encode_envelope(envelope))
+        link = (envelope.sender, envelope.receiver)
+        self.sent_bytes[link] += size
+        lane = (*link, envelope.bulk and self._connections > 1)
+        left_ms = max(self.now_ms, self._free_ms.get(lane, 0.0)) + size / self._bytes_per_ms
+        self._free_ms[lane] = left_ms
+        heappush(self._due, (left_ms + LATENCY_MS, next(self._number), envelope))
+
+    def settle(self) -> None:
+        while self._due and self._due[0][0] <= self.now_ms:
+            self.queue.append(heappop(self._due)[2])
+        super().settle()
+
+    def lose_bulk(self) -> None:
+        """All connections for large messages break, with what is on its way on them."""
+        self._due = [each for each in self._due if not each[2].bulk]
+        heapify(self._due)
+        self._free_ms = {lane: free_ms for lane, free_ms in self._free_ms.items() if not lane[2]}

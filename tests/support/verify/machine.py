@@ -1,0 +1,72 @@
+"""raftkv's own state machine as the sequential truth: what must come of actions, one after the other."""
+
+from __future__ import annotations
+
+from raftkv.kv.commands import operations, results
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.store import Item as StoreItem
+from raftkv.verify.history import (
+    Action,
+    Cas,
+    Condition,
+    ConditionNotMet,
+    Delete,
+    Deleted,
+    Get,
+    Item,
+    List,
+    Listed,
+    Put,
+    Read,
+    Result,
+    Written,
+)
+from tests.support.kv.encoded import encode_delete, encode_put
+
+
+class Machine:
+    def __init__(self) -> None:
+        self._machine = KvMachine()
+        self._seq = 0
+
+    def do(self, action: Action) -> Result:
+        store = self._machine.store
+        match action:
+            case Put(key, value, condition):
+                return self._write(encode_put(key, value, None, _condition(condition)))
+            case Delete(key, condition):
+                return self._write(encode_delete(key, _condition(condition)))
+            case Get(key):
+                item = store.get(key)
+                return Read(None if item is None else _item(item), store.revision)
+            case List(start, end, limit, reverse):
+                page = store.page(start, end, limit, reverse=reverse)
+                return Listed(tuple((k, _item(i)) for k, i in page.items), page.more, store.revision)
+            case Cas():
+                raise AssertionError("raftkv has none")
+
+    def _write(self, command: bytes) -> Result:
+        self._seq += 1
+        batch = BatchId("n1", 1, self._seq, 1)
+        applied = self._machine.apply(0, self._machine.encode_batch(batch, [command]))
+        assert applied is not None
+        assert applied.results is not None
+        match applied.results[0]:
+            case results.PutResult(revision, version):
+                return Written(revision, version)
+            case results.DeleteResult(deleted, revision):
+                return Deleted(deleted, revision)
+            case results.ConditionNotMet(mod, revision):
+                return ConditionNotMet(mod, revision)
+        raise AssertionError(applied)
+
+
+def _item(item: StoreItem) -> Item:
+    return Item(item.value, item.create_revision, item.mod_revision, item.version)
+
+
+def _condition(condition: Condition | None) -> operations.Condition | None:
+    if condition is None:
+        return None
+    return operations.Condition(operations.ConditionKind[condition.kind.name], condition.revisions)

@@ -1,0 +1,1 @@
+"""Tests that need real processes, sockets, threads, signals or other programs."""

@@ -1,0 +1,191 @@
+"""The clients: an ordinary user that works during each command, and the invariants after it.
+
+A store may be unavailable for a while, but every answer that it gives must agree with the model.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager
+from itertools import count
+from typing import Any
+from urllib.parse import quote
+
+from raftkv.kv.store.ring import shard_of
+from tests.support.cluster.harness import Node
+from tests.system.administration.machines import ROOT_TOKEN, Answer, send, until
+from tests.system.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, Store, Token
+
+KEYS_PER_TAG = 4  # beyond that, the oldest is deleted
+PAUSE_S = 0.01
+LOCK = {"ttl": "1h"}
+
+
+def answered(node: Node, token: str, method: str, target: str, document: object = None) -> Answer:
+    """Repeat a request while the store is unavailable, and says that it wasn't applied."""
+    answers: list[Answer] = []
+
+    def objection() -> object:
+        answers.append(answer := send(node, token, method, target, document))
+        may_repeat = answer.is_unavailable and (method == "GET" or answer.body["outcome"] == "not_applied")
+        return may_repeat and f"{method} {target} at {node.url}: {answer}"
+
+    until(objection)
+    return answers[-1]
+
+
+def settled_table(store: Store) -> dict[str, Any]:
+    """Wait until no shard moves, and all groups know all others. Return the table of shards."""
+    urls = {name: [group.node.url] for name, group in store.groups.items()}
+    tables: list[dict[str, Any]] = []
+
+    def objection() -> object:
+        tables[:] = [answered(node, ROOT_TOKEN, "GET", "/v1/shards").body for node in store.nodes]
+        for name, table in zip(store.groups, tables, strict=True):
+            if (known := {group["name"]: group["urls"] for group in table["groups"]}) != urls:
+                return f"{name} knows the groups {known}, not {urls}"
+            if moving := [each for each in table["shards"] if each["moves_to"] or each["wanted"]]:
+                return f"{name} says that shards move: {moving[:3]}"
+            if table["shards"] != tables[0]["shards"]:
+                return f"{name} knows other owners than the home cluster"
+        return None
+
+    until(objection)
+    return tables[0]
+
+
+def owners(store: Store) -> dict[str, str]:
+    """The group of each tag, once no shard moves."""
+    shards = settled_table(store)["shards"]
+    return {tag: shards[shard_of(tag.encode())]["group"] for tag in TAGS}
+
+
+class Clients:
+    def __init__(self, token: str) -> None:
+        """``token``: of a writer that all backups have."""
+        self.other_tokens: list[Token] = []  # of any store, valid or not
+        self._token = token
+        self._numbers = count()
+
+    @contextmanager
+    def working(self, store: Store, nodes: Sequence[Node], tags: Sequence[str] = TAGS) -> Iterator[None]:
+        """Within the block, write the keys of ``tags`` through ``nodes``."""
+        stopping = threading.Event()
+
+        def work() -> None:
+            for turn in count():
+                if not nodes or not tags or stopping.wait(PAUSE_S):
+                    return
+                self._write(store, nodes[turn // len(tags) % len(nodes)], tags[turn % len(tags)])
+
+        with ThreadPoolExecutor(1) as pool:
+            worker = pool.submit(work)
+            try:
+                yield
+            finally:
+                stopping.set()
+            worker.result()
+
+    def _write(self, store: Store, node: Node, tag: str) -> bool:
+        """Create a key, and perhaps delete another. Returns whether the first was acknowledged."""
+        content, key = store.contents[tag], f"{tag}/{next(self._numbers):06}"
+        store.written.add(key)
+        is_created = self._change(node, "PUT", key)
+        if is_created is not False:
+            content.possible.add(key)
+        if is_created:
+            content.certain.add(key)
+        if len(content.certain) > KEYS_PER_TAG:
+            oldest = min(content.certain)
+            is_deleted = self._change(node, "DELETE", oldest)
+            if is_deleted is not False:
+                content.certain.remove(oldest)
+            if is_deleted:
+                content.possible.remove(oldest)
+        return bool(is_created)
+
+    def _change(self, node: Node, method: str, key: str) -> bool | None:
+        """Whether it was applied; None: that is unknown."""
+        answer = send(node, self._token, method, f"/v1/kv/{quote(key)}?timeout=1s")
+        if answer.is_unavailable:
+            return False if answer.body["outcome"] == "not_applied" else None
+        assert answer.status in (200, 201), f"{method} {key} at {node.url}: {answer}"
+        return True
+
+    # -- invariants ----------------------------------------------------------------------------------------
+
+    def check(self, store: Store) -> None:
+        """Raises AssertionError."""
+        for node in store.outsiders:
+            self.check_refusal(node)
+        for node in store.nodes:
+            self._check_keys(store, node)
+            self._check_access(store, node)
+        settled_table(store)
+        for tag in TAGS:
+            self._check_lock(store, tag)
+            for node in store.nodes:  # the next check must find these, too
+                until(lambda: not self._write(store, node, tag) and f"{node.url} can't write {tag}")  # noqa: B023
+
+    def _check_keys(self, store: Store, node: Node) -> None:
+        """No acknowledged write is lost, and no key comes back or comes from another store."""
+        listing = answered(node, self._token, "GET", "/v1/kv?prefix=&limit=1000")
+        assert listing.status == 200, f"{node.url} can't list the keys: {listing}"
+        listed = {item["key"] for item in listing.body["items"]}
+        lost = {key for content in store.contents.values() for key in content.certain} - listed
+        assert not lost, f"{store.title} has lost acknowledged writes, at {node.url}: {sorted(lost)}"
+        extra = listed.difference(*(content.possible for content in store.contents.values()))
+        assert not extra, f"{store.title} has keys that it must not have, at {node.url}: {sorted(extra)}"
+
+    def _check_lock(self, store: Store, tag: str) -> None:
+        """The lock has one holder, whichever group is asked. The next one gets a larger fencing token."""
+        content, path = store.contents[tag], f"/v1/locks/{quote(tag)}"
+        node = store.nodes[next(self._numbers) % len(store.nodes)]
+        holder = answered(node, self._token, "GET", path).body["holder"]
+        token = holder["fencing_token"] if holder else 0
+        assert content.holder in (token, ANY_HOLDER), f"lock {tag} is held by {token}, not {content.holder}"
+        if token:
+            for each in store.nodes:
+                second = answered(each, self._token, "POST", f"{path}?wait=5ms", LOCK)
+                assert second.status == 409, f"lock {tag} has two holders, at {each.url}: {token}, {second}"
+            answered(node, self._token, "DELETE", f"{path}?fencing_token={token}")
+        granted = answered(node, self._token, "POST", f"{path}?wait=0s", LOCK)
+        assert granted.status == 200, f"lock {tag} is free, but can't be acquired: {granted}"
+        content.holder, highest = granted.body["fencing_token"], store.highest_tokens[tag]
+        assert content.holder > highest, f"fencing token {content.holder} of lock {tag} follows {highest}"
+        store.highest_tokens[tag] = content.holder
+        if not store.is_sharded:  # a lease from before the second group would keep its shard from moving
+            answered(node, self._token, "DELETE", f"{path}?fencing_token={content.holder}")
+            content.holder = 0
+
+    def _check_access(self, store: Store, node: Node) -> None:
+        """Each token permits what the store's accounts say, for the keys of all groups."""
+        having = [content for content in store.contents.values() if content.certain]
+        for token in (NO_TOKEN, *self.other_tokens):
+            expected = store.accounts.status(token)
+            for target in ("/v1/kv?prefix=", *(f"/v1/kv/{quote(min(each.certain))}" for each in having)):
+                status = answered(node, token.secret, "GET", target).status
+                assert status == expected, (
+                    f"client {token.id} got {status}, not {expected}: {node.url}{target}"
+                )
+
+    def check_refusal(self, node: Node) -> None:
+        """A group that isn't a member serves no client."""
+        for token in ("", self._token, *(each.secret for each in self.other_tokens)):
+            for tag in TAGS:
+                for method, query in (("PUT", "timeout=50ms"), ("GET", "timeout=50ms&consistency=stale")):
+                    answer = send(node, token, method, f"/v1/kv/{quote(tag)}?{query}")
+                    is_refused = answer.is_unavailable or answer.status in (401, 403)
+                    assert is_refused, f"{node.url} isn't a member, but serves {method} {tag}: {answer}"
+
+    def until_fenced(self, node: Node) -> None:
+        """An old incarnation may need a moment to learn that it was replaced."""
+        target = "/v1/kv?prefix=&timeout=1s"
+        until(
+            lambda: (
+                send(node, self._token, "GET", target).body.get("code") != "not_in_store"
+                and f"{node.url} was replaced, but doesn't say so"
+            )
+        )

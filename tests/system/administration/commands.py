@@ -1,0 +1,326 @@
+"""The operator, as a state machine for Hypothesis. Each rule is a procedure of the documentation.
+
+- There is a live store, and perhaps a copy of it. Rules apply to either, and both are checked after each.
+- Arguments are numbers, which select from what exists at that time. So any sequence of rules is valid.
+- A failure carries the story: the commands, as the operator would have typed them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from copy import deepcopy
+from itertools import count
+from pathlib import Path
+from typing import TypeVar
+
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
+
+from raftkv.kv.store.ring import shard_of
+from raftkv.launcher import PROGRAM, free_ports
+from tests.support.cluster.harness import Node
+from tests.system.administration.clients import Clients, owners, settled_table
+from tests.system.administration.machines import Machines
+from tests.system.administration.model import GUEST, HOME, TAGS, WRITER, Backup, Content, Group, Store, Token
+
+MAX_GROUPS = 3
+USERS = ("ada", "bob")
+CHECKED_TOKENS = 4  # the latest ones
+
+T = TypeVar("T")
+CHOICE = st.integers(0, 5)
+STORE = st.sampled_from((0, 0, 0, 1))
+FLAG = st.booleans()
+SOME_TAGS = st.lists(st.sampled_from(TAGS), min_size=1, max_size=3, unique=True)
+
+
+def pick(choices: Collection[T], choice: int) -> T:
+    return list(choices)[choice % len(choices)]
+
+
+class Operator(RuleBasedStateMachine):
+    def __init__(self, parent: Path, program: Sequence[str] = PROGRAM) -> None:
+        """``parent``: of its directory. ``program``: runs the nodes."""
+        super().__init__()
+        self.machines = Machines(parent, program)
+        self.stores: list[Store] = []
+        self.clients: Clients
+        self.restore_options: tuple[str, ...] = ()
+        self._run = self.machines.run
+        self._group_numbers = count(2)
+        self._backup_numbers = count(1)
+        self._has_failed = False
+
+    def teardown(self) -> None:
+        self.machines.close(keep_files=self._has_failed)
+
+    @contextmanager
+    def _step(self, what: str) -> Iterator[None]:
+        """Check the invariants after the block."""
+        self.machines.tell(f"\n# {what}")
+        try:
+            yield
+            for store in self.stores:
+                self.clients.check(store)
+            output = self.machines.unexpected_output()
+            assert not output, "\n".join(output)
+        except Exception as error:
+            self._has_failed = True
+            error.add_note("\n".join([*self.machines.story, f"\nData and logs: {self.machines.directory}"]))
+            raise
+
+    @contextmanager
+    def _clients_work(self, store: int, what: str) -> Iterator[Store]:
+        """A step during which clients use all groups of a store."""
+        chosen = pick(self.stores, store)
+        with self._step(f"{what}, in {chosen.title}"), self.clients.working(chosen, chosen.nodes):
+            yield chosen
+
+    @initialize(backs_up_first=FLAG)
+    def create_store(self, backs_up_first: bool = False) -> None:
+        """With two groups and a backup. ``backs_up_first``: there is another from before the second group."""
+        with self._step("Create a cluster, and a user for the clients"):
+            node = self.machines.plan(HOME)
+            self.machines.start(node)
+            self.stores = [Store("the live store", {HOME: Group(node, node)})]
+            self._run("role", "set", WRITER, "read,write:*", at=node)
+            self._run("role", "set", GUEST, "read,write:guests/*", at=node)
+            self._run("user", "set", "app", "--role", WRITER, at=node)
+            self.clients = Clients(self._run("token", "create", "app", at=node)["token"])
+        if backs_up_first:
+            self.back_up()
+        self.grant(user=USERS[0], role=WRITER)
+        self.add_group(tags=TAGS[:2])
+        self.back_up()
+
+    # -- users ---------------------------------------------------------------------------------------------
+
+    @rule(store=STORE, via=CHOICE, user=st.sampled_from(USERS), role=st.sampled_from((WRITER, GUEST)))
+    def grant(self, *, store: int = 0, via: int = 0, user: str, role: str) -> None:
+        with self._clients_work(store, f"Make {user} a {role}, with a new token") as chosen:
+            node = pick(chosen.nodes, via)
+            self._run("user", "set", user, "--role", role, at=node)
+            created = self._run("token", "create", user, at=node)
+            token = Token(created["id"], created["token"])
+            chosen.accounts.roles[user], chosen.accounts.users[token] = role, user
+            self.clients.other_tokens = [*self.clients.other_tokens, token][-CHECKED_TOKENS:]
+
+    @rule(store=STORE, via=CHOICE, which=CHOICE, deletes_user=FLAG)
+    def revoke(self, *, store: int = 0, via: int = 0, which: int = 0, deletes_user: bool = False) -> None:
+        accounts = pick(self.stores, store).accounts
+        if not accounts.users:
+            return
+        token = pick(accounts.users, which)
+        user = accounts.users[token]
+        with self._clients_work(store, f"Revoke access of {user}") as chosen:
+            node = pick(chosen.nodes, via)
+            if deletes_user:
+                self._run("user", "delete", user, at=node)
+                accounts.users = {token: name for token, name in accounts.users.items() if name != user}
+            else:
+                self._run("token", "delete", token.id, at=node)
+                del accounts.users[token]
+
+    # -- groups and shards ---------------------------------------------------------------------------------
+
+    @rule(store=STORE, via=CHOICE, tags=SOME_TAGS, again=FLAG)
+    def add_group(self, *, store: int = 0, via: int = 0, tags: Sequence[str], again: bool = False) -> None:
+        """``again``: one that was removed, if there is one."""
+        if len(pick(self.stores, store).groups) == MAX_GROUPS:
+            return
+        with self._clients_work(store, "Add a group") as chosen:
+            if again and chosen.removed:
+                name, group = chosen.removed.popitem()
+            else:
+                name = f"g{next(self._group_numbers)}"
+                node = self.machines.plan(name)
+                self.machines.start(node)
+                group = Group(node, node)
+            self._run("shards", "add", name, group.node.url, at=pick(chosen.nodes, via))
+            chosen.groups[name], chosen.is_sharded = group, True
+            self._move(tags, name, chosen.home)
+
+    @rule(store=STORE, via=CHOICE, which=CHOICE)
+    def remove_group(self, *, store: int = 0, via: int = 0, which: int = 0) -> None:
+        """Its node keeps running, and clients keep trying it."""
+        if not (others := [name for name in pick(self.stores, store).groups if name != HOME]):
+            return
+        with self._clients_work(store, "Remove a group") as chosen:
+            name = pick(others, which)
+            chosen.removed[name] = chosen.groups.pop(name)
+            self._run("shards", "remove", name, at=pick(chosen.nodes, via))
+
+    @rule(store=STORE, via=CHOICE, tags=SOME_TAGS, to=CHOICE, aborts=FLAG)
+    def move(
+        self, *, store: int = 0, via: int = 0, tags: Sequence[str], to: int, aborts: bool = False
+    ) -> None:
+        if not pick(self.stores, store).is_sharded:
+            return
+        with self._clients_work(store, "Move shards") as chosen:
+            node = pick(chosen.nodes, via)
+            self._move(tags, pick(chosen.groups, to), node, "--no-wait")
+            if aborts:
+                self._run("shards", "abort", shard_of(tags[-1].encode()), at=node)
+            settled_table(chosen)
+
+    @rule(store=STORE, via=CHOICE)
+    def rebalance(self, *, store: int = 0, via: int = 0) -> None:
+        if pick(self.stores, store).is_sharded:
+            with self._clients_work(store, "Rebalance") as chosen:
+                self._run("shards", "rebalance", at=pick(chosen.nodes, via))
+
+    def _move(self, tags: Sequence[str], to: str, node: Node, *options: str) -> None:
+        for tag in tags:
+            self.machines.tell(f"# {tag}")
+            self._run("shards", "move", shard_of(tag.encode()), to, *options, at=node)
+
+    @rule(store=STORE, which=CHOICE, elsewhere=FLAG)
+    def restart(self, *, store: int = 0, which: int, elsewhere: bool) -> None:
+        """``elsewhere``: at a new address."""
+        with self._clients_work(store, "Restart a group") as chosen:
+            node = pick(chosen.nodes, which)
+            self.machines.kill(node)
+            if elsewhere:
+                (node.port,) = free_ports(1)
+            self.machines.start(node)
+
+    # -- backups -------------------------------------------------------------------------------------------
+
+    @rule(store=STORE, via=CHOICE, moving=st.just(()) | SOME_TAGS, to=CHOICE)
+    def back_up(self, *, store: int = 0, via: int = 0, moving: Sequence[str] = (), to: int = 0) -> None:
+        """``moving``: tags whose shards move meanwhile."""
+        chosen = pick(self.stores, store)
+        file = str(self.machines.directory / f"backup-{next(self._backup_numbers)}.snap")
+        with self._step(f"Back up {chosen.title}"):
+            target, node = pick(chosen.groups, to), pick(chosen.nodes, via)
+            staying = {
+                tag: name for tag, name in owners(chosen).items() if tag not in moving or name == target
+            }
+            before, written = deepcopy(chosen.contents), set(chosen.written)
+            with self.clients.working(chosen, chosen.nodes):
+                self._move([tag for tag in moving if tag not in staying], target, node, "--no-wait")
+                self._run("backup", file, at=node)
+            self._run("snapshot", "verify", file)
+            contents = {
+                tag: Content(
+                    content.certain & chosen.contents[tag].certain,
+                    content.possible | {key for key in chosen.written - written if tag in key},
+                    content.holder,
+                )
+                for tag, content in before.items()
+            }
+            urls = {name: group.node.url for name, group in chosen.groups.items()}
+            accounts = deepcopy(chosen.accounts)
+            chosen.backups.append(
+                Backup(file, chosen.is_sharded, dict(chosen.groups), urls, staying, contents, accounts)
+            )
+
+    @rule(store=STORE, which=CHOICE, in_place=FLAG, stops_old=FLAG)
+    def restore_store(self, *, store: int = 0, which: int = -1, in_place: bool, stops_old: bool) -> None:
+        """Replace all groups. ``stops_old``: also those that the restored ones can find and fence."""
+        chosen = pick(self.stores, store)
+        if not chosen.backups:
+            return
+        backup = pick(chosen.backups, which)
+        with self._step(f"Restore all of {chosen.title}"):
+            known = [
+                group.node
+                for name, group in chosen.groups.items()
+                if backup.groups.get(name) == group and backup.urls[name] == group.node.url
+            ]
+            # One that runs tells of groups that were added since, and these would have to answer.
+            can_run = backup.is_sharded and chosen.groups.keys() <= backup.groups.keys()
+            running = known if can_run and not (in_place or stops_old) else []
+            self.machines.kill(*(node for node in (*chosen.nodes, *chosen.outsiders) if node not in running))
+            ports = {name: group.node.port for name, group in chosen.groups.items() if in_place}
+            chosen.groups, chosen.removed = self._restore(backup, backup.groups, ports), {}
+            if backup.is_sharded:
+                self._confirm(chosen, backup.urls, "--replace")
+            chosen.restore_all(backup)
+            chosen.replaced = []
+            self._note_replaced(chosen, running)
+
+    @rule(
+        store=STORE,
+        which=CHOICE,
+        lost=st.lists(CHOICE, min_size=1, max_size=2),
+        in_place=FLAG,
+        stops_old=FLAG,
+    )
+    def restore_groups(
+        self, *, store: int = 0, which: int = -1, lost: Sequence[int], in_place: bool, stops_old: bool
+    ) -> None:
+        """Replace some groups, while the others serve."""
+        chosen = pick(self.stores, store)
+        names = list(dict.fromkeys(pick(chosen.groups, each) for each in lost))[: len(chosen.groups) - 1]
+        fitting = [
+            backup
+            for backup in chosen.backups
+            if all(n in backup.groups and backup.groups[n].origin is chosen.groups[n].origin for n in names)
+        ]
+        if not names or not fitting:
+            return
+        backup = pick(fitting, which)
+        with self._step(f"Restore {' and '.join(names)} of {chosen.title}"):
+            before = owners(chosen)
+            old = [chosen.groups[name].node for name in names]
+            urls = backup.urls if HOME in names else {n: group.node.url for n, group in chosen.groups.items()}
+            others = [node for node in chosen.nodes if node not in old]
+            with self.clients.working(chosen, others, [tag for tag in TAGS if before[tag] not in names]):
+                if in_place or stops_old:
+                    self.machines.kill(*old)
+                ports = {node.group: node.port for node in old if in_place}
+                chosen.groups |= self._restore(backup, names, ports)
+                self._confirm(chosen, urls, is_refused=True)
+                self._confirm(chosen, urls, "--replace")
+            chosen.restore_groups(backup, names, before)
+            self._note_replaced(chosen, [node for node in old if node.alive])
+
+    @rule(which=CHOICE)
+    def drill(self, *, which: int = -1) -> None:
+        """Restore a backup of the live store as a separate one. It replaces the former copy."""
+        live, *copies = self.stores
+        backup = pick(live.backups, which)
+        with self._clients_work(0, "Restore a copy for a drill"):
+            self.machines.kill(*(node for copy in copies for node in (*copy.nodes, *copy.outsiders)))
+            copy = Store("the copy", self._restore(backup, backup.groups, {}))
+            copy.restore_all(backup)
+            copy.written = {key for content in copy.contents.values() for key in content.possible}
+            copy.highest_tokens = dict(live.highest_tokens)
+            if len(copy.groups) > 1:  # it would find the live groups
+                self._run("shards", "confirm", at=copy.home, is_refused=True)
+            if backup.is_sharded:
+                self._confirm(copy, backup.urls)
+            self.stores = [live, copy]
+
+    def _restore(self, backup: Backup, names: Collection[str], ports: Mapping[str, int]) -> dict[str, Group]:
+        """Restore and start groups. ``ports``: of those that keep their addresses."""
+        nodes = {name: self.machines.plan(name, ports.get(name, 0)) for name in names}
+        for name, node in nodes.items():
+            where = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
+            self._run(
+                "restore",
+                backup.file,
+                *(("--group", name) if backup.is_sharded else ()),
+                *where,
+                *self.restore_options,
+            )
+        self.machines.start(*nodes.values())
+        for node in nodes.values() if backup.is_sharded else ():
+            self.clients.check_refusal(node)
+        return {name: Group(node, backup.groups[name].origin) for name, node in nodes.items()}
+
+    def _confirm(
+        self, store: Store, known: Mapping[str, str], *options: str, is_refused: bool = False
+    ) -> None:
+        """``known``: the groups' URLs, according to the home cluster."""
+        for name, group in store.groups.items():
+            if name != HOME and known.get(name) != group.node.url:
+                options += ("--group", f"{name}={group.node.url}")
+        self._run("shards", "confirm", *options, at=store.home, is_refused=is_refused)
+
+    def _note_replaced(self, store: Store, nodes: Sequence[Node]) -> None:
+        for node in nodes:
+            self.clients.until_fenced(node)
+        store.replaced += nodes

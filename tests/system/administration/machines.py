@@ -1,0 +1,131 @@
+"""The operator's machines: nodes in real processes, the ``raftkv`` command, and the story of what was done.
+
+Each node is a cluster of its own. All have the same root token.
+"""
+
+from __future__ import annotations
+
+import http.client
+import json
+import shutil
+import tempfile
+import time
+from collections.abc import Callable, Sequence
+from contextlib import closing
+from itertools import count
+from pathlib import Path
+from typing import Any, NamedTuple
+
+from click.testing import CliRunner
+
+from raftkv.cli import main
+from raftkv.launcher import PEER_PORT_OFFSET, free_ports, kill_all
+from tests.support.cluster.harness import Node
+
+DEADLINE_S = 60.0
+POLL_S = 0.02
+ROOT_TOKEN = "0123456789abcdef" * 4
+NO_RESPONSE = 0
+
+
+class Answer(NamedTuple):
+    """``status``: of HTTP, or ``NO_RESPONSE``."""
+
+    status: int
+    body: dict[str, Any]
+
+    @property
+    def is_unavailable(self) -> bool:
+        return self.status in (NO_RESPONSE, 503, 504)
+
+
+def send(node: Node, token: str, method: str, target: str, document: object = None) -> Answer:
+    """Send a request once. ``token``: "" for none."""
+    headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
+    body = b"" if document is None else json.dumps(document).encode()
+    try:
+        with closing(http.client.HTTPConnection(node.host, node.port, timeout=DEADLINE_S)) as connection:
+            connection.request(method, target, body, headers)
+            response = connection.getresponse()
+            return Answer(response.status, json.loads(response.read()))
+    except ConnectionRefusedError:
+        return Answer(NO_RESPONSE, {"outcome": "not_applied"})
+    except (OSError, http.client.HTTPException) as error:
+        return Answer(NO_RESPONSE, {"outcome": "unknown", "detail": repr(error)})
+
+
+def until(objection: Callable[[], object]) -> None:
+    """Poll until there is no objection. Raises AssertionError with the last one."""
+    deadline = time.monotonic() + DEADLINE_S
+    while found := objection():
+        assert time.monotonic() < deadline, f"Still after {DEADLINE_S:g} s: {found}"
+        time.sleep(POLL_S)
+
+
+class Machines:
+    def __init__(self, parent: Path, program: Sequence[str]) -> None:
+        """``parent``: of their directory. ``program``: runs the nodes."""
+        self.story: list[str] = []
+        self.directory = Path(tempfile.mkdtemp(dir=parent))
+        self._program = tuple(program)
+        self._nodes: list[Node] = []
+        self._numbers = count(1)
+        self._token_file = self.directory / "root.token"
+        self._token_file.write_text(ROOT_TOKEN)
+        self._token_file.chmod(0o600)
+
+    def close(self, *, keep_files: bool) -> None:
+        kill_all(self._nodes)
+        if not keep_files:
+            shutil.rmtree(self.directory)
+
+    def tell(self, line: str) -> None:
+        self.story.append(line.replace(f"{self.directory}/", ""))
+
+    def unexpected_output(self) -> list[str]:
+        return [f"{node.group}: {line}" for node in self._nodes for line in node.unexpected_output()]
+
+    # -- nodes ---------------------------------------------------------------------------------------------
+
+    def plan(self, group: str, port: int = 0) -> Node:
+        """A node with an empty data directory. ``port``: 0 for a new one."""
+        port = port or free_ports(1)[0]
+        data_dir = self.directory / f"{group}-{next(self._numbers)}"
+        options = ("--root-token-file", str(self._token_file))
+        node = Node("n1", port, port + PEER_PORT_OFFSET, data_dir, options=options, group=group)
+        node.cluster, node.program = f"n1={node.peer_address}", self._program
+        self._nodes.append(node)
+        return node
+
+    def start(self, *nodes: Node) -> None:
+        """Start them, and wait until each has elected itself."""
+        for node in nodes:
+            self.tell(f"raftkv serve --data-dir {node.data_dir} --listen {node.host}:{node.port} &")
+            node.start()
+        for node in nodes:
+
+            def objection(node: Node = node) -> object:
+                assert node.alive, f"{node.data_dir.name} has exited: {node.log_tail(5)}"
+                status = send(node, ROOT_TOKEN, "GET", "/v1/status")
+                return status.body.get("role") != "leader" and f"{node.url} doesn't lead: {status}"
+
+            until(objection)
+
+    def kill(self, *nodes: Node) -> None:
+        for node in nodes:
+            self.tell(f"kill -9 {node.data_dir.name}")
+        kill_all(nodes)
+
+    # -- commands ------------------------------------------------------------------------------------------
+
+    def run(self, *arguments: object, at: Node | None = None, is_refused: bool = False) -> Any:
+        """Run ``raftkv``, and return its output as JSON. ``at``: the node that it asks, as the administrator.
+        ``is_refused``: it must exit with 1, not with 0.
+        """
+        words = [*map(str, arguments), *(() if at is None else ("--endpoints", at.url))]
+        self.tell(f"raftkv {' '.join(words)}{'  # must be refused' if is_refused else ''}")
+        if at is not None:
+            words += ["--token-file", str(self._token_file), "--timeout", f"{DEADLINE_S / 2:g}s"]
+        result = CliRunner().invoke(main, [*words, "--output", "json"], catch_exceptions=False)
+        assert result.exit_code == int(is_refused), f"Exit code {result.exit_code}: {result.output[:1000]}"
+        return None if is_refused else json.loads(result.stdout)

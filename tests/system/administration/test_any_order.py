@@ -1,0 +1,88 @@
+"""No order of an operator's commands loses a write, grants a lock twice, or lets a stranger in."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from hypothesis import Phase
+from hypothesis.stateful import run_state_machine_as_test
+
+from raftkv.launcher import PROGRAM
+from tests.support.scale import examples
+from tests.system.administration.commands import Operator
+from tests.system.administration.model import GUEST, TAGS
+
+pytestmark = pytest.mark.cluster
+
+
+@pytest.mark.parametrize(("stories", "steps"), [(2, 6), pytest.param(10, 20, marks=pytest.mark.deep)])
+def test_commands_in_any_order(tmp_path: Path, stories: int, steps: int) -> None:
+    # NB: without shrinking, which would run hundreds of stories.
+    settings = examples(
+        stories, stateful_step_count=steps, phases=[Phase.generate], report_multiple_bugs=False
+    )
+    run_state_machine_as_test(lambda: Operator(tmp_path), settings=settings)
+
+
+@contextmanager
+def operator_of_a_store(directory: Path, program: Sequence[str] = PROGRAM) -> Iterator[Operator]:
+    """The store has the groups g1 and g2, and a backup."""
+    operator = Operator(directory, program)
+    try:
+        operator.create_store()
+        yield operator
+    finally:
+        operator.teardown()
+
+
+# -- stories that must not depend on chance ------------------------------------------------------------------
+
+
+def test_each_kind_of_restore(tmp_path: Path) -> None:
+    with operator_of_a_store(tmp_path) as operator:
+        operator.back_up(moving=TAGS[1:4], to=1)
+        operator.revoke()
+        operator.restore_groups(lost=[1], in_place=True, stops_old=True)
+        operator.restore_groups(lost=[0], in_place=False, stops_old=False)
+        operator.restore_store(in_place=False, stops_old=False)
+
+
+def test_a_drill_does_not_follow_a_group_that_was_removed_since_the_backup(tmp_path: Path) -> None:
+    with operator_of_a_store(tmp_path) as operator:
+        operator.remove_group()
+        operator.drill()
+
+
+# -- the invariants can fail ---------------------------------------------------------------------------------
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(
+    ("bug", "message"),
+    [
+        ("moves-lose-keys", "has lost acknowledged writes"),
+        ("locks-without-queue", "has two holders"),
+        ("permissions-ignored", "got 200, not 403"),
+    ],
+)
+def test_a_planted_bug_is_found(tmp_path: Path, bug: str, message: str) -> None:
+    program = (sys.executable, "-m", "tools.nemesis.planted", bug)
+    with (
+        pytest.raises(AssertionError, match=message) as failure,
+        operator_of_a_store(tmp_path, program) as operator,
+    ):
+        operator.grant(user="bob", role=GUEST)
+    assert "raftkv shards add g2 http://" in failure.value.__notes__[0]
+
+
+@pytest.mark.deep
+def test_fencing_tokens_that_are_used_again_are_found(tmp_path: Path) -> None:
+    with operator_of_a_store(tmp_path) as operator:
+        operator.revoke()  # any step, for more fencing tokens
+        operator.restore_options = ("--bump-revision", "0")
+        with pytest.raises(AssertionError, match=r"fencing token \d+ of lock \S+ follows"):
+            operator.restore_store(in_place=True, stops_old=True)

@@ -1,0 +1,115 @@
+"""``raftkv user``, ``role`` and ``token``."""
+
+from __future__ import annotations
+
+import json
+import os
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+from raftkv.cli import main
+from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.node import LoopThread, RestNode
+
+Run = Callable[..., tuple[int, str]]
+
+
+@pytest.fixture(scope="module")
+def node() -> Iterator[RestNode]:
+    thread = LoopThread()
+    node = RestNode(thread, root_token=ROOT_TOKEN)
+    yield node
+    node.close()
+    thread.close()
+
+
+@pytest.fixture
+def run(node: RestNode, tmp_path: Path) -> Run:
+    """Run a command with the root token, and return its exit code and output."""
+    file = tmp_path / "root.token"
+    file.write_text(ROOT_TOKEN)
+
+    def invoke(*arguments: str, token: Path | None = file, stdin: str | None = None) -> tuple[int, str]:
+        at = [f"--endpoints=http://127.0.0.1:{node.port}", *([f"--token-file={token}"] if token else [])]
+        at.append("--timeout=60s")  # hashing a password takes long on a busy machine
+        result = CliRunner().invoke(main, [*arguments, *at], input=stdin)
+        return result.exit_code, result.stdout + result.stderr
+
+    return invoke
+
+
+def test_from_a_role_to_a_token(run: Run, node: RestNode, tmp_path: Path) -> None:
+    permissions = ["read,write,watch:shop/*", "read:config", "watch:a..c", "write:c.."]
+    assert run("role", "set", "shop", *permissions) == (
+        0,
+        f"shop has the permissions {', '.join(permissions)}\n",
+    )
+    assert run("user", "set", "ada", "--role", "shop") == (0, "ada has the roles shop\n")
+    code, made = run("token", "create", "ada", "--ttl", "1h", "--description", "test")
+    assert code == 0
+    own = tmp_path / "own.token"
+    own.write_text(made)
+    assert run("put", "shop/a", "1", token=own)[0] == 0
+    assert run("put", "a", "1", token=own) == (1, "Error: user ada lacks the permission write:a\n")
+    assert run("get", "shop/a", token=None)[0] == 1
+    (listed,) = json.loads(run("token", "list", "--output", "json")[1])
+    assert (listed["user"], listed["description"]) == ("ada", "test")
+    assert listed["id"] in run("token", "list")[1]
+    assert made.strip() not in run("token", "list", "--output", "json")[1]
+    assert run("token", "delete", listed["id"]) == (0, f"deleted token {listed['id']}\n")
+    assert run("put", "shop/a", "1", token=own)[0] == 1
+    assert run("token", "delete", listed["id"]) == (1, f"Error: there is no token {listed['id']}\n")
+
+
+@pytest.mark.slow
+def test_passwords_come_from_a_file_or_the_terminal(run: Run, tmp_path: Path) -> None:
+    file = tmp_path / "password"
+    file.write_text("correct horse\n")
+    assert run("user", "set", "eve", "--password-file", str(file)) == (0, "eve has no roles\n")
+    assert run("user", "set", "joe", "--password-file", "-", stdin="battery staple")[0] == 0
+    code, shown = run("user", "set", "joe", "--password", stdin="correct horse\ncorrect horse\n")
+    assert (code, "correct" in shown) == (0, False)
+    users = {each["name"]: each for each in json.loads(run("user", "list", "--output", "json")[1])}
+    assert users["eve"]["has_password"]
+    assert users["joe"]["has_password"]
+    assert run("user", "delete", "eve") == (0, "deleted user eve\n")
+    assert run("user", "delete", "eve")[0] == 1
+
+
+def test_lists_and_errors(run: Run) -> None:
+    assert run("role", "set", "all", "admin") == (0, "all has the permissions admin\n")
+    assert run("role", "set", "monitoring") == (0, "monitoring has no permissions\n")
+    assert "all         admin" in run("role", "list")[1]
+    assert run("role", "set", "bad", "rule:x")[0] == 2
+    assert run("role", "set", "bad", "read")[0] == 2
+    assert run("role", "set", "bad", "read:")[0] == 2
+    assert "start must be before end" in run("role", "set", "bad", "read:b..a")[1]
+    assert "The role's name has 1 to 256 characters" in run("role", "set", "my\trole/x?", "admin")[1]
+    assert "The token's id is like shop~" in run("token", "delete", "5f0c1a2b3c4d")[1]
+    assert run("user", "set", "zoe", "--role", "none") == (1, "Error: there is no role 'none'\n")
+    assert run("role", "delete", "all") == (0, "deleted role all\n")
+
+
+def test_the_environment_is_as_before(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTKV_TOKEN", "garbage")
+    before = dict(os.environ)
+    assert run("user", "list")[0] == 0, "the command line counts"
+    assert run("user", "list", token=None)[0] == 1
+    assert dict(os.environ) == before
+
+
+def test_limits_of_a_user(run: Run) -> None:
+    assert run("user", "set", "max", "--max-watches", "3", "--max-requests-per-s", "10")[0] == 0
+    assert run("user", "set", "max", "--max-watches", "0")[0] == 0
+    (found,) = (
+        each for each in json.loads(run("user", "list", "--output", "json")[1]) if each["name"] == "max"
+    )
+    assert found["limits"] == {"requests_per_s": 10, "connections": 0, "watches": 0}
+    assert "requests_per_s=10\n" in run("user", "list")[1]
+
+
+def test_a_node_with_a_root_token_still_requires_credentials(run: Run) -> None:
+    assert "but not at nodes with --root-token-file" in run("user", "credentials", "optional")[1]

@@ -1,0 +1,249 @@
+"""``history``, ``diff``, ``rollback``, ``purge``, ``du``, ``export`` and ``import keys``, with the client."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import time
+from base64 import b64encode
+from collections.abc import Iterator
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+from click.testing import CliRunner, Result
+
+from raftkv import AsyncClient, Client
+from raftkv.api.rest import rollback
+from raftkv.cli import main
+from raftkv.errors import QuotaExceeded
+from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.node import LoopThread
+from tests.support.logs import capture_logs
+from tests.unit.api.test_groups import url_of
+from tests.unit.api.test_history import Store, single, store  # noqa: F401 - a fixture
+
+SEMAPHORE_FLAGS = 16210313421097356768
+
+
+@pytest.fixture(scope="module")
+def loop_thread() -> Iterator[LoopThread]:
+    thread = LoopThread()
+    yield thread
+    thread.close()
+
+
+class Shell:
+    def __init__(self, store: Store) -> None:  # noqa: F811
+        self.store, self.url = store, url_of(store.nodes[-1])
+
+    def run(self, line: str, stdin: str | bytes | None = None, code: int = 0) -> Result:
+        environment = {"RAFTKV_ENDPOINTS": self.url, "RAFTKV_TOKEN": ROOT_TOKEN}
+        result = CliRunner().invoke(main, shlex.split(line), env=environment, input=stdin)
+        assert result.exit_code == code, result.output
+        return result
+
+    def lines(self, line: str) -> list[list[str]]:
+        return [each.split() for each in self.run(line).stdout.splitlines()]
+
+    def client(self) -> Client:
+        return Client(self.url, token=ROOT_TOKEN, learn=False)
+
+
+@pytest.fixture
+def shell(store: Store) -> Iterator[Shell]:  # noqa: F811
+    store.move("g2")
+    with capture_logs():
+        yield Shell(store)
+
+
+@pytest.fixture
+def mistake(shell: Shell) -> str:
+    """The time before it."""
+    shell.store.set("c/db", "host=a\nport=1")
+    before = shell.store.set("c/{k}", "kept")
+    shell.store.now_ms += 600_000
+    for key, value in (("c/db", "host=b\nport=1"), ("c/{k}", None), ("c/new", "x")):
+        shell.store.set(key, value)
+    return before
+
+
+BEFORE = {"c/db": "host=a\nport=1", "c/{k}": "kept"}
+AFTER = {"c/db": "host=b\nport=1", "c/new": "x"}
+
+
+def suggested(result: Result) -> str:
+    return next(line for line in result.output.splitlines() if line.startswith("  raftkv "))[9:]
+
+
+def test_reading_the_past_in_the_local_zone(shell: Shell, mistake: str) -> None:
+    try:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setenv("TZ", "XXX-5")
+            time.tzset()
+            _, deleted, (_, day, clock, *rest) = shell.lines("history c/{k}")
+            assert (deleted[3:], rest) == (["root", "deleted", "-"], ["root", "created", "kept"])
+            assert datetime.fromisoformat(f"{day} {clock}+05:00") == datetime.fromisoformat(mistake)
+            assert shell.run(f"get c/{{k}} --at '{day} {clock}'").stdout == "kept"
+    finally:
+        time.tzset()
+    assert shell.lines("list c/ --at 5m --keys-only") == [["c/db"], ["c/{k}"]]
+    assert [line[0] for line in shell.lines("history --deleted c/")] == ["KEY", "c/{k}"]
+    assert "larger --limit" in shell.run("history c/db --limit 1").stderr
+    assert "no version" in shell.run("history never", code=1).stderr
+    assert "not a moment" in shell.run("get c/db --at yesterday", code=2).stderr
+    assert shell.run("diff --prefix c/ --from 5m").stdout.splitlines() == [
+        *("changed c/db", "  -host=a", "  +host=b", "   port=1"),
+        *("created c/new", "  +x", "deleted c/{k}", "  -kept"),
+    ]
+
+
+def test_a_rollback_asks_and_can_be_undone(shell: Shell, mistake: str) -> None:
+    assert "2 keys to restore, 1 to delete" in shell.run("rollback --prefix c/ --to 5m --dry-run").stdout
+    assert "delete c/new" in shell.run("rollback --prefix c/ --to 5m", "n\n", code=1).stdout
+    shell.run("rollback --to 5m --yes", code=2)
+    assert shell.store.values() == AFTER
+    done = shell.run("rollback --prefix c/ --to 5m", "y\n")
+    assert shell.store.values() == BEFORE
+    shell.run(suggested(done), "y\n")
+    assert shell.store.values() == AFTER
+
+
+def test_a_change_during_the_question_stays(
+    shell: Shell, mistake: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(click, "confirm", lambda *_, **__: shell.store.set("c/db", "fixed"))
+    assert "skipped c/db: it has changed" in shell.run("rollback --prefix c/ --to 5m", code=1).stdout
+    assert shell.store.values() == BEFORE | {"c/db": "fixed"}
+
+
+def test_an_interrupted_rollback_is_resumed(shell: Shell, mistake: str) -> None:
+    write = rollback._write
+
+    async def write_the_first(request: Any, pending: list[Any], *rest: Any) -> None:
+        await write(request, pending[:1], *rest)
+        raise QuotaExceeded("the store is full")
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(rollback, "_write", write_the_first)
+        failed = shell.run("rollback --prefix c/ --to 5m --yes", code=3)
+    shell.store.now_ms += 3_600_000
+    shell.store.set("c/later", "x")
+    assert "restored 2 keys, deleted 1, skipped 0" in shell.run(suggested(failed), "y\n").stdout
+    assert shell.store.values() == BEFORE | {"c/later": "x"}
+
+
+@single
+def test_purge(shell: Shell, mistake: str) -> None:
+    said = shell.run("purge c/db").stdout
+    assert all(words in said for words in ("current value stays", "log", "snapshots", "backups"))
+    history = shell.run("history c/db")
+    assert ("host=a" in history.stdout, "purged" in history.stderr) == (False, True)
+    assert "unknown c/db" in shell.run("diff --prefix c/ --from 5m", code=1).stdout
+    assert "no longer kept" in shell.run("rollback --prefix c/ --to 5m --yes", code=1).stdout
+    assert "purged" in shell.run("export --at 5m", code=1).stderr
+
+
+def test_a_prefix_or_a_typo_is_not_taken_for_a_key_without_changes(shell: Shell, mistake: str) -> None:
+    for line in ("history c/", "diff c/ --from 5m", "rollback c/ --to 5m --yes"):
+        assert "--prefix=c/" in shell.run(line, code=1).stderr
+    for key in ("c/", "c/bd", "c/bd"):
+        assert "found no version" in shell.run(f"purge {key}", code=1).stderr
+    assert not shell.run("diff c/db --from 0s").output
+    assert "there was no key c/new at that moment" in shell.run("get c/new --at 5m", code=1).stderr
+    for _ in range(2):  # it is deleted, and a purge can be repeated
+        assert "Erased" in shell.run("purge c/{k}").stdout
+
+
+@single
+async def test_moments_of_the_async_client(shell: Shell, mistake: str) -> None:
+    async with AsyncClient(shell.url, token=ROOT_TOKEN, learn=False) as client:
+        deleted, created = (await client.history.versions("c/{k}")).versions
+        assert (deleted.item, created.time) == (None, datetime.fromisoformat(mistake))
+        assert created.time is not None
+        assert created.time.tzinfo == UTC
+        for at in (created.time, created.time.astimezone().replace(tzinfo=None), timedelta(minutes=5), 2):
+            assert await client.get("c/{k}", at=at) == created.item
+        assert (await client.history.rollback(key="c/{k}", to=deleted.revision - 1)).restored == 1
+
+
+@single
+def test_du(shell: Shell) -> None:
+    for key, value in (("a/x/1", "12345"), ("a/x/2", ""), ("a/y", "1"), ("b/1", "1"), ("top", "")):
+        shell.store.set(key, value)
+    assert shell.lines("du")[1:] == [
+        *(["19", "3", "a/"], ["4", "1", "b/"], ["3", "1", "(no", "prefix)"], ["26", "5", "(total)"])
+    ]
+    assert shell.lines("du --depth 2")[1] == shell.lines("du a/")[1] == ["15", "2", "a/x/"]
+
+
+def test_an_export_has_every_byte(shell: Shell, tmp_path: Path) -> None:
+    values = {b"{k}\xff": bytes(range(256)), b"line\n": "\u2028\r\n".encode(), b"empty": b""}
+    with shell.client() as client:
+        for key, value in values.items():
+            client.put(key, value, content_type="a/b" if value else None)
+        before = [(each.key, each.value, each.content_type) for each in client.scan()]
+        client.put("leased", "v", ttl="1h")
+        exported = shell.run("export")
+        assert "Left out 1 key with a lease" in exported.stderr
+        shell.run(f"backup {tmp_path / 'all.snap'}")
+        shell.store.now_ms += 60_000
+        for key in (*values, b"leased"):
+            client.delete(key)
+        assert shell.run("export --at 30s").stdout_bytes == exported.stdout_bytes
+        offline = f"export --backup {tmp_path / 'all.snap'} --endpoints http://127.0.0.1:1"
+        assert sorted(shell.run(offline).stdout_bytes.split(b"\n")) == sorted(
+            exported.stdout_bytes.split(b"\n")
+        )
+        assert json.loads(shell.run(f"{offline} --prefix e").stdout) == {"key": "empty", "value": ""}
+        shell.run(f"{offline} --at 1m", code=2)
+        assert "export --backup" in shell.run(f"import keys {tmp_path / 'all.snap'}", code=1).stderr
+        assert "imported 3 keys" in shell.run("import keys -", exported.stdout_bytes).stdout
+        assert [(each.key, each.value, each.content_type) for each in client.scan()] == before
+    (tmp_path / "cut.snap").write_bytes((tmp_path / "all.snap").read_bytes()[:700])
+    assert not shell.run(f"export --backup {tmp_path / 'cut.snap'}", code=1).stdout
+
+
+def consul(*entries: tuple[str, str, dict[str, Any]]) -> str:
+    listed = [
+        {"key": key, "flags": 0, "value": b64encode(value.encode()).decode(), **more}
+        for key, value, more in entries
+    ]
+    return json.dumps(listed, indent="\t")
+
+
+@single
+def test_consuls_keys_are_kept_exactly(shell: Shell) -> None:
+    values = {"app": "1", "app/": "", "app//x": "2", "apple/x": "é"}
+    result = shell.run("import keys -", consul(*((key, value, {}) for key, value in values.items())))
+    assert (shell.store.values(), result.stderr) == (values, "")
+    assert "0 keys" in shell.run("import keys -", "[]").stdout
+
+
+@single
+def test_consuls_flags_and_locks_are_warned_about(shell: Shell) -> None:
+    file = consul(("flagged", "v", {"flags": 2**64 - 1}), ("job/.lock", "{}", {"flags": SEMAPHORE_FLAGS}))
+    locks, flags = shell.run("import keys - --dry-run", file).stderr.splitlines()
+    assert ("permanent" in locks, "1 key (job/.lock)" in locks) == (True, True)
+    assert "2 keys (flagged, job/.lock) are dropped" in flags
+    assert shell.store.values() == {}
+
+
+@single
+@pytest.mark.parametrize(
+    ("file", "why"),
+    [
+        (consul(("k", "1", {"namespace": "a"}), ("k", "2", {"namespace": "b"})), "1 key (k) more than once"),
+        (consul(("k", "1", {}), ("", "2", {})), "entry 2"),
+        ('{"key": "k", "value": "v"}\n{"key": "l"}', "line 2 is not from an export: the field 'value'"),
+        ('{"key": "k", "value": "v"}\n{"key": "l", "val', "line 2"),
+        ('{"key": "k", "value_base64": "!"}', "line 1"),
+        ("7", "line 1"),
+        ('{"key": "k", "value": 1}', "the field 'value' must be a string"),
+    ],
+)
+def test_nothing_of_an_invalid_file_is_imported(shell: Shell, file: str, why: str) -> None:
+    assert why in shell.run("import keys -", file, code=1).stderr
+    assert shell.store.values() == {}

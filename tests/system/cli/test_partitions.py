@@ -1,0 +1,76 @@
+"""``raftkv partitions`` on a node's real REST server."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+
+import pytest
+
+from raftkv import Client
+from raftkv.cli.output import ranges
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.cli.run_commands import DEADLINE_S, run, says, started, url
+from tests.support.logs import capture_logs
+
+
+@pytest.fixture
+def node() -> Iterator[RestNode]:
+    thread = LoopThread()
+    node = RestNode(thread)
+    with capture_logs():
+        yield node
+    node.close()
+    thread.close()
+
+
+def test_workers_and_their_partitions(node: RestNode) -> None:
+    result = run(node, "partitions", "jobs")
+    assert (result.exit_code, result.output) == (
+        1,
+        "Error: 'jobs' has no partitions: no worker has joined yet\n",
+    )
+    with Client(url(node), learn=False) as client, client.partitions("jobs", 4, value="a\tb") as partitions:
+        assert next(partitions.rounds()).keys() == {0, 1, 2, 3}
+        assert run(node, "partitions", "jobs").output == (
+            "WORKER  LEASE  COUNT  PARTITIONS\na\\tb    1      4      0-3\n"
+        )
+        number = partitions.partition_of("x")
+        token = partitions.owned[number]
+        assert run(node, "partitions", "jobs", "x").output == (
+            f"PARTITION  WORKER  LEASE  FENCING TOKEN\n{number}          a\\tb    1      {token}\n"
+        )
+        shown = json.loads(run(node, "partitions", "jobs", "--output", "json").output)
+        assert shown["workers"] == [{"lease": 1, "value": "a\tb"}]
+        owner = {"lease": 1, "fencing_token": token, "value": "a\tb"}
+        assert shown["partitions"][number] == {"partition": number, "owner": owner}
+        entry = json.loads(run(node, "partitions", "jobs", "x", "--output", "json").output)
+        assert entry == shown["partitions"][number]
+    assert run(node, "partitions", "jobs").output == (
+        "WORKER  LEASE  COUNT  PARTITIONS\n-       -      4      0-3\n"
+    )
+    result = run(node, "partitions", "jobs", "x")
+    assert (result.exit_code, result.output) == (1, f"Error: partition {number} has no owner\n")
+
+
+def test_changes_are_followed(node: RestNode) -> None:
+    with started(node, "partitions", "jobs", "--watch", "--limit", "2") as process:
+        with (
+            Client(url(node), learn=False) as client,
+            client.partitions("jobs", 1, value="one") as partitions,
+        ):
+            (token,) = next(partitions.rounds()).values()
+            assert says(process) == f"gained\t0\tone\t1\t{token}\n".encode()
+        assert says(process) == f"lost\t0\tone\t1\t{token}\n".encode()
+        assert process.wait(DEADLINE_S) == 0
+    result = run(node, "partitions", "jobs", "--watch", "--limit", "1", "--output", "json")
+    assert json.loads(result.output) == {"workers": [], "partitions": [{"partition": 0, "owner": None}]}
+
+
+def test_invalid_arguments(node: RestNode) -> None:
+    assert run(node, "partitions", "a{b}").exit_code == 2
+    assert run(node, "partitions", "jobs", "x", "--watch").exit_code == 2
+
+
+def test_ranges() -> None:
+    assert [ranges(each) for each in ([], [3], [0, 1, 2, 5, 7, 8])] == ["", "3", "0-2, 5, 7-8"]

@@ -1,0 +1,118 @@
+"""On a Python like that of Windows, the client's commands work, and the others say that they need Unix.
+
+The commands run in one process, from which the modules, functions and signals of Unix are removed.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections.abc import Iterable
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.cli.stub import Stub, running
+from tests.support.logs import capture_logs
+from tests.system.cli.test_members import LIST
+from tests.unit.api.test_groups import Groups, url_of
+from tests.unit.cli.test_help import ALL
+from tests.unit.cli.test_observation import report
+
+pytestmark = pytest.mark.slow
+
+# The standard library first chooses its code for this platform. None stands for a missing module.
+WITHOUT_UNIX = """
+import asyncio, concurrent.futures, getpass, os, shutil, signal, subprocess, sys, tarfile, tempfile, uuid
+sys.modules.update(dict.fromkeys("fcntl grp pty pwd readline resource termios tty uvloop".split()))
+for name in '''fork register_at_fork killpg getuid geteuid getpgrp setsid pread pwrite fdatasync statvfs
+        fchmod posix_fadvise posix_fallocate O_CLOEXEC O_DIRECTORY O_NONBLOCK O_NOCTTY WNOHANG'''.split():
+    vars(os).pop(name, None)
+for name in list(vars(signal)):
+    kept = name.removeprefix("SIG") in "ABRT FPE ILL INT SEGV TERM _DFL _IGN".split()
+    if (name.startswith("SIG") and not kept) or name in ("alarm", "pthread_sigmask", "setitimer"):
+        delattr(signal, name)
+"""
+WITHOUT_COMPILED_CRC = "import sys; sys.modules['google_crc32c._crc32c'] = None"
+RUN = """
+import json
+from click.testing import CliRunner
+from raftkv.cli import main
+results = {line: CliRunner().invoke(main, line.split(), catch_exceptions=False) for line in sys.argv[1:]}
+print(json.dumps({line: (each.exit_code, each.output) for line, each in results.items()}))
+"""
+SERVE = "serve --id n1 --data-dir n1 --cluster n1=127.0.0.1:1"
+CLIENT_COMMANDS = (
+    *("put k v", "get k", "list", "watch --from 1 --limit 1", "txn txn.json", "batch batch.json", "delete k"),
+    *("lease grant 1h --id 7", "lease keepalive 7", "lease get 7", "lease list"),
+    *("election campaign e --lease 7", "election leader e", "election observe e --limit 1"),
+    *("election proclaim e v --lease 7", "election resign e --lease 7"),
+    *("service register s h:1 --id i", "service list", "service watch s --limit 1", "service remove s i"),
+    *("lease revoke 7", "partitions p --watch --limit 1 --output json"),
+    *("role set r admin", "role list", "user set u --role r", "user list", "token create u", "token list"),
+    *("user delete u", "role delete r", "health", "shards", "shards where k"),
+    *("backup one.snap", "snapshot verify one.snap", "completion bash"),
+)
+NEED_UNIX = (
+    *(SERVE, "local", "playground", "simulate", "compare"),
+    *("lock l -- true", "election campaign e -- true", "service register s h:1 -- true"),
+    *("backup backups --every 1h", "snapshot verify txn.json --restore"),
+    "restore txn.json --data-dir n1 --id n1 --cluster n1=h:1",
+    "recover --data-dir . --new-data-dir n1 --id n1 --cluster n1=h:1",
+)
+
+
+def run(setup: str, lines: Iterable[str], directory: Path, url: str = "") -> dict[str, tuple[int, str]]:
+    """The exit code and the output of each command line."""
+    (directory / "txn.json").write_text('{"then": [{"get": {"key": "k"}}]}')
+    (directory / "batch.json").write_text('{"ops": [{"get": {"key": "k"}}]}')
+    done = subprocess.run(
+        [sys.executable, "-c", f"{setup}\n{RUN}", *lines],
+        env={"RAFTKV_ENDPOINTS": url, "RAFTKV_TIMEOUT": "1m"},
+        cwd=directory,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stderr
+    return {line: (code, output) for line, (code, output) in json.loads(done.stdout).items()}
+
+
+def failures(results: dict[str, tuple[int, str]]) -> dict[str, str]:
+    return {line: output for line, (code, output) in results.items() if code}
+
+
+def test_every_command_has_its_help(tmp_path: Path) -> None:
+    lines = [f"{context.command_path.removeprefix('raftkv')} --help" for context in ALL]
+    assert failures(run(WITHOUT_UNIX, lines, tmp_path)) == {}
+
+
+def test_the_commands_of_a_client_work(tmp_path: Path) -> None:
+    with capture_logs(), closing(LoopThread()) as thread, closing(RestNode(thread)) as node:
+        assert failures(run(WITHOUT_UNIX, CLIENT_COMMANDS, tmp_path, url_of(node))) == {}
+
+
+def test_the_commands_of_an_operator_work(tmp_path: Path) -> None:
+    with running(Stub(status=report("n1", "leader", 3, "n1"), members=LIST)) as (node,):
+        lines = ("status", "members", "member promote n4", "transfer n1")
+        assert failures(run(WITHOUT_UNIX, lines, tmp_path, node.url)) == {}
+
+
+def test_the_other_commands_say_what_they_need(tmp_path: Path) -> None:
+    for line, (code, output) in run(WITHOUT_UNIX, NEED_UNIX, tmp_path).items():
+        assert (code, output.count("\n"), "needs Linux or macOS" in output) == (1, 1, True), (line, output)
+    assert sorted(path.name for path in tmp_path.iterdir()) == ["batch.json", "txn.json"]
+
+
+def test_backups_need_neither_unix_nor_a_compiled_checksum(tmp_path: Path) -> None:
+    with capture_logs(), closing(LoopThread()) as thread, closing(Groups(thread, None)) as groups:
+        lines = ("put k v", "backup all.snap", "snapshot verify all.snap")
+        assert failures(run(WITHOUT_UNIX + WITHOUT_COMPILED_CRC, lines, tmp_path, url_of(groups.home))) == {}
+
+
+def test_a_node_says_how_to_get_a_compiled_checksum(tmp_path: Path) -> None:
+    code, output = run(WITHOUT_COMPILED_CRC, [SERVE], tmp_path)[SERVE]
+    assert (code, "needs the C extension of google-crc32c" in output) == (1, True)

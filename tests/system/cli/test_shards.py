@@ -1,0 +1,241 @@
+"""``raftkv shards`` on the REST servers of two groups."""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from types import SimpleNamespace
+from typing import Any, cast
+
+import pytest
+from click.testing import CliRunner
+from rich.console import Console
+
+from raftkv import Client, Shard, ShardTable
+from raftkv.cli import main
+from raftkv.cli.admin.shards import _moved, _view, moving, settled
+from raftkv.cli.options import connect
+from raftkv.database.sharding.mover import Mover
+from raftkv.kv.store.ring import shard_of
+from tests.support.api.node import LoopThread
+from tests.support.cli.run_commands import DEADLINE_S, run, says, started
+from tests.support.client.stub import Answer, Stub, problem
+from tests.support.logs import capture_logs
+from tests.unit.api.test_groups import Groups, url_of
+
+WIDTH = 55  # of all columns but the nodes
+
+
+@pytest.fixture
+def thread() -> Iterator[LoopThread]:
+    thread = LoopThread()
+    yield thread
+    thread.close()
+
+
+@pytest.fixture
+def groups(thread: LoopThread) -> Iterator[Groups]:
+    with capture_logs():
+        groups = Groups(thread)
+        yield groups
+        groups.close()
+
+
+@contextmanager
+def mover(groups: Groups, thread: LoopThread) -> Iterator[None]:
+    """Shards move until the end of the block."""
+    admin = groups.home.service.database.shard_admin
+    mover = Mover(admin.groups, admin.table, admin.change_table)
+    running = asyncio.run_coroutine_threadsafe(mover.run(lambda: True), thread.loop)
+    try:
+        yield
+    finally:
+        running.cancel()
+
+
+def table(groups: Groups, *rows: str) -> str:
+    """``rows``: without the nodes."""
+    nodes = [url_of(node) for node in (groups.home, groups.other)]
+    lines = [f"{row:<{WIDTH}}  {url}" for row, url in zip(rows, nodes, strict=False)]
+    return "\n".join(["GROUP  SHARDS  MOVING  RING 0-255                        NODES", *lines, ""])
+
+
+@pytest.mark.slow
+def test_the_groups_and_their_shards(groups: Groups, thread: LoopThread) -> None:
+    empty, full = "·" * 32, "█" * 32
+    before = table(groups, f"g1     256     -       {full}", f"g2     0       -       {empty}")
+    assert run(groups.other, "shards").output == before
+    planned = run(groups.home, "shards", "rebalance", "--dry-run").output
+    assert planned == "FROM  TO  COUNT  SHARDS\ng1    g2  128    128-255\n"
+    assert run(groups.other, "shards").output == before
+    with mover(groups, thread):
+        half, other = full[:16] + empty[:16], empty[:16] + full[:16]
+        done = run(groups.other, "shards", "rebalance")
+        assert done.output == table(
+            groups, f"g1     128     -       {half}", f"g2     128     -       {other}"
+        )
+        assert run(groups.home, "shards", "rebalance", "--dry-run").output == (
+            "nothing to move: the shares are equal\n"
+        )
+        done = run(groups.home, "shards", "move", "15", "g2")
+        assert done.output.splitlines()[1].startswith("g1     127     -       █▇██")
+        result = run(groups.home, "shards", "remove", "g2", "--output", "json")
+        assert {(each["name"], each["shards"]) for each in json.loads(result.output)["groups"]} == {
+            ("g1", 256)
+        }
+
+
+@pytest.mark.parametrize("command", [("move", "200", "g2"), ("rebalance",), ("remove", "g2")], ids=" ".join)
+def test_a_move_that_is_refused(
+    groups: Groups, thread: LoopThread, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+) -> None:
+    key = next(key for key in map(str, range(10_000)) if shard_of(key.encode()) == 200)
+    groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"")
+    full, name = (groups.home, "g1") if "remove" in command else (groups.other, "g2")
+    reason = f"did not move, because {name} would be too near its quota"
+    with mover(groups, thread):
+        if "remove" in command:
+            assert run(groups.home, "shards", "move", "200", "g2").exit_code == 0
+        monkeypatch.setattr(full.service.database.quota, "limit_bytes", 100)
+        refused = run(groups.home, "shards", *command)
+        assert (refused.exit_code, reason in refused.output) == (1, True), refused.output
+        assert reason in run(groups.home, "shards").output
+        monkeypatch.undo()
+        assert run(groups.home, "shards", *command).exit_code == 0
+        assert reason not in run(groups.home, "shards").output
+
+
+def test_a_narrow_terminal_shows_the_whole_ring(groups: Groups) -> None:
+    with connect([url_of(groups.home)], DEADLINE_S) as client:
+        table = client.shards.table()
+    home, other = table.groups
+    table = replace(table, groups=(replace(home, urls=home.urls * 3), other))
+    console = Console(width=80, file=io.StringIO())
+    with console.capture() as shown:
+        console.print(_view(table))
+    assert f" {'█' * 32} " in shown.get()
+    assert "g1 is the home cluster" in shown.get()
+
+
+def test_a_move_that_waits(groups: Groups) -> None:
+    """No mover runs."""
+    done = run(groups.other, "shards", "move", "0", "g2", "--no-wait")
+    assert [line[:22] for line in done.output.splitlines()[1:]] == [
+        "g1     256     -1     ",
+        "g2     0       +1     ",
+    ]
+    key = next(key for key in map(str, range(10_000)) if shard_of(key.encode()) == 0)
+    assert run(groups.home, "shards", "where", key).output == (
+        f"SHARD  GROUP  MOVES TO  NODES\n0      g1     g2        {url_of(groups.home)}\n"
+    )
+    found = json.loads(run(groups.home, "shards", "where", key, "--output", "json").output)
+    assert (found["group"], found["wanted"], found["urls"]) == ("g1", "g2", [url_of(groups.home)])
+    assert [line[:16] for line in run(groups.other, "shards", "abort", "0").output.splitlines()[1:]] == [
+        "g1     256     -",
+        "g2     0       -",
+    ]
+
+
+def test_an_aborted_move_fails(groups: Groups, thread: LoopThread) -> None:
+    with started(groups.home, "shards", "move", "0", "g2") as process:
+        thread.run(wanted(groups))
+        assert run(groups.home, "shards", "abort", "0").exit_code == 0
+        assert process.wait(DEADLINE_S) == 1
+        assert process.stderr is not None
+        assert process.stderr.read() == b"Error: the move was aborted: shard 0 is in group g1\n"
+
+
+async def wanted(groups: Groups) -> None:
+    """Until a move was requested."""
+    sharding = groups.home.service.database.sharding
+    async with asyncio.timeout(DEADLINE_S):
+        while sharding.table is None or not sharding.table.owners[0].wanted:  # noqa: ASYNC110
+            await asyncio.sleep(0)
+
+
+def table_of(document: dict[str, Any]) -> ShardTable:
+    shards = (Shard(each["shard"], each["group"], wanted=each["wanted"]) for each in document["shards"])
+    return ShardTable("g1", document["version"], (), tuple(shards))
+
+
+def test_moves_are_followed(groups: Groups, thread: LoopThread) -> None:
+    command = ("shards", "--watch", "--output", "json")
+    with started(groups.home, *command) as process, mover(groups, thread):
+        before = json.loads(says(process))
+        assert before["shards"][7]["group"] == "g1"
+        assert run(groups.home, "shards", "move", "7", "g2").exit_code == 0
+        after = before
+        while after["shards"][7]["group"] != "g2":
+            after = json.loads(says(process))
+        assert after["version"] > before["version"]
+    tables = [table_of(each) for each in (before, before, after)]
+    assert list(_moved(iter(tables))) == ["7\tg1\tg2"]
+    assert run(groups.home, "shards", "--watch", "--limit", "1", "--output", "json").exit_code == 0
+
+
+def listed(version: int, wanted: str | None) -> dict[str, Any]:
+    return {"home": "g1", "version": version, "shards": [{"shard": 0, "group": "g1", "wanted": wanted}]}
+
+
+def test_earlier_tables_of_other_nodes_do_not_count(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They don't know yet that a shard moves."""
+    monkeypatch.setattr("raftkv.cli.admin.shards.LOOK_S", 0)
+    first, *tables = (table_of(listed(*each)) for each in ((5, "g2"), (4, None), (5, "g2"), (6, None)))
+    client = SimpleNamespace(endpoints=(), shards=SimpleNamespace(poll=lambda patience: tables.pop(0)))
+    assert settled(cast(Client, client), first, lambda table: moving(table, [0]), "json").version == 6
+
+
+async def test_a_wait_outlasts_an_outage_and_a_node_that_is_cut_off() -> None:
+    outage = [problem(502, "")] * 5  # with the pauses between them, longer than the timeout
+    async with (
+        Stub([*outage, Answer(listed(5, "g2"))], lists_shards=False) as cut_off,
+        Stub([*outage, Answer(listed(5, "g2")), Answer(listed(6, None))], lists_shards=False) as other,
+    ):
+        with connect([cut_off.url, other.url], 0.5) as client:
+            first = table_of(listed(5, "g2"))
+            waiting = asyncio.to_thread(settled, client, first, lambda each: moving(each, [0]), "json")
+            assert (await asyncio.wait_for(waiting, DEADLINE_S)).version == 6
+
+
+def test_what_is_impossible_is_said(groups: Groups) -> None:
+    for arguments, message in (
+        (("move", "0", "g3"), "there is no group 'g3': raftkv shards lists the groups"),
+        (("remove", "g1"), "g1 is the home cluster: it can't be removed"),
+        (("add", "g3", url_of(groups.other)), "these nodes belong to a group of this store already"),
+        (
+            ("confirm",),
+            "all groups serve, so there is nothing to confirm. If a restored one is elsewhere, name "
+            "it with --group NAME=URLS",
+        ),
+    ):
+        result = run(groups.home, "shards", *arguments)
+        assert (result.exit_code, result.output) == (1, f"Error: {message}\n")
+    assert run(groups.home, "shards", "move", "256", "g2").exit_code == 2
+
+
+def test_the_busiest_shards(groups: Groups) -> None:
+    for _ in range(3):
+        assert run(groups.other, "put", "{a}", "value").exit_code == 0
+    header, first = run(groups.home, "shards", "busiest", "--limit", "1").output.splitlines()
+    assert header.split() == ["SHARD", "GROUP", "REQUESTS", "KEYS", "BYTES"]
+    assert first.split()[:3] == [str(shard_of(b"{a}")), "g1", "3"]
+    (found,) = json.loads(run(groups.home, "shards", "busiest", "--limit", "1", "--output", "json").output)
+    assert found["requests"] == 3
+
+
+def test_a_lease_is_for_the_keys_of_a_shard(groups: Groups) -> None:
+    assert "name one of them" in run(groups.other, "lease", "grant", "1h").output
+    lease = run(groups.other, "lease", "grant", "1h", "--key", "{a}1").output.strip()
+    assert run(groups.other, "put", "{a}2", "v", "--lease", lease).exit_code == 0
+
+
+def test_help_and_completion_know_the_commands() -> None:
+    result = CliRunner().invoke(main, ["shards", "--help"])
+    assert "rebalance" in result.output
+    environment = {"_RAFTKV_COMPLETE": "bash_complete", "COMP_WORDS": "raftkv shards re", "COMP_CWORD": "2"}
+    result = CliRunner().invoke(main, prog_name="raftkv", env=environment)
+    assert result.output == "plain,rebalance\nplain,remove\n"

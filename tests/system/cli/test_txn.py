@@ -1,0 +1,202 @@
+"""``txn``, ``batch``, and what the key-value commands say of the past, leases, folders and ranges: against a
+node's own handlers.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftkv.cli import main
+from raftkv.kv.commands.cost import OPERATION, RANGE
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.cli.stub import Stub, running
+from tests.support.kv.encoded import encode_level
+from tests.support.logs import capture_logs
+
+LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
+
+
+@pytest.fixture(scope="module")
+def thread() -> Iterator[LoopThread]:
+    thread = LoopThread()
+    yield thread
+    thread.close()
+
+
+@pytest.fixture
+def node(thread: LoopThread) -> Iterator[RestNode]:
+    node = RestNode(thread)
+    thread.run(node.service.propose(encode_level(FEATURE_LEVEL)))
+    with capture_logs():  # they would stand in the commands' output
+        yield node
+    node.close()
+
+
+def run(node: RestNode, *arguments: str, stdin: str | bytes | None = None) -> Result:
+    endpoints = f"http://127.0.0.1:{node.port}"
+    return CliRunner().invoke(main, [*arguments, "--endpoints", endpoints], input=stdin)
+
+
+def test_a_transaction_from_a_file_and_from_a_pipe(node: RestNode, tmp_path: Path) -> None:
+    file = tmp_path / "swap.json"
+    file.write_text(json.dumps({**LOOSE, "else": [{"get": {"key": "k"}}, {"get": {"prefix": "none"}}]}))
+    assert run(node, "put", "k", "older").exit_code == 0
+    lost = run(node, "txn", str(file))
+    assert lost.stdout == "applied 'else' (revision 1)\nget: 1 found\n  k\tolder\nget: 0 found\n"
+    assert lost.exit_code == 1, "a script must see that it was the other branch"
+
+    assert run(node, "put", "k", "old").exit_code == 0
+    won = run(node, "txn", "-", "--output", "json", stdin=file.read_bytes())
+    assert won.exit_code == 0
+    results = [{"put": {"revision": 3, "version": 3, "created": False}}]
+    assert json.loads(won.stdout) == {"revision": 3, "succeeded": True, "results": results}
+
+
+@pytest.mark.parametrize(("command", "exit_code"), [("txn", 0), ("batch", 3)])
+def test_results_that_were_not_kept(command: str, exit_code: int) -> None:
+    response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
+    with running(Stub(fail=(200, response))) as (stub,):
+        done = CliRunner().invoke(main, [command, "-", "--endpoints", stub.url], input="{}")
+    assert (done.exit_code, done.stderr) == (exit_code, "the results were too large\n")
+    assert "revision 7" in done.stdout
+
+
+def test_a_batch_tells_of_each_operation(node: RestNode) -> None:
+    operations = [
+        {"put": {"key": "a", "value": "1"}},
+        {"increment": {"key": "a", "by": 4}},
+        {"txn": {"if": [{"key": "none", "target": "exists"}], "else": [{"get": {"key": "a"}}]}},
+        {"delete": {"prefix": "b"}},
+    ]
+    done = run(node, "batch", "-", stdin=json.dumps({"ops": operations}))
+    assert done.exit_code == 0
+    assert done.stdout.splitlines() == [
+        "put: created (version 1)",
+        "increment: now 5",
+        "txn: applied 'else'",
+        "  get: 1 found",
+        "    a\t5",
+        "delete: 0 deleted",
+        "revision 2",
+    ]
+    operations = [{"put": {"key": "text", "value": "x"}}, {"increment": {"key": "text"}}]
+    failed = run(node, "batch", "-", stdin=json.dumps({"ops": operations}))
+    assert failed.exit_code == 1
+    assert "error: the stored value isn't an integer (key 'text')\n" in failed.stdout
+
+
+@pytest.mark.parametrize(
+    ("keys", "says"),
+    [
+        (["text", "text"], "the stored value isn't an integer (key 'text')"),
+        (["large"], "the sum is beyond 64 bits (key 'large')"),
+        (["a", "text"], "the stored value isn't an integer (one of the keys 'a', 'text')"),
+        (
+            [*"abcde", "text"],
+            "the stored value isn't an integer (one of the keys 'a', 'b', 'c', 'd', 'e', ...)",
+        ),
+    ],
+)
+def test_a_failed_increment_names_its_key(node: RestNode, keys: list[str], says: str) -> None:
+    run(node, "put", "text", "x")
+    run(node, "put", "large", str(2**63 - 1))
+    increments = [{"increment": {"key": key}} for key in keys]
+    document = {"then": [{"put": {"key": "other", "value": ""}}, {"txn": {"then": increments}}]}
+    failed = run(node, "txn", "-", stdin=json.dumps(document))
+    assert (failed.exit_code, failed.stderr) == (1, f"Error: {says}\n")
+
+
+def test_what_is_no_transaction_is_refused_with_its_reason(node: RestNode) -> None:
+    for command in ("txn", "batch"):
+        done = run(node, command, "-", stdin="{")
+        assert (done.exit_code, done.stdout) == (2, "")
+        assert "isn't JSON" in done.stderr
+
+
+def test_put_with_a_lease(node: RestNode) -> None:
+    assert run(node, "put", "k", "v", "--ttl", "30s").stdout == "created k (revision 1, version 1, lease 1)\n"
+    assert run(node, "put", "k2", "v", "--lease", "1").exit_code == 0
+    assert node.store.leased(1) == [b"k", b"k2"]
+    assert run(node, "put", "k", "v", "--ttl", "1s", "--lease", "1").exit_code == 2
+    refused = run(node, "put", "k", "v", "--lease", "9")
+    assert (refused.exit_code, refused.stderr) == (
+        1,
+        "Error: there is no lease 9; it may have expired or been revoked\n",
+    )
+
+
+def test_the_past(node: RestNode) -> None:
+    for value in ("1", "2"):
+        run(node, "put", "k", value)
+    run(node, "put", "l", "")
+    assert run(node, "get", "k", "--revision", "1").stdout == "1"
+    assert json.loads(run(node, "get", "k", "--revision", "1", "--output", "json").stdout)["version"] == 1
+    assert run(node, "list", "--revision", "2").stdout == "k\t2\n"
+    assert run(node, "list", "--revision", "2", "--count").stdout == "1\n"
+    assert "revision 9" in run(node, "get", "k", "--revision", "9").stderr
+
+
+def test_folders_stand_among_the_keys_in_order(node: RestNode) -> None:
+    for key in ("a", "b/1", "b/2", "c", "d/1"):
+        run(node, "put", key, "v")
+    assert run(node, "list", "--delimiter", "/").stdout == "a\tv\nb/\nc\tv\nd/\n"
+    assert run(node, "list", "--delimiter", "/", "--reverse", "--keys-only").stdout == "d/\nc\nb/\na\n"
+    assert run(node, "list", "--delimiter", "/", "--limit", "2").stdout == "a\tv\nb/\n"
+    assert run(node, "list", "b/", "--delimiter", "/").stdout == "b/1\tv\nb/2\tv\n"
+    listed = json.loads(run(node, "list", "--delimiter", "/", "--output", "json").stdout)
+    assert listed[1] == {"prefix": "b/"}
+    assert run(node, "list", "b/", "--count").stdout == "2\n"
+    assert json.loads(run(node, "list", "--count", "--output", "json").stdout) == {"count": 5, "revision": 5}
+
+
+def test_a_prefix_is_deleted(node: RestNode) -> None:
+    for key in ("a/1", "a/2", "b"):
+        run(node, "put", key, "v")
+    assert run(node, "delete", "a/", "--prefix").stdout == "deleted 2 keys (revision 4)\n"
+    assert (
+        run(node, "delete", "b", "--prefix", "--output", "json").stdout == '{"deleted": 1, "revision": 5}\n'
+    )
+    assert run(node, "list").stdout == ""
+    assert run(node, "delete", "", "--prefix").exit_code == 2, "not all of them by an empty variable"
+
+
+@pytest.mark.parametrize(
+    ("steps", "options", "revision"),
+    [(30, (), 6), (29, (), 8), (30, ("--ttl", "1h"), 8)],
+    ids=["at once", "too many", "too many with leases"],
+)
+def test_keys_are_deleted_in_steps_if_necessary(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, steps: int, options: tuple[str, ...], revision: int
+) -> None:
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
+    node.service.machine.work_limit = OPERATION + RANGE + steps
+    for number in range(5):
+        run(node, "put", f"a/{number}", "v", *options)
+    for _ in range(2):
+        result = run(node, "delete", "a/", "--prefix", "--idempotency-key", "key")
+        assert result.stdout == f"deleted 5 keys (revision {revision})\n"
+        run(node, "put", "a/new", "v")
+    assert node.store.revision == revision + 2, "each step is done once"
+
+
+def test_a_deletion_shows_its_progress(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    shown: list[int | None] = []
+
+    @contextmanager
+    def bar(unit: str, total: int | None, output: str) -> Iterator[Callable[[int], None]]:
+        shown.append(total)
+        yield shown.append
+
+    monkeypatch.setattr("raftkv.cli.data.kv.bar", bar)
+    monkeypatch.setattr("raftkv.cli.data.kv.DELETED_KEYS", 2)
+    node.service.machine.work_limit = OPERATION + RANGE + 29
+    node.store.put_all([(b"a/%d" % number, b"v", None) for number in range(5)])
+    run(node, "delete", "a/", "--prefix")
+    assert shown == [5, 2, 2, 1]

@@ -1,0 +1,104 @@
+"""The calls for accounts, shards, single nodes, queues and snapshots, on a node's real REST server."""
+
+from __future__ import annotations
+
+import pickle
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from raftkv import Client, LockHeld, NoQuorum, NotFound, NotHolder, Permission, Role, Unauthenticated, User
+from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.node import LoopThread
+from tests.support.cli.stub import dead_url
+from tests.support.logs import capture_logs
+from tests.unit.api.test_groups import Groups, url_of
+
+
+@pytest.fixture
+def groups() -> Iterator[Groups]:
+    with capture_logs(), closing(LoopThread()) as thread, closing(Groups(thread, ROOT_TOKEN)) as groups:
+        yield groups
+
+
+@pytest.fixture
+def client(groups: Groups) -> Iterator[Client]:
+    with Client(url_of(groups.home), token=ROOT_TOKEN, learn=False) as client:
+        yield client
+
+
+def test_users_roles_and_tokens(client: Client) -> None:
+    permissions = (
+        Permission(("read",), key="\udcff"),
+        Permission(("read", "write"), prefix="app/"),
+        Permission(("watch",), start="a", end="d"),
+    )
+    assert client.roles.set("app", permissions) == client.roles.get("app") == Role("app", permissions)
+    assert Role("app", permissions) in client.roles.list()
+    user = client.users.set("shop", roles=["app"], password="long enough", limits={"watches": 3})
+    assert user == User("shop", ("app",), True, {"requests_per_s": 0, "connections": 0, "watches": 3})
+    assert (client.users.get("shop"), user.unconfirmed_groups) == (user, ())
+    assert client.users.set("shop", remove_password=True) == User("shop", ("app",), False, user.limits)
+    token = client.tokens.create("shop", ttl=60, description="for a test")
+    assert token.token is not None
+    assert token.token not in repr(token)
+    assert [(each.id, each.token) for each in client.tokens.list()] == [(token.id, None)]
+    assert [client.tokens.delete(token.id).deleted for _ in range(2)] == [1, 0]
+    assert (client.users.delete("shop").deleted, client.roles.delete("app").deleted) == (1, 1)
+    assert "shop" not in [each.name for each in client.users.list()]
+    with pytest.raises(NotFound):
+        client.users.get("shop")
+
+
+def test_moves_are_planned_and_aborted(client: Client, groups: Groups) -> None:
+    table = client.shards.table()
+    assert [(group.name, group.shards) for group in table.groups] == [("g1", 256), ("g2", 0)]
+    assert (table.endpoint, table.cluster_id) == (url_of(groups.home), table.group("g1").cluster_id)
+    assert sum(shard.target == "g2" for shard in client.shards.rebalance(dry_run=True).shards) == 128
+    assert client.shards.poll() == table
+    assert client.shards.move(7, "g2").shards[7].target == "g2"
+    assert client.shards.abort(7).shards[7].target is None
+
+
+def test_a_probe_is_one_attempt_at_one_node(client: Client, groups: Groups) -> None:
+    url = url_of(groups.home)
+    assert client.nodes.status(url).report is not None
+    assert client.nodes.status(dead_url()).reason == "connection refused"
+    with Client(url) as stranger:
+        assert isinstance(stranger.nodes.status(url).rejection, Unauthenticated)
+    groups.home.service.barrier_error = NoQuorum("no leader")
+    assert client.nodes.health(url).ok
+    assert client.nodes.health(url, ready=True).reason == "no quorum"
+
+
+def test_an_election_step_by_step(client: Client) -> None:
+    first, second = (client.grant(60, key="cron").lease for _ in range(2))
+    leader = client.elections.acquire("cron", first, value="a")
+    with pytest.raises(LockHeld):
+        client.elections.acquire("cron", second, wait=0)
+    with pytest.raises(NotHolder):
+        client.elections.proclaim("cron", second, "b")
+    assert client.elections.info("cron").holder == leader
+    assert client.elections.proclaim("cron", first, "b").value == b"b"
+    assert [client.elections.release("cron", first).deleted for _ in range(2)] == [1, 0]
+    assert client.locks.acquire("cron", second) == client.lock_info("cron").holder
+
+
+def test_results_keep_the_document_of_the_node(client: Client) -> None:
+    done = client.commit(b'{"then": [{"put": {"key": "k", "value": "v"}}]}')
+    assert (done.succeeded, done.document["results"][0]["put"]["created"]) == (True, True)
+    instance = client.add_instance("web", "h:80", id="i1")
+    found = pickle.loads(pickle.dumps(client.instances("web")))
+    assert ([each.lease for each in found], found.document["name"]) == ([instance.lease], "web")
+
+
+def test_a_snapshot_of_another_group_with_the_same_credentials(client: Client, groups: Groups) -> None:
+    with (
+        client.with_endpoints(url_of(groups.other)) as other,
+        closing(other.snapshots.download()) as download,
+    ):
+        assert (download.group, download.cluster_id) == ("g2", groups.other.service.cluster_id)
+        assert len(download.read(10)) == 10
+        assert download.read(1 << 20)
+        assert download.read(1) == b""

@@ -1,0 +1,106 @@
+"""What a client logs and tells its listeners when its cluster fails."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from raftkv import AsyncClient, Client, ConnectionState, LeaseLost, RaftkvError, Unreachable
+from raftkv.client.http.availability import Availability
+from tests.support.client.stub import LOST, Answer, Stream, Stub, problem, until
+from tests.system.client.test_streams import progress, read, sent
+
+CONNECTED, DISCONNECTED = ConnectionState.CONNECTED, ConnectionState.DISCONNECTED
+PUT = Answer({"revision": 1, "version": 1, "created": True})
+DOWN = problem(503, "no_quorum")
+
+
+@pytest.fixture(autouse=True)
+def _everything(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.DEBUG, "raftkv")
+
+
+def logged(caplog: pytest.LogCaptureFixture, least: int = logging.INFO) -> list[str]:
+    ours = [each for each in caplog.records if each.name == "raftkv.client" and each.levelno >= least]
+    return [f"{each.levelname} {each.getMessage()}" for each in ours]
+
+
+async def test_an_outage_is_told_once_while_the_call_goes_on(caplog: pytest.LogCaptureFixture) -> None:
+    states: list[ConnectionState] = []
+    async with Stub([PUT, DOWN]) as node, AsyncClient(node.url, token="t0ps3cret", timeout=60) as client:
+        client.on_state_change(states.append)
+        assert client.state == ConnectionState.UNKNOWN
+        await client.put("k", "v")
+        call = asyncio.create_task(client.put("k", "pr1vate"))
+        await until(lambda: client.state == DISCONNECTED)
+        tried = len(node.requests)
+        await until(lambda: len(node.requests) > tried)
+        node.script = [PUT]
+        await call
+    assert states == [CONNECTED, DISCONNECTED, CONNECTED]
+    assert logged(caplog) == [
+        "WARNING The cluster is unavailable: it is no_quorum",
+        "INFO The cluster is available again",
+    ]
+    assert "t0ps3cret" not in caplog.text
+    assert "pr1vate" not in caplog.text
+
+
+def test_a_call_that_gives_up_is_an_outage_whatever_listeners_do(caplog: pytest.LogCaptureFixture) -> None:
+    states: list[ConnectionState] = []
+    with Client("http://127.0.0.1:1", timeout=0.05) as client:
+        client.on_state_change(lambda _: client.get("k"))
+        client.on_state_change(states.append)
+        with pytest.raises(Unreachable):
+            client.get("k")
+        with pytest.raises(TypeError, match="coroutine"):
+            client.on_state_change(asyncio.sleep)
+    assert states == [DISCONNECTED]
+    assert [line.split()[0] for line in logged(caplog)] == ["WARNING", "ERROR"]
+
+
+async def test_a_failover_is_only_for_debugging(caplog: pytest.LogCaptureFixture) -> None:
+    async with (
+        Stub([LOST]) as one,
+        Stub([PUT, Stream(progress(1)), Stream(sent("2", 2, "k"), ends=False)]) as two,
+        AsyncClient([one.url, two.url]) as client,
+    ):
+        await client.put("k", "v")
+        await read(client, 1, key="k")
+    assert not logged(caplog)
+    assert f"A PUT request has failed at {one.url}" in caplog.text
+    assert f"A stream leaves {two.url}" in caplog.text
+
+
+@pytest.mark.parametrize("answer", [problem(412, "condition_failed"), problem(429, "too_many_requests")])
+async def test_a_refusal_is_an_answer(answer: Answer) -> None:
+    async with Stub([answer]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError):
+            await client.put("k", "v", timeout=1)
+        assert client.state == CONNECTED
+
+
+async def test_the_error_of_a_proxy_is_no_answer() -> None:
+    async with Stub([Answer({}, 502)]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError):
+            await client.get("k", timeout=0.1)
+        assert client.state == DISCONNECTED
+
+
+def test_a_call_that_fails_while_others_succeed_is_no_outage() -> None:
+    availability = Availability()
+    before = availability.answers
+    availability.answered()
+    availability.failed("one group is down", before)
+    assert availability.state == CONNECTED
+
+
+async def test_a_lost_lease_is_logged_with_what_it_was_for(caplog: pytest.LogCaptureFixture) -> None:
+    script = [Answer({"lease": 7, "ttl_ms": 100}), problem(404, "no_such_lease")]
+    async with Stub(script) as node, AsyncClient(node.url) as client:
+        with pytest.raises(LeaseLost):
+            async with client.kept_lease(0.1, key="report") as lease:
+                await lease.wait_lost()
+    assert "Lease 7 for 'report' is lost, and so is all that it holds: the lease" in caplog.text

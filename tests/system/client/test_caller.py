@@ -1,0 +1,370 @@
+"""Which nodes a client tries, what it retries, and which error it raises in the end."""
+
+from __future__ import annotations
+
+import asyncio
+import copy
+import pickle
+from typing import NoReturn
+
+import pytest
+
+from raftkv import AsyncClient, Client, Outcome, RaftkvError, Unreachable
+from raftkv.client.errors import BadAnswer
+from raftkv.client.http.attempts import Attempt
+from raftkv.client.http.caller import Caller
+from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.streams import follow
+from raftkv.client.http.transport import NotSent
+from raftkv.client.requests import Request
+from raftkv.errors import ConditionFailed, NoQuorum
+from tests.support.client.stub import HANGS, LOST, Answer, Stub, problem, until
+from tests.support.virtual_time import advance, in_connected_time
+
+PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
+NOBODY = "http://127.0.0.1:1"  # nobody listens there
+
+
+@in_connected_time
+async def test_a_write_whose_answer_is_lost_is_asked_again_under_the_same_key() -> None:
+    async with Stub([LOST]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
+        assert (await client.put("k", "v")).revision == 7
+        first, second = one.requests[0], two.requests[0]
+        assert first.headers["Idempotency-Key"] == second.headers["Idempotency-Key"] != ""
+        assert (first.method, first.path, first.body) == (second.method, second.path, second.body)
+
+
+@in_connected_time
+async def test_each_write_has_a_key_of_its_own_but_where_one_is_given() -> None:
+    async with Stub([PUT]) as node, AsyncClient(node.url) as client:
+        await client.put("k", "v")
+        await client.put("k", "v")
+        await client.put("k", "v", idempotency_key="mine")
+        first, second, third = (request.headers["Idempotency-Key"] for request in node.requests)
+        assert first != second
+        assert third == "mine"
+
+
+@in_connected_time
+async def test_without_keys_a_write_whose_answer_is_lost_is_not_asked_again() -> None:
+    async with (
+        Stub([PUT, LOST]) as one,
+        Stub([PUT]) as two,
+        AsyncClient([one.url, two.url], idempotent=False) as client,
+    ):
+        await client.put("k", "v")  # a connection that could be kept, and found broken
+        with pytest.raises(Unreachable) as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == Outcome.UNKNOWN
+        assert len(one.requests) == 2
+        assert not two.requests
+        assert "Idempotency-Key" not in one.requests[0].headers
+
+
+@in_connected_time
+async def test_without_keys_an_answer_that_leaves_it_open_is_raised() -> None:
+    async with (
+        Stub([problem(504, "timeout", "unknown")]) as one,
+        Stub([PUT]) as two,
+        AsyncClient([one.url, two.url], idempotent=False) as client,
+    ):
+        with pytest.raises(RaftkvError, match="it is timeout") as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == Outcome.UNKNOWN
+        assert not two.requests
+
+
+@in_connected_time
+async def test_what_did_not_happen_is_asked_of_the_next_node_even_without_keys() -> None:
+    async with (
+        Stub([problem(503, "no_quorum")]) as one,
+        Stub([PUT]) as two,
+        AsyncClient([NOBODY, one.url, two.url], idempotent=False) as client,
+    ):
+        assert (await client.put("k", "v")).revision == 7
+        assert len(one.requests) == 1
+        await client.put("k", "v")  # the one that answered stays the one that is asked
+        assert len(one.requests) == 1
+
+
+@in_connected_time
+async def test_a_refusal_that_is_the_same_anywhere_is_raised_as_its_class() -> None:
+    refused = problem(412, "condition_failed", mod_revision=5)
+    async with Stub([refused]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
+        with pytest.raises(ConditionFailed, match="it is condition_failed") as caught:
+            await client.put("k", "v", if_revision=4)
+        assert caught.value.extra == {"mod_revision": 5}
+        assert caught.value.outcome == Outcome.NOT_APPLIED
+        assert one.requests[0].query["if_revision"] == "4"
+        assert not two.requests
+
+
+@in_connected_time
+async def test_an_unknown_code_keeps_its_status_and_code() -> None:
+    async with Stub([problem(418, "teapot")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match="it is teapot") as caught:
+            await client.get("k")
+        assert (caught.value.status, caught.value.code) == (418, "teapot")
+        assert RaftkvError.status == 500  # the class is as it was
+
+
+@pytest.mark.parametrize(
+    ("steps", "outcome"),
+    [
+        ([problem(503, "no_quorum")], Outcome.NOT_APPLIED),
+        (
+            [LOST, problem(503, "no_quorum")],
+            Outcome.UNKNOWN,
+        ),  # what the last one says is of its attempt
+    ],
+)
+@in_connected_time
+async def test_when_the_time_is_up_any_attempt_that_is_open_counts(
+    steps: list[Answer | str], outcome: Outcome
+) -> None:
+    async with Stub(list(steps)) as node, AsyncClient(node.url, timeout=0.3) as client:
+        with pytest.raises(RaftkvError) as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == outcome
+        assert len(node.requests) > 1
+
+
+@in_connected_time
+async def test_reads_that_fail_are_never_of_unknown_outcome_for_their_caller() -> None:
+    async with (
+        Stub([LOST, problem(503, "no_quorum")]) as node,
+        AsyncClient(node.url, timeout=0.3) as client,
+    ):
+        with pytest.raises(NoQuorum) as caught:
+            await client.get("k")
+        assert caught.value.outcome == Outcome.NOT_APPLIED
+
+
+@in_connected_time
+@pytest.mark.parametrize(
+    "error",
+    [
+        (507, "quota_exceeded"),
+        (507, "disk_full"),
+        (429, "too_many_idempotency_keys"),
+        (429, "too_many_logins"),
+        (400, "cross_shard"),  # the store was sharded in between
+        (500, "internal"),
+    ],
+)
+async def test_an_error_from_before_the_log_does_not_say_what_became_of_an_earlier_attempt(
+    error: tuple[int, str],
+) -> None:
+    async with Stub([LOST, problem(*error)]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match=error[1]) as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == Outcome.UNKNOWN
+
+
+async def test_a_watch_survives_any_number_of_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They are made in an outage of ten minutes."""
+    monkeypatch.setattr("raftkv.client.http.retries._PAUSES_S", (0.0,))
+    attempts = 0
+
+    async def attempt(_: Attempt) -> str | RaftkvError:
+        nonlocal attempts
+        attempts += 1
+        return "done" if attempts > 2_500 else Unreachable("no answer")
+
+    async with AsyncClient("http://127.0.0.1:1,http://127.0.0.1:2", learn=False) as client:
+        request = Request("GET", "/v1/watch", wait_s=float("inf"))
+        assert await client._caller.first_success(request, 10.0, attempt) == "done"
+
+
+async def test_too_many_leases_are_reported_at_once() -> None:
+    """The result is recorded for the idempotency key: a retry would only get it again."""
+    async with Stub([problem(429, "too_many_leases")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match="too_many_leases"):
+            await client.put("k", "v", ttl=5)
+        assert len(node.requests) == 1
+
+
+@in_connected_time
+async def test_a_node_that_hangs_leaves_time_for_the_next() -> None:
+    async with (
+        Stub([HANGS]) as one,
+        Stub([PUT]) as two,
+        AsyncClient([one.url, two.url], timeout=2.0) as client,
+    ):
+        assert (await client.put("k", "v")).revision == 7
+        told_ms = [int(node.requests[0].query["timeout"].removesuffix("ms")) for node in (one, two)]
+        assert told_ms == [800, 400]  # of half of what is left, with time for the response
+
+
+@in_connected_time
+async def test_members_that_were_not_given_are_learned_and_asked() -> None:
+    async with Stub([PUT]) as one, Stub([PUT]) as two, AsyncClient(one.url, timeout=5.0) as client:
+        one.members = [one.url, two.url]
+        await client.put("k", "v")
+        await until(lambda: len(client.endpoints) == 2)
+        await one.close()
+        await client.put("k", "v")
+        assert len(two.requests) == 1
+
+
+@in_connected_time
+async def test_members_are_not_asked_where_only_those_given_may_be() -> None:
+    async with (
+        Stub([PUT]) as one,
+        Stub([PUT]) as two,
+        AsyncClient(one.url, timeout=0.3, learn=False) as client,
+    ):
+        one.members = [one.url, two.url]
+        await client.put("k", "v")
+        await one.close()
+        with pytest.raises(Unreachable):
+            await client.put("k", "v")
+        assert client.endpoints == (one.url,)
+
+
+@in_connected_time
+async def test_who_is_no_node_is_said_to_be_none() -> None:
+    html = Answer({}, 200, "text/html")
+    async with Stub([html]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(BadAnswer, match="may not be from a raftkv node"):
+            await client.put("k", "v")
+    async with Stub([Answer({}, 500, "text/html")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match="client port of a raftkv node") as caught:
+            await client.get("k")
+        assert caught.value.code == "bad_answer"
+
+
+@in_connected_time
+async def test_a_closed_client_says_so() -> None:
+    client = AsyncClient(NOBODY)
+    await client.close()
+    await client.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        await client.get("k")
+
+
+@pytest.mark.parametrize("text", ["", "ftp://x", "http://x/v1", "http://", "http://x:port"])
+def test_what_is_no_endpoint_is_refused(text: str) -> None:
+    with pytest.raises(ValueError, match="endpoint"):
+        AsyncClient(text)
+
+
+@pytest.mark.parametrize("dead_first", [True, False])
+@in_connected_time
+async def test_a_node_that_says_why_is_heard_though_others_do_not_answer_at_all(dead_first: bool) -> None:
+    async with Stub([problem(503, "no_quorum")]) as one:
+        endpoints = [NOBODY, one.url] if dead_first else [one.url, NOBODY]
+        async with AsyncClient(endpoints, timeout=1.0) as client:
+            with pytest.raises(NoQuorum):
+                await client.get("k")
+
+
+def test_a_client_that_is_pickled_or_copied_is_a_new_one_with_the_same_settings() -> None:
+    for kind in (AsyncClient, Client):
+        client = kind(NOBODY, timeout=3.0, idempotent=False)
+        for other in (pickle.loads(pickle.dumps(client)), copy.copy(client)):
+            assert type(other) is kind
+            assert repr(other) == repr(client) == f"{kind.__name__}('{NOBODY}')"
+            assert other.__reduce__()[0].keywords == client.__reduce__()[0].keywords
+
+
+async def test_a_timeout_is_above_zero() -> None:
+    async with AsyncClient(NOBODY) as client:
+        for timeout in (0, -1.0):
+            with pytest.raises(ValueError, match="above zero" if timeout == 0 else "not a duration"):
+                await client.get("k", timeout=timeout)
+
+
+async def test_wrong_endpoints_are_reported_soon_and_all_of_them() -> None:
+    endpoints = [NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"]
+    caller = AsyncClient(endpoints, timeout=60.0)._caller
+    began_s = asyncio.get_running_loop().time()
+    for ask in (caller.call(Request("GET", "/v1/kv/k")), anext(follow(caller, "/v1/watch"))):
+        with pytest.raises(Unreachable) as caught:
+            await ask
+        assert caught.value.outcome == Outcome.NOT_APPLIED
+        for reason in (
+            f"{NOBODY}, http://127.0.0.1:2 (connection refused)",
+            "invalid:8001 (",
+        ):
+            assert reason in str(caught.value)
+    assert asyncio.get_running_loop().time() - began_s < 30
+    await caller.close()
+
+
+@in_connected_time
+async def test_a_cluster_that_has_answered_may_be_down_for_a_while() -> None:
+    async with Stub([PUT]) as node, AsyncClient(node.url, timeout=5.0, learn=False) as client:
+        await client.put("k", "v")
+        await node.close()
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        with pytest.raises(Unreachable, match="connection refused"):
+            await client.get("k")
+        assert loop.time() - began_s > 4
+
+
+@in_connected_time
+async def test_ready_waits_for_a_cluster_that_is_starting() -> None:
+    async with AsyncClient(NOBODY) as client:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        with pytest.raises(Unreachable):
+            await client.ready(timeout=5.0)
+        assert loop.time() - began_s > 4
+
+
+@in_connected_time
+async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
+    """So the node can say why, such as that there is no quorum."""
+    async with Stub([Answer({})]) as node, AsyncClient(node.url, timeout=4) as client:
+        assert [piece async for piece in client.backup()] == [b"{}"]
+        assert 0 < int(node.requests[0].query["timeout"].removesuffix("ms")) < 4000
+
+
+@in_connected_time
+async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
+    reasons = []
+
+    async def reject(_: Exchanges, request: Request, url: str, timeout_s: float, __: Attempt) -> NoReturn:
+        await advance(1000 * min(timeout_s, 0.5))
+        reasons.append("certificate rejected" if timeout_s > 0.5 else "no connection in time")
+        raise NotSent(reasons[-1])
+
+    monkeypatch.setattr(Exchanges, "exchange", reject)
+    async with AsyncClient(NOBODY, timeout=2, learn=False) as client:
+        with pytest.raises(Unreachable, match="certificate rejected"):
+            await client.get("k")
+    assert reasons[-1] == "no connection in time"
+
+
+@in_connected_time
+async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its response would come too late, and the outcome would be unknown."""
+
+    async def reject(self: Caller, attempt: Attempt) -> RaftkvError:
+        await advance(1000 * min(attempt.limit_s, 0.02))
+        return (
+            NoQuorum("no leader") if attempt.limit_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
+        )
+
+    monkeypatch.setattr(Caller, "_try", reject)
+    async with AsyncClient(NOBODY, learn=False) as client:
+        with pytest.raises(NoQuorum) as caught:
+            await client.put("k", "v", timeout=0.42)  # the fourth attempt would begin after 0.41 s
+    assert caught.value.outcome == Outcome.NOT_APPLIED
+
+
+@in_connected_time
+async def test_a_write_with_a_short_timeout_still_tries_the_next_node() -> None:
+    async with Stub([PUT]) as node, AsyncClient([NOBODY, node.url], timeout=0.2) as client:
+        assert (await client.put("k", "v")).revision == 7
+
+
+@in_connected_time
+@pytest.mark.parametrize("denied", [(401, "unauthenticated"), (403, "permission_denied")])
+async def test_credentials_may_be_revoked_after_an_earlier_attempt(denied: tuple[int, str]) -> None:
+    async with Stub([LOST, problem(*denied)]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match=denied[1]) as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == Outcome.UNKNOWN

@@ -1,0 +1,387 @@
+"""The HTTP client: requests, responses, and which connections it reuses."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+import sys
+import threading
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager, closing, suppress
+
+import pytest
+
+from raftkv.client.http.aiohttp_transport import AiohttpTransport
+from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.transport import Absent, NoReply, NotSent
+from raftkv.client.requests import Request
+from raftkv.client.runtime.event_loop import EventLoopRuntime
+from raftkv.client.sync.runner import Runner
+from raftkv.errors import BadRequest
+from tests.support.certificates import node_files
+from tests.support.virtual_time import settle
+
+GET = Request("GET", "/v1/kv/k", (("prefix", b"\xff/"),), {"X": "y"})
+CHUNKED = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n"
+DEADLINE_S = 30.0
+SHORT_S = 1.0  # a timeout that must expire, but only after the connection is made
+
+
+@asynccontextmanager
+async def server(
+    *pieces: bytes, reads: bool = True, hangs: bool = False
+) -> AsyncGenerator[tuple[str, list[bytes]]]:
+    """Its URL, and the heads that it has read. It sends ``pieces``, then closes, unless it ``hangs``."""
+    heads: list[bytes] = []
+    ended, served = asyncio.Event(), list[asyncio.Task[None]]()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if (task := asyncio.current_task()) is not None:
+            served.append(task)
+        with suppress(asyncio.IncompleteReadError):
+            if reads:
+                heads.append(await reader.readuntil(b"\r\n\r\n"))
+            for piece in pieces:
+                writer.write(piece)
+                await writer.drain()
+                await asyncio.sleep(0)
+            if hangs:
+                await ended.wait()
+        writer.close()
+        with suppress(OSError):
+            await writer.wait_closed()
+
+    listening = await asyncio.start_server(serve, "127.0.0.1", 0)
+    try:
+        yield f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", heads
+    finally:
+        ended.set()
+        await settle()  # asyncio leaks a connection that it accepts just before the server closes
+        listening.close()
+        await asyncio.gather(*served, return_exceptions=True)
+
+
+Exchange = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
+
+
+def on_aiohttp() -> Exchanges:
+    return Exchanges(EventLoopRuntime(), AiohttpTransport(), ssl.create_default_context)
+
+
+async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
+    connections = on_aiohttp()
+    try:
+        return await connections.exchange(request, url, timeout_s)
+    finally:
+        await connections.close()
+
+
+async def blocking(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
+    with closing(Runner()) as runner:
+        exchanges = Exchanges(runner.runtime, runner.transport, ssl.create_default_context)
+        return await asyncio.to_thread(runner.run, exchanges.exchange(request, url, timeout_s))
+
+
+@pytest.fixture(params=[with_asyncio, blocking])
+def exchange(request: pytest.FixtureRequest) -> Exchange:
+    chosen: Exchange = request.param
+    return chosen
+
+
+@pytest.mark.parametrize(
+    ("pieces", "body"),
+    [
+        ((b"HTTP/1.1 200 OK\r\ncontent-LENGTH: 5\r\n\r\nhel", b"lo"), b"hello"),
+        ((b"HTTP/1.1 100 Continue\r\n\r\nHTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n",), b""),
+        ((b"HTTP/1.0 200 OK\r\n\r\nall ", b"until the end"), b"all until the end"),
+        ((b"HTTP/1.1 304 Not Modified\r\nContent-Length: 5\r\n\r\n",), b""),
+        ((CHUNKED + b"4\r\nab", b"cd\r\n1;x=y\r\ne\r\n0\r\n\r\n"), b"abcde"),
+    ],
+    ids=["length", "continue", "until closed", "304", "chunked"],
+)
+async def test_responses(exchange: Exchange, pieces: tuple[bytes, ...], body: bytes) -> None:
+    async with server(*pieces) as (url, heads):
+        status, headers, found = await exchange(GET, url, DEADLINE_S)
+        assert (status in (200, 304), found) == (True, body)
+        assert all(name.islower() for name in headers)
+        host = url.removeprefix("http://").encode()
+        assert heads == [b"GET /v1/kv/k?prefix=%FF%2F HTTP/1.1\r\nHost: " + host + b"\r\nX: y\r\n\r\n"]
+
+
+@pytest.mark.parametrize(
+    ("pieces", "reason"),
+    [
+        ((), "closed without a response"),
+        ((b"SSH-2.0-OpenSSH\r\n",), "not HTTP"),
+        ((b"SSH-2.0-OpenSSH\r\n\r\n",), "not HTTP"),
+        ((b"x" * 100_000,), "not HTTP"),
+        ((b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nhel",), "in the middle of the response"),
+        ((CHUNKED + b"5\r\nhel",), "in the middle"),
+        ((CHUNKED + b"3\r\nhel\r\n",), "in the middle"),
+    ],
+    ids=str,
+)
+async def test_what_is_no_complete_response(
+    exchange: Exchange, pieces: tuple[bytes, ...], reason: str
+) -> None:
+    async with server(*pieces) as (url, _):
+        with pytest.raises(NoReply, match=reason):
+            await exchange(GET, url, DEADLINE_S)
+
+
+async def test_a_node_that_hangs(exchange: Exchange) -> None:
+    head = b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\n"
+    for pieces in ((), (head,)):
+        async with server(*pieces, hangs=True) as (url, _):
+            with pytest.raises(NoReply, match="no response in time"):
+                await exchange(GET, url, SHORT_S)
+    async with server(head, hangs=True) as (url, _):
+        connections = on_aiohttp()
+        response = await connections.open(GET, url, head_s=DEADLINE_S, stall_s=0.05)
+        with closing(response), pytest.raises(NoReply, match=r"sent nothing for 0\.05 s"):
+            await response.read()
+
+
+async def test_a_large_body_may_be_rejected_before_it_is_read(exchange: Exchange) -> None:
+    rejected = b"HTTP/1.1 413 Content Too Large\r\nContent-Length: 2\r\n\r\nno"
+    async with server(rejected, reads=False) as (url, _):
+        put = Request("PUT", "/v1/kv/k", body=b"x" * (32 << 20))
+        assert (await exchange(put, url, DEADLINE_S))[::2] == (413, b"no")
+
+
+async def test_a_large_body_is_sent_completely(exchange: Exchange) -> None:
+    body = bytes(range(256)) * (32 << 10)
+
+    async def echo(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            writer.write(b"HTTP/1.0 200 OK\r\n\r\n" + await reader.readexactly(len(body)))
+
+    async with await asyncio.start_server(echo, "127.0.0.1", 0) as listening:
+        url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+        assert (await exchange(Request("PUT", "/", body=body), url, DEADLINE_S))[2] == body
+
+
+@pytest.mark.slow
+async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None:
+    async def endless(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(OSError):
+            while True:
+                writer.write(b"HTTP/1.1 100 Continue\r\n\r\n")
+                await writer.drain()
+                await asyncio.sleep(0)
+        ended.set()
+
+    ended = asyncio.Event()
+    async with await asyncio.start_server(endless, "127.0.0.1", 0) as listening:
+        with pytest.raises(NoReply, match="no response in time"):
+            await exchange(GET, f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}", SHORT_S)
+        await asyncio.wait_for(ended.wait(), DEADLINE_S)
+
+
+async def test_a_connection_that_is_made_too_late() -> None:
+    with (
+        socket.create_server(("127.0.0.1", 0)) as listening,
+        pytest.raises(NotSent, match="no connection in time"),
+    ):
+        await blocking(GET, f"http://127.0.0.1:{listening.getsockname()[1]}", 1e-9)
+
+
+async def test_a_request_is_sent_once_and_directly(
+    exchange: Exchange, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The libraries would repeat it, follow a redirect, or use a proxy for this machine."""
+    monkeypatch.setenv("http_proxy", "http://127.0.0.1:1")
+    put = Request("PUT", "/v1/kv/k")
+    async with server() as (url, heads):
+        with pytest.raises(NoReply):
+            await exchange(put, url, DEADLINE_S)
+        assert len(heads) == 1
+    async with server(b"HTTP/1.1 307 Moved\r\nLocation: /x\r\nContent-Length: 0\r\n\r\n") as (url, heads):
+        assert ((await exchange(put, url, DEADLINE_S))[0], len(heads)) == (307, 1)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems may refuse the connection")
+async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
+    """Linux ignores new connections while the listener's queue is full."""
+    with socket.create_server(("127.0.0.1", 0), backlog=0) as listening:
+        host, port = listening.getsockname()
+        with socket.create_connection((host, port)), pytest.raises(NotSent) as caught:
+            await exchange(GET, f"http://{host}:{port}", 0.2)
+    assert (type(caught.value), str(caught.value)) == (NotSent, "no connection in time")
+
+
+def test_connecting_ends_with_the_call() -> None:
+    """Otherwise, each call to a node that hangs would leave a thread and a socket behind for a long time."""
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        with pytest.raises(NotSent, match="no connection in time"):
+            asyncio.run(blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))
+        listening.setblocking(False)
+        with suppress(BlockingIOError):
+            while True:
+                with listening.accept()[0] as accepted:
+                    accepted.settimeout(DEADLINE_S)
+                    while accepted.recv(4096):  # the client's part of the handshake, and then its end
+                        pass
+
+
+async def test_closing_does_not_wait_for_the_node_to_end_tls() -> None:
+    """The event loop may end right afterwards, and then nothing would close the socket."""
+    files, tls = node_files(), ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    tls.load_cert_chain(files.certificate, files.key)
+    exchanges = Exchanges(
+        EventLoopRuntime(), AiohttpTransport(), lambda: ssl.create_default_context(cafile=files.ca)
+    )
+
+    def begin_stream() -> socket.socket:
+        with tls.wrap_socket(listening.accept()[0], server_side=True) as accepted:
+            accepted.recv(4096)
+            accepted.sendall(CHUNKED)
+            return socket.socket(fileno=accepted.detach())
+
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        url = f"https://127.0.0.1:{listening.getsockname()[1]}"
+        accepted, response = await asyncio.gather(
+            asyncio.to_thread(begin_stream), exchanges.open(GET, url, head_s=DEADLINE_S)
+        )
+    response.close()
+    await exchanges.close()
+    with accepted:
+        accepted.settimeout(DEADLINE_S)
+        while accepted.recv(4096):  # NB: this blocks the event loop
+            pass
+
+
+async def test_host_names(exchange: Exchange, monkeypatch: pytest.MonkeyPatch) -> None:
+    ended = threading.Event()
+
+    def look_up(host: str | bytes, *_: object, **__: object) -> list[object]:
+        if host in ("slow", b"slow"):
+            ended.wait(DEADLINE_S)
+        if host not in ("two", b"two"):
+            raise socket.gaierror(socket.EAI_NONAME, "not known")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port)) for port in (1, 2)]
+
+    monkeypatch.setattr(socket, "getaddrinfo", look_up)
+    with pytest.raises(Absent, match="unknown host name"):
+        await exchange(GET, "http://unknown", DEADLINE_S)
+    with pytest.raises(Absent, match="connection refused"):
+        await exchange(GET, "http://two", DEADLINE_S)
+    with pytest.raises(NotSent, match="no connection in time"):
+        await exchange(GET, "http://slow", 0.05)
+    ended.set()
+
+
+async def test_no_connection(exchange: Exchange) -> None:
+    with pytest.raises(Absent, match="connection refused"):
+        await exchange(GET, "http://localhost:1", DEADLINE_S)
+    with pytest.raises(NotSent):
+        await exchange(GET, "http://no-such-host.invalid", DEADLINE_S)
+
+
+async def test_a_header_can_not_smuggle_another(exchange: Exchange) -> None:
+    async with server() as (url, _):
+        with pytest.raises(BadRequest, match="control characters"):
+            await exchange(GET._replace(headers={"X": "a\r\nY: b"}), url, DEADLINE_S)
+        with pytest.raises(BadRequest) as error:
+            await exchange(GET._replace(headers={"Authorization": "Bearer secret\n"}), url, DEADLINE_S)
+        assert "secret" not in str(error.value)
+
+
+@pytest.mark.parametrize("trailer", [b"", b"Expires: 0\r\nX: y\r\n"], ids=["none", "trailer"])
+async def test_the_next_response_begins_after_a_chunked_one(trailer: bytes) -> None:
+    connected = 0
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        nonlocal connected
+        connected += 1
+        with closing(writer), suppress(asyncio.IncompleteReadError):
+            while await reader.readuntil(b"\r\n\r\n"):
+                writer.write(CHUNKED + b"2\r\nab\r\n0\r\n" + trailer + b"\r\n")
+
+    listening = await asyncio.start_server(serve, "127.0.0.1", 0)
+    url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+    connections = on_aiohttp()
+    for _ in range(3):
+        assert (await connections.exchange(GET, url, DEADLINE_S))[2] == b"ab"
+    assert connected == 1
+    await connections.close()
+    listening.close()
+
+
+async def test_repeatable_requests_reuse_a_connection() -> None:
+    """... unless the node has closed it, or is about to."""
+    served = list[int]()  # number of requests on each connection
+    ended = list[asyncio.Event]()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        number = len(served)
+        served.append(0)
+        ended.append(asyncio.Event())
+        with suppress(asyncio.IncompleteReadError, OSError):
+            while b"close" not in await reader.readuntil(b"\r\n\r\n"):
+                served[number] += 1
+                if served[number] == 3:
+                    break  # as a node that stops: without a response
+                last = b"Connection: close\r\n" if number == 1 else b""
+                writer.write(b"HTTP/1.1 200 OK\r\n" + last + b"Content-Length: 2\r\n\r\nok")
+            else:
+                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+        writer.close()
+        with suppress(OSError):
+            await writer.wait_closed()
+        ended[number].set()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:
+        url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+        connections = on_aiohttp()
+        for expected in ([1], [2], [3, 1], [3, 1, 1]):
+            assert (await connections.exchange(GET, url, DEADLINE_S))[::2] == (200, b"ok")
+            assert served == expected
+        once = GET._replace(repeatable=False)
+        assert (await connections.exchange(once, url, DEADLINE_S))[::2] == (200, b"ok")
+        assert served == [3, 1, 1, 0]
+        both = (connections.exchange(GET, url, DEADLINE_S) for _ in range(2))
+        assert [reply[2] for reply in await asyncio.gather(*both)] == [b"ok", b"ok"]
+        assert served == [3, 1, 2, 0, 1]
+        await connections.close()
+        await asyncio.gather(*(each.wait() for each in ended))
+
+
+async def test_an_idle_connection_is_closed_when_the_node_closes_it() -> None:
+    closed = asyncio.Event()
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok")
+        writer.write_eof()
+        with suppress(OSError):
+            assert await reader.read() == b""
+        writer.close()
+        closed.set()
+
+    async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:
+        connections = on_aiohttp()
+        url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+        assert (await connections.exchange(GET, url, DEADLINE_S))[2] == b"ok"
+        await asyncio.wait_for(closed.wait(), DEADLINE_S)
+
+
+@pytest.mark.parametrize(("method", "error"), [("PUT", NoReply), ("GET", NotSent)])
+async def test_a_node_that_dies_on_a_reused_connection(method: str, error: type[Exception]) -> None:
+    """It may have applied the write, although the next connection is refused."""
+
+    async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        listening.close()
+        await reader.readuntil(b"\r\n\r\n")
+        writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
+        await reader.readuntil(b"\r\n\r\n")
+        writer.close()
+
+    listening, connections = await asyncio.start_server(answer_once, "127.0.0.1", 0), on_aiohttp()
+    url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
+    await connections.exchange(GET, url, DEADLINE_S)
+    with pytest.raises(error):
+        await connections.exchange(GET._replace(method=method), url, DEADLINE_S)
+    await connections.close()

@@ -1,0 +1,149 @@
+"""Clients of a store with several groups of nodes send each request to the group that has its key."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, Get, Put, Value
+from raftkv.kv.store.ring import SHARDS, shard_of
+from tests.support.client.stub import DEADLINE_S, Answer, Stub
+from tests.support.virtual_time import in_connected_time
+
+KEY = "{tag}/key"
+FIRST_LEASE = 1024
+LEASE = FIRST_LEASE + shard_of(KEY.encode())
+NOBODY = "http://127.0.0.1:1"  # nobody listens there
+ITEM = {"key": KEY, "value": "v", "create_revision": 1, "mod_revision": 1, "version": 1, "created": False}
+OTHERS = {"revision": 1, "items": [], "lease": 1, "ttl_ms": 1, "leases": [], "succeeded": True, "results": []}
+FOUND = Answer({**ITEM, **OTHERS, "waiters": 0})
+FORWARDED = Answer(FOUND.document, headers={"Raftkv-Forwarded": "the other group"})
+
+
+def give(owner: Stub, nodes: Sequence[Stub], urls: Sequence[str] = ()) -> None:
+    """``owner`` gets the shard of KEY, and the first node has all others. ``urls``: of the nodes."""
+    named = dict(zip(map(id, nodes), urls or [node.url for node in nodes], strict=True))
+    mine = shard_of(KEY.encode())
+    for node in nodes:
+        node.members = [node.url]
+        node.shards = {
+            "first_lease": FIRST_LEASE,
+            "groups": [{"name": name, "urls": [url]} for name, url in named.items()],
+            "shards": [{"group": id(owner if shard == mine else nodes[0])} for shard in range(SHARDS)],
+        }
+        node.script = [FOUND if node is owner else FORWARDED]
+
+
+@asynccontextmanager
+async def store() -> AsyncIterator[tuple[Stub, Stub, AsyncClient]]:
+    """Two groups of one node each, and a client that was given the first. The second one owns KEY."""
+    async with Stub() as one, Stub() as two, AsyncClient(one.url) as client:
+        give(two, [one, two])
+        yield one, two, client
+
+
+async def pause(seconds: float) -> None:
+    await asyncio.sleep(seconds)
+
+
+async def until_asked(node: Stub, client: AsyncClient) -> None:
+    """Read KEY until ``node`` is asked."""
+    node.requests.clear()
+    async with asyncio.timeout(DEADLINE_S):
+        while not node.requests:
+            await client.get(KEY)
+            await pause(1)
+
+
+@in_connected_time
+async def test_after_a_forwarded_request_the_owner_is_asked() -> None:
+    async with store() as (one, two, client):
+        await until_asked(two, client)
+        one.requests.clear()
+        await client.get(KEY)
+        await client.get("another")
+        assert [request.path for request in one.requests] == ["/v1/kv/another"]
+
+
+@in_connected_time
+async def test_the_leader_of_the_owner_is_asked() -> None:
+    async with Stub([FOUND]) as leader, store() as (one, two, client):
+        two.members, two.leader = [two.url, leader.url], leader.url
+        await until_asked(leader, client)
+        assert not two.requests
+        assert len(one.requests) == 1
+
+
+@in_connected_time
+async def test_when_the_shard_moves_the_client_follows() -> None:
+    async with store() as (one, two, client):
+        await until_asked(two, client)
+        give(one, [one, two])
+        await until_asked(one, client)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda client: client.put(KEY, "v"),
+        lambda client: client.page(prefix="{tag}/"),
+        lambda client: client.txn().when(Value(KEY) == "v").then(Put(KEY, "w")).otherwise(Get(KEY)).commit(),
+        lambda client: client.grant(10, key=KEY),
+        lambda client: client.keep_alive(LEASE),
+        lambda client: client.lock_info(KEY),
+    ],
+)
+@in_connected_time
+async def test_all_requests_for_one_shard_go_to_its_owner(
+    call: Callable[[AsyncClient], Awaitable[Any]],
+) -> None:
+    async with store() as (one, two, client):
+        await until_asked(two, client)
+        one.requests.clear()
+        await call(client)
+        assert not one.requests
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda client: client.page(prefix="ta"),
+        lambda client: client.keep_alive(LEASE - FIRST_LEASE),  # older than the shards
+        lambda client: client.leases(),
+    ],
+)
+@in_connected_time
+async def test_others_go_to_the_given_nodes(call: Callable[[AsyncClient], Awaitable[Any]]) -> None:
+    async with store() as (_, two, client):
+        await until_asked(two, client)
+        two.requests.clear()
+        two.script = [Answer({}, 500)]
+        await call(client)
+        assert not two.requests
+
+
+@in_connected_time
+async def test_without_a_way_to_the_owner_any_node_is_asked() -> None:
+    async with store() as (one, two, client):
+        give(two, [one, two], [one.url, NOBODY])
+        for _ in range(3):
+            await client.get(KEY)
+            await pause(10)
+        await until_asked(one, client)
+        give(two, [one, two])
+        await until_asked(two, client)
+        await two.close()
+        await until_asked(one, client)
+
+
+@in_connected_time
+async def test_a_store_with_one_group_is_not_asked_for_a_table() -> None:
+    async with Stub([FOUND]) as node, AsyncClient(node.url) as client:
+        node.members = [node.url]
+        await client.get(KEY)
+        await pause(10)
+        assert node.asked == ["/v1/cluster"]

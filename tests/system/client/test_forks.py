@@ -1,0 +1,557 @@
+"""Clients in other processes: before and after a fork, without asyncio, and under gevent."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from textwrap import dedent
+
+import pytest
+
+from tests.support.api.node import LoopThread, RestNode
+
+pytestmark = pytest.mark.cluster
+
+DEADLINE_S = 60.0
+
+BEGINNING = """
+import asyncio, gc, os, socket, sys, threading, weakref
+import raftkv
+
+URL = sys.argv[1]
+
+def in_child(work):
+    '''What it returns or raises there. The child ends as programs do, so that all in it is freed.'''
+    reader, writer = os.pipe()
+    child = os.fork()
+    if not child:
+        try:
+            said = str(work())
+        except Exception as error:
+            said = f"{type(error).__name__}: {error}"
+        gc.collect()
+        os.write(writer, said.encode())
+        sys.exit(0)
+    os.close(writer)
+    with open(reader) as file:
+        said = file.read()
+    assert os.waitpid(child, 0)[1] == 0, said
+    return said
+"""
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    thread = LoopThread()
+    node = RestNode(thread)
+    url = f"http://127.0.0.1:{node.port}"
+    others = dict.fromkeys(("peer_address", "cluster_id", "leader", "leader_url", "term"))
+    node.service.status_report = {"node": "n1", "url": url, "commit_index": 0, "voters": ["n1"], **others}
+    yield url
+    node.close()
+    thread.close()
+
+
+def run(url: str, program: str, beginning: str = BEGINNING) -> None:
+    """It must end by itself, with nothing to say."""
+    command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", beginning + dedent(program), url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), done.stderr
+
+
+def test_a_client_works_in_the_child_and_the_parent_notices_nothing(url: str) -> None:
+    run(
+        url,
+        """
+        client = raftkv.Client(URL)
+        client.put("k", "1")
+        watch = client.watch("k")
+        assert watch.poll(0.01) is None
+
+        def work():
+            client.put("k", "2")
+            return client.get("k").text, in_child(lambda: client.get("k").text)
+
+        for _ in range(3):
+            assert in_child(work) == "('2', '2')"
+            assert next(watch).item.text == "2"
+        client.put("k", "3")
+        assert next(watch).item.text == "3"
+        """,
+    )
+
+
+def test_the_child_has_none_of_the_parents_connections(url: str) -> None:
+    """Else they would stay open after the parent has closed them."""
+    run(
+        url,
+        """
+        def connections():
+            found = []
+            for file in range(3, 64):
+                try:
+                    with socket.socket(fileno=os.dup(file)) as copy:
+                        found += [copy.getsockname()] if copy.family == socket.AF_INET else []
+                except OSError:
+                    pass
+            return found
+
+        client = raftkv.Client(URL)
+        client.get("k")
+        watch = client.watch("k")
+        assert watch.poll(0.01) is None
+        assert connections()
+        assert in_child(connections) == "[]"
+        """,
+    )
+
+
+def test_one_that_was_not_used_yet_has_no_thread_to_lose(url: str) -> None:
+    run(
+        url,
+        """
+        client = raftkv.Client(URL)
+        lock = client.lock("made before")
+        assert threading.active_count() == 1
+
+        def work():
+            with lock:
+                return client.lock_info("made before").holder.fencing_token == lock.fencing_token
+
+        assert in_child(work) == "True"
+        client.close()
+        assert in_child(lambda: client.get("k")) == "RuntimeError: this client is closed"
+        """,
+    )
+
+
+@pytest.mark.deep
+def test_other_threads_may_be_in_the_middle_of_calls(url: str) -> None:
+    run(
+        url,
+        """
+        client, stop = raftkv.Client(URL), threading.Event()
+
+        def ask():
+            while not stop.is_set():
+                client.get("k")
+
+        threads = [threading.Thread(target=ask) for _ in range(4)]
+        for thread in threads:
+            thread.start()
+        for number in range(10):
+            client.put("n", str(number))
+            assert in_child(lambda: client.get("n").text) == str(number)
+        stop.set()
+        for thread in threads:
+            thread.join()
+        """,
+    )
+
+
+def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
+    run(
+        url,
+        """
+        client = raftkv.Client(URL)
+        lock = client.lock("l", ttl=30)
+        lock.acquire()
+        lease = client.kept_lease(30).__enter__()
+        watch = client.watch(prefix="")
+        watch.poll(0.01)
+        registration = client.register("s", "here:1", ttl=30).__enter__()
+
+        def leave():
+            with watch, registration:
+                pass
+
+        assert in_child(lambda: (lock.lost, lease.lost, registration.listed)) == "(True, True, False)"
+        for work, kind in [
+            (lock.check, "LockLost"),
+            (lock.acquire, "LockLost"),
+            (lock.release, "LockLost"),
+            (lambda: lock.fencing_token, "LockLost"),
+            (lambda: lock.__exit__(None, None, None), "LockLost"),
+            (lease.check, "LeaseLost"),
+            (lambda: next(watch), "RuntimeError"),
+        ]:
+            said = in_child(work)
+            assert said.startswith(f"{kind}: this "), said
+            assert f"belongs to process {os.getpid()}, the parent of this one" in said, said
+        assert in_child(lambda: lock.__exit__(None, ZeroDivisionError(), None)) == "None"
+        assert in_child(watch.close) == "None"
+
+        def forget():
+            face = weakref.ref(lock)
+            for name in ("lock", "lease", "watch", "registration", "client"):
+                del globals()[name]
+            gc.collect()
+            return face() is None
+
+        assert in_child(forget) == "True"
+        said = in_child(lambda: client.lock("l", wait=0).acquire())
+        assert said.startswith("LockHeld: the lock 'l' is held by '"), said
+        assert f"'process {os.getpid()} on " in said, said
+        lock.check()
+        lease.check()
+        assert registration.listed
+        client.put("k", "v")
+        assert next(watch).key == "k"
+        assert client.lock_info("l").holder.fencing_token == lock.fencing_token
+        lock.release()
+        """,
+    )
+
+
+def test_a_view_starts_again_in_the_child(url: str) -> None:
+    run(
+        url,
+        """
+        import queue
+        client = raftkv.Client(URL)
+        used, unused, seen = client.view("fork/"), client.view("fork/"), queue.SimpleQueue()
+        client.view("fork/").on_change(lambda items: seen.put((os.getpid(), len(items))))
+        assert len(used) == 0
+
+        def work():
+            client.put("fork/a", "1")
+            assert len(used) == len(unused) == 1
+            used.wait_for(client.put("fork/b", "2").revision)
+            while seen.get() != (os.getpid(), 2):
+                pass
+            used.close()
+            return sorted(used)
+
+        assert in_child(work) == "['fork/a', 'fork/b']"
+        used.wait_for(client.put("fork/c", "3").revision)
+
+        def during_an_outage():
+            async def fail(**_):
+                raise raftkv.NoQuorum("down")
+
+            client._client.page = fail
+            return len(used), used.is_current
+
+        assert in_child(during_an_outage) == "(3, False)"
+        """,
+    )
+
+
+def test_an_async_client_goes_on_with_the_next_loop(url: str) -> None:
+    run(
+        url,
+        """
+        client = raftkv.AsyncClient(URL)
+
+        async def put(value):
+            await client.put("k", value)
+            return (await client.get("k")).text
+
+        assert asyncio.run(put("1")) == "1"
+        assert asyncio.run(put("2")) == "2"
+
+        async def put_and_close(value):
+            async with client:
+                return await put(value)
+
+        assert in_child(lambda: asyncio.run(put_and_close("3"))) == "3"
+        assert asyncio.run(put("4")) == "4"
+
+        async def twice():
+            await client.get("k")
+            return await asyncio.to_thread(asyncio.run, put("5"))
+
+        try:
+            asyncio.run(twice())
+        except RuntimeError as error:
+            assert "in use on another event loop" in str(error)
+        else:
+            raise AssertionError
+        asyncio.run(client.close())
+        """,
+    )
+
+
+def test_who_waits_in_another_thread_is_told_that_the_client_was_closed(url: str) -> None:
+    run(
+        url,
+        """
+        from concurrent.futures import ThreadPoolExecutor
+
+        client = raftkv.Client(URL)
+        watch = client.watch("k")
+        assert watch.poll(0.01) is None
+        with ThreadPoolExecutor() as threads:
+            waiting = threads.submit(next, watch)
+            while watch._step is None:
+                pass
+            client.close()
+            assert str(waiting.exception()) == "this client was closed in the meantime"
+        """,
+    )
+
+
+def test_a_client_that_nobody_has_any_more_ends_its_thread(url: str) -> None:
+    run(
+        url,
+        """
+        import gc
+        for _ in range(20):
+            raftkv.Client(URL).get("k")
+        gc.collect()
+        for thread in threading.enumerate():
+            if thread is not threading.main_thread():
+                thread.join(30)
+                assert not thread.is_alive()
+        held = raftkv.Client(URL).lock("kept")  # a lock needs its client's thread
+        gc.collect()
+        with held:
+            held.check()
+        raftkv.Client(URL).lock("not released").acquire()  # and the program ends
+        """,
+    )
+
+
+def test_a_client_needs_neither_asyncio_nor_aiohttp(url: str) -> None:
+    program = """
+        import sys, raftkv
+        with raftkv.Client(sys.argv[1]) as client, client.lock("l"), client.view("v/") as view:
+            view.wait_for(client.put("v/k", "1").revision)
+        assert not {"asyncio", "aiohttp"} & set(sys.modules)
+        """
+    run(url, program, beginning="")
+
+
+def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import atexit, sys
+
+        @atexit.register
+        def last():
+            assert not view.is_current
+            client.put("k", "the client still works")
+
+        import raftkv
+
+        client = raftkv.Client(sys.argv[1])
+        view = client.view("")
+        assert view.is_current
+        """
+    run(url, program, beginning="")
+
+
+def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) -> None:
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import sys, raftkv
+
+        with raftkv.Client(sys.argv[1]) as one, raftkv.Client(sys.argv[1]) as two:
+            with one.kept_lease(3) as lease:
+                granted_until = lease.valid_until
+                while lease.valid_until == granted_until:
+                    pass  # no other greenlet can run
+                assert two.lease(lease.id).lease == lease.id
+        """
+    run(url, program, beginning="")
+
+
+def test_gevent_may_patch_a_program_whose_view_has_started(url: str) -> None:
+    """As gunicorn does with --preload: it imports gevent, then the program, and patches each worker later."""
+    program = """
+        from gevent import monkey
+        import queue, sys, raftkv
+
+        states = queue.SimpleQueue()
+        client = raftkv.Client(sys.argv[1])
+        client.view("late/").on_change(states.put)
+        assert states.get(timeout=30) == {}
+        monkey.patch_all(ssl=False)
+        client.put("late/k", "1")
+        assert list(states.get(timeout=30)) == ["late/k"]
+        client.close()
+        """
+    run(url, program, beginning="")
+
+
+def test_a_fork_waits_for_a_callback(url: str) -> None:
+    """Otherwise the child inherits the locks that it holds, such as that of sys.stderr while it logs."""
+    run(
+        url,
+        """
+        client = raftkv.Client(URL)
+        lock, has_lock, is_forking = threading.Lock(), threading.Event(), threading.Event()
+        os.register_at_fork(before=is_forking.set)
+        parent = os.getpid()
+
+        @client.view("busy/").on_change
+        def callback(items):
+            if os.getpid() == parent:
+                with lock:
+                    has_lock.set()
+                    is_forking.wait()
+                    threading.Event().wait(0.05)
+
+        has_lock.wait()
+        assert in_child(lock.locked) == "False"
+        """,
+    )
+
+
+def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
+    run(
+        url,
+        """
+        from raftkv.client import forks
+
+        client, has_begun = raftkv.Client(URL), threading.Event()
+        view = client.view("idle/")
+        limit_s, forks._LONGEST_DELAY_S = forks._LONGEST_DELAY_S, 3600
+        with client.kept_lease(600):
+            view.on_change(lambda _: (has_begun.set(), client.poll("idle/k", since=view.revision, wait=600)))
+            has_begun.wait()
+            os.fork() or os._exit(0)
+        forks._LONGEST_DELAY_S = limit_s
+        has_begun.clear()
+        view.on_change(lambda items: (has_begun.set(), threading.Event().wait()))
+        has_begun.wait()
+        os.fork() or os._exit(0)
+        """,
+    )
+
+
+@pytest.mark.parametrize("owner", ["view._made", "WriteKeys()"])
+def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, owner: str) -> None:
+    """With a lock of gevent, it would wait until the greenlet that has released it yields."""
+    program = f"""
+        from gevent import monkey; monkey.patch_all()
+        import sys, raftkv
+        from raftkv.client.http.idempotency import WriteKeys
+
+        view, steps = raftkv.Client(sys.argv[1]).view("contended/"), []
+        lock = {owner}._lock
+
+        def until(step):
+            while step not in steps:
+                pass
+
+        @view.on_change
+        def take(items):
+            steps.append("begun")
+            until("held")
+            with lock:
+                steps.append("taken")
+
+        until("begun")
+        with lock:
+            steps.append("held")
+            monkey.get_original("time", "sleep")(0.1)  # the thread begins to wait
+        until("taken")
+        """
+    run(url, program, beginning="")
+
+
+def test_under_gevent_a_child_inherits_no_lock_that_a_callback_waits_for(url: str) -> None:
+    """Such as the lock of ``logging``, when gunicorn --preload forks its first worker."""
+    program = """
+        from gevent import monkey; monkey.patch_all()
+        import os, sys, threading, time, raftkv
+
+        parent, lock, begun = os.getpid(), threading.Lock(), []
+
+        def callback(items):
+            if os.getpid() == parent:
+                begun.append(items)
+                with lock:
+                    pass
+
+        time.sleep(0)  # creates the event loop of this thread
+        with lock:
+            raftkv.Client(sys.argv[1]).view("waiting/").on_change(callback)
+            while not begun:
+                pass
+            monkey.get_original("time", "sleep")(0.1)  # the callback begins to wait
+        if not (child := os.fork()):
+            time.sleep(0.1)  # gevent does what was pending
+            os._exit(lock.locked())
+        assert os.waitpid(child, 0)[1] == 0
+        """
+    run(url, program, beginning="")
+
+
+def test_a_socket_stays_open_while_a_thread_waits_for_it(url: str) -> None:
+    """Otherwise gevent's event loop aborts the process."""
+    run(
+        url,
+        """
+        from raftkv.client.http import urllib3_transport
+
+        client, sockets = raftkv.Client(URL), []
+        view = client.view("closed/")
+        view.wait_for(client.put("closed/k", "1").revision)
+        is_waiting, is_closed = threading.Event(), threading.Event()
+
+        def wait_for_read(awaited, timeout):
+            sockets.append(awaited)
+            is_waiting.set()
+            is_closed.wait()
+
+        urllib3_transport.wait_for_read = wait_for_read
+        is_waiting.wait()
+        client.close()
+        assert sockets[0].fileno() >= 0
+        is_closed.set()
+        while sockets[0].fileno() >= 0:
+            pass
+        """,
+    )
+
+
+def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
+    run(
+        url,
+        """
+        from raftkv.client.recipes import spare_leases
+        spare_leases.SOON_S = spare_leases.MAX_TTL_S = 3600
+        client = raftkv.Client(URL)
+
+        def lease():
+            with client.lock("spare", ttl=3600) as lock:
+                return str(lock.lease)
+
+        lease(), lease()
+        assert in_child(lease) != lease()
+        """,
+    )
+
+
+@pytest.mark.parametrize("error", ["TimeoutError", "InterruptedError", "ValueError"])
+def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None:
+    run(
+        url,
+        f"""
+        import signal
+        from raftkv.client.http import urllib3_transport
+        client, other, error = raftkv.Client(URL), raftkv.Client(URL), {error}("from the handler")
+        main, wait = threading.current_thread(), urllib3_transport.wait_for_read
+
+        def handle(*_):
+            raise error
+
+        def wait_and_signal(*arguments):
+            if threading.current_thread() is main and waiter._inner._kept._lease:
+                urllib3_transport.wait_for_read = wait
+                signal.raise_signal(signal.SIGALRM)
+            return wait(*arguments)
+
+        signal.signal(signal.SIGALRM, handle)
+        with other.lock("{error}"):
+            waiter = client.lock("{error}", wait=5)
+            urllib3_transport.wait_for_read = wait_and_signal
+            try:
+                waiter.acquire()
+            except Exception as raised:
+                assert raised is error, repr(raised)
+        """,
+    )

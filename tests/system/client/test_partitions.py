@@ -1,0 +1,375 @@
+"""Partitions with many workers, in virtual time. Each worker has its own node, which can be cut off, over the
+same store.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from math import inf
+from random import Random
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, BadRequest, LeaseLost, Unreachable
+from raftkv.api import RestServer
+from raftkv.client.calls import leases
+from raftkv.client.recipes import partitions
+from raftkv.client.recipes.partitions import AsyncPartitions
+from raftkv.server.os_environment import client_acceptor
+from tests.support.api.node import LIMITS, FakeService
+from tests.support.kv.encoded import encode_tick
+from tests.support.scale import scaled
+from tests.support.virtual_time import advance, in_connected_time
+
+COUNT = 16
+TTL_S = 3.0
+LOOK_MS = 100.0
+DEADLINE_S = 60.0  # virtual
+CLUSTER_TIME = 0.99  # a bit slow, so that rounding ends no lease early
+
+in_quick_time = partial(in_connected_time, quiet_s=0.003)
+
+
+@pytest.fixture(autouse=True)
+def _time_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: 0.0)
+    for module in (leases, partitions):
+        monkeypatch.setattr(module, "time", clock)
+
+
+class Store(FakeService):
+    """Its leases expire as time passes."""
+
+    async def propose(self, command: bytes, deadline: float = inf) -> Any:
+        self.time_ms = int(asyncio.get_running_loop().time() * 1000 * CLUSTER_TIME)
+        return await super().propose(command, deadline)
+
+
+class Worker:
+    """A client, and the node that it uses."""
+
+    def __init__(self, crew: Crew, count: int) -> None:
+        self.gained = 0  # partitions, in total
+        self.can_finish = True  # the work on partitions when it was told that they are lost
+        self.slow_ms = 0.0  # how long it takes to finish the work on lost partitions
+        self.patience_s: float | None = None  # after which it interrupts a step
+        self.stall_s: float | None = None
+        self._crew = crew
+        self._count = count
+        self._port = 0
+        self._client: AsyncClient | None = None
+        self.partitions: AsyncPartitions | None = None
+
+    @property
+    def owned(self) -> dict[int, int]:
+        return {} if self.partitions is None else self.partitions.owned
+
+    @property
+    def url(self) -> str:
+        return f"http://127.0.0.1:{self._port}"
+
+    async def connect(self) -> None:
+        self._server = RestServer(self._crew.store.database, LIMITS)
+        self._acceptor = client_acceptor(self._server, None, self._server.clients.make_room)
+        await self._acceptor.open("127.0.0.1", self._port)
+        self._port = self._acceptor.port
+
+    async def cut_off(self) -> None:
+        await self._acceptor.close()
+        await self._server.close(0.0)
+
+    async def run(self) -> None:
+        """Until it is cancelled."""
+        while True:
+            with suppress(Unreachable):  # when it joined
+                await self._work()
+
+    async def _work(self) -> None:
+        async with AsyncClient(self.url, learn=False, timeout=1) as client:
+            self.partitions = client.partitions(
+                "jobs", self._count, ttl=TTL_S, value=self.url, stall_timeout=self.stall_s
+            )
+            async with self.partitions:
+                while True:
+                    change = None
+                    with suppress(TimeoutError):  # an interrupted step loses nothing
+                        async with asyncio.timeout(self.patience_s):
+                            change = await self.partitions.changed()
+                    if change is not None:
+                        self.gained += len(change.gained)
+                        self.can_finish = change.lost <= self.owned.keys()
+                        self._crew.look()
+                        await advance(self.slow_ms if change.lost else 0)
+
+
+class Crew:
+    """All workers. At any time, each partition has at most one owner, and its tokens never decrease."""
+
+    def __init__(self) -> None:
+        self.store = Store()
+        self.tasks: dict[Worker, asyncio.Task[None]] = {}
+        self.violations: list[str] = []
+        self._tokens: Counter[int] = Counter()  # the highest of each partition
+
+    @asynccontextmanager
+    async def client(self) -> AsyncIterator[AsyncClient]:
+        """Of another process."""
+        other = Worker(self, COUNT)
+        await other.connect()
+        async with AsyncClient(other.url, learn=False) as client:
+            yield client
+        await other.cut_off()
+
+    async def join(self, count: int = COUNT) -> Worker:
+        worker = Worker(self, count)
+        await worker.connect()
+        self.tasks[worker] = asyncio.create_task(worker.run())
+        return worker
+
+    async def leave(self, worker: Worker) -> None:
+        task = self.tasks.pop(worker)
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+        await worker.cut_off()
+
+    async def kill(self, worker: Worker) -> None:
+        """It releases nothing."""
+        await worker.cut_off()
+        await self.leave(worker)
+
+    def look(self) -> None:
+        owned = [each for worker in self.tasks for each in worker.owned.items()]
+        if len(dict(owned)) < len(owned):
+            self.violations.append(f"a partition has two owners: {sorted(owned)}")
+        for partition, token in owned:
+            if token < self._tokens[partition]:
+                self.violations.append(f"the token of {partition} has decreased to {token}")
+            self._tokens[partition] = token
+
+    async def until(self, condition: Callable[[], bool]) -> None:
+        async with asyncio.timeout(DEADLINE_S):
+            while not condition():
+                await advance(LOOK_MS)
+
+    def is_even(self) -> bool:
+        """Whether each partition has an owner, and the shares of all workers are equal."""
+        shares = [len(worker.owned) for worker in self.tasks]
+        return sum(shares) == COUNT and max(shares) - min(shares) <= 1
+
+    async def watch(self) -> None:
+        while True:
+            await advance(LOOK_MS)
+            if self.store.machine.due_ms <= asyncio.get_running_loop().time() * 1000 * CLUSTER_TIME:
+                await self.store.propose(encode_tick())
+            self.look()
+
+
+@asynccontextmanager
+async def working(workers: int) -> AsyncIterator[Crew]:
+    """A crew that has divided the partitions."""
+    crew = Crew()
+    watching = asyncio.create_task(crew.watch())
+    try:
+        for _ in range(workers):
+            await crew.join()
+        await crew.until(lambda: not workers or crew.is_even())
+        yield crew
+    finally:
+        for worker in [*crew.tasks]:
+            await crew.leave(worker)
+        watching.cancel()
+        await asyncio.gather(watching, return_exceptions=True)
+        assert crew.violations == []
+
+
+def gained(crew: Crew) -> int:
+    return sum(worker.gained for worker in crew.tasks)
+
+
+@in_quick_time
+async def test_few_partitions_move_when_a_worker_joins_leaves_or_dies() -> None:
+    async with working(4) as crew:
+        before = gained(crew)
+        new = await crew.join()
+        await crew.until(crew.is_even)
+        assert gained(crew) - before == 3
+        await crew.leave(new)
+        await crew.until(crew.is_even)
+        assert gained(crew) - before == 3  # without the 3 of the new one
+        dead = next(iter(crew.tasks))
+        before += 3 - dead.gained
+        await crew.kill(dead)
+        await crew.until(crew.is_even)
+        assert gained(crew) - before == 4
+
+
+@in_quick_time
+async def test_a_stalled_worker_loses_its_partitions_until_its_loop_continues(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    async with working(0) as crew:
+        hung = await crew.join()
+        hung.stall_s, hung.slow_ms = TTL_S, 6 * TTL_S * 1000
+        await crew.until(crew.is_even)
+        tokens = hung.owned
+        await advance(3 * TTL_S * 1000)  # waiting for a change is no stall
+        new = await crew.join()
+        await advance(0.9 * TTL_S * 1000)
+        assert (hung.owned, new.owned) == (tokens, {})
+        await advance(1.5 * TTL_S * 1000)
+        assert (hung.owned, len(new.owned)) == ({}, COUNT)
+        assert "stall_timeout of 3 s" in caplog.text
+        hung.slow_ms = 0
+        await crew.until(crew.is_even)
+
+
+def test_a_stall_timeout_of_zero_is_refused() -> None:
+    with pytest.raises(ValueError, match="stall_timeout"):
+        AsyncClient("http://127.0.0.1:1").partitions("jobs", COUNT, stall_timeout=0)
+
+
+@in_quick_time
+async def test_a_partition_moves_when_the_loop_of_its_owner_continues() -> None:
+    async with working(1) as crew:
+        (slow,) = crew.tasks
+        slow.slow_ms = 10 * TTL_S * 1000
+        new = await crew.join()
+        await advance(9 * TTL_S * 1000)
+        assert (len(slow.owned), len(new.owned)) == (COUNT, 0)
+        await crew.until(crew.is_even)
+
+
+@in_quick_time
+async def test_a_worker_that_is_cut_off_stops_before_others_take_over_and_returns() -> None:
+    async with working(2) as crew:
+        lonely, other = crew.tasks
+        await lonely.cut_off()
+        await crew.until(lambda: not lonely.owned)
+        assert lonely.can_finish
+        assert len(other.owned) == COUNT // 2
+        await crew.until(lambda: len(other.owned) == COUNT)
+        await lonely.connect()
+        await crew.until(crew.is_even)
+
+
+@in_quick_time
+async def test_a_worker_whose_registration_is_deleted_joins_again() -> None:
+    async with working(2) as crew:
+        async with crew.client() as client:
+            table = await client.partition_table("jobs")
+            await client.delete(table.worker_key(min(table.workers)))
+        await crew.until(lambda: gained(crew) > COUNT and crew.is_even())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(scaled(3)))
+def test_no_partition_has_two_owners_whatever_happens(seed: int) -> None:
+    @in_quick_time
+    async def run() -> None:
+        rng = Random(seed)
+        async with working(3) as crew:
+            for _ in range(12):
+                worker = rng.choice([*crew.tasks])
+                worker.slow_ms = rng.choice((0, 100, 2_000, 8_000))
+                worker.patience_s = rng.choice((None, 0.05, 0.2))
+                match rng.randrange(5):
+                    case 0 | 1 if len(crew.tasks) < 6:
+                        await crew.join()
+                    case 2 if len(crew.tasks) > 1:
+                        await crew.leave(worker)
+                    case 3 if len(crew.tasks) > 1:
+                        await crew.kill(worker)
+                    case _:
+                        await worker.cut_off()
+                        await advance(rng.choice((100, 2_000, 5_000)))
+                        await worker.connect()
+                await advance(rng.choice((0, 10, 300, 4_000)))
+            for worker in crew.tasks:
+                worker.patience_s = None
+            await crew.until(crew.is_even)
+
+    run()
+
+
+@in_quick_time
+async def test_all_workers_use_the_same_number() -> None:
+    async with working(1) as crew:
+        other = await crew.join(COUNT + 1)
+        with pytest.raises(BadRequest, match="divided into 16 partitions, not 17"):
+            await crew.tasks.pop(other)
+        await other.cut_off()
+        for worker in [*crew.tasks]:
+            await crew.leave(worker)
+        other = await crew.join(COUNT + 1)
+        await crew.until(lambda: len(other.owned) == COUNT + 1)
+
+
+@pytest.mark.parametrize("counts", [(6, 6, 6), (24, 24, 24), (6, 24, 6, 24)])
+@in_quick_time
+async def test_workers_that_start_together_can_change_the_number(counts: tuple[int, ...]) -> None:
+    async with working(1) as crew:
+        await crew.leave(*crew.tasks)
+        workers = await asyncio.gather(*map(crew.join, counts))
+        await crew.until(lambda: any(worker.owned for worker in workers))
+        chosen = next(count for worker, count in zip(workers, counts, strict=True) if worker.owned)
+        for worker, count in zip(workers, counts, strict=True):
+            if count != chosen:
+                with pytest.raises(BadRequest, match=f"divided into {chosen} partitions, not {count}"):
+                    await crew.tasks.pop(worker)
+                await worker.cut_off()
+        share = chosen // counts.count(chosen)
+        await crew.until(lambda: all(len(worker.owned) == share for worker in crew.tasks))
+
+
+@in_quick_time
+async def test_nothing_moves_during_a_round() -> None:
+    async with (
+        working(0) as crew,
+        crew.client() as client,
+        client.partitions("jobs", COUNT, ttl=TTL_S) as mine,
+    ):
+        sizes = []
+        async for owned in mine.rounds(pause=0.5):
+            sizes.append(len(owned))
+            if sizes == [COUNT]:
+                other = await crew.join()
+                await advance(2_000)
+                assert mine.owned == owned
+            elif len(sizes) == 4:
+                break
+        assert sizes == [COUNT, COUNT // 2, COUNT // 2, COUNT // 2]
+        assert len(other.owned) == COUNT // 2
+
+
+@in_quick_time
+async def test_owners_can_be_found_by_key_and_protect_their_writes() -> None:
+    async with working(2) as crew:
+        worker, other = crew.tasks
+        assert worker.partitions is not None
+        key = next(key for key in map(str, range(100)) if worker.partitions.partition_of(key) in worker.owned)
+        number = worker.partitions.partition_of(key)
+        owner = worker.partitions.owner_of(key)
+        assert owner is not None
+        assert (owner.fencing_token, owner.value) == (worker.owned[number], worker.url.encode())
+        async with crew.client() as client:
+            assert (await client.partition_table("jobs")).owner_of(key) == owner
+            mine = worker.partitions.held(number)
+            assert (await client.txn().when(mine).commit()).succeeded
+            with pytest.raises(LeaseLost, match=f"doesn't own partition {number} of 'jobs'"):
+                other.partitions.held(number)
+            await crew.leave(worker)
+            await crew.until(crew.is_even)
+            assert not (await client.txn().when(mine).commit()).succeeded
+
+
+def test_invalid_names_and_numbers() -> None:
+    client = AsyncClient("http://127.0.0.1:1")
+    for name, count in (("", 1), ("a}", 1), ("{a", 1), ("a", 0), ("a", partitions.MAX_PARTITIONS + 1)):
+        with pytest.raises(ValueError, match=r"number of partitions|name of partitions"):
+            client.partitions(name, count)

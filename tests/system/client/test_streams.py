@@ -1,0 +1,188 @@
+"""Watches continue when a node ends their stream: with complete revisions, each once."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+from unittest.mock import ANY
+
+import msgspec
+import pytest
+
+from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachable
+from raftkv.client.calls import watching
+from raftkv.client.errors import BadAnswer
+from tests.support.client.stub import DEADLINE_S, LOST, Answer, Step, Stream, Stub, problem, until
+
+
+def sent(event_id: str | None, revision: int, key: str, kind: str = "put", **more: Any) -> str:
+    data = {"revision": revision, "key": key, **more}
+    if kind == "put":
+        data |= {"value": "v", "create_revision": 1, "mod_revision": revision, "version": 1}
+    head = "" if event_id is None else f"id: {event_id}\n"
+    return f"{head}event: {kind}\ndata: {msgspec.json.encode(data).decode()}\n\n"
+
+
+def progress(revision: int) -> str:
+    return f'id: {revision}\nevent: progress\ndata: {{"revision": {revision}}}\n\n'
+
+
+async def read(client: AsyncClient, count: int, **arguments: Any) -> list[Event]:
+    found = []
+    async with asyncio.timeout(DEADLINE_S), client.watch(**arguments) as watch:
+        async for event in watch:
+            found.append(event)
+            if len(found) == count:
+                break
+    return found
+
+
+def keys(events: list[Event]) -> list[tuple[int, str]]:
+    return [(event.revision, event.key) for event in events]
+
+
+async def test_a_stream_that_ends_goes_on_at_the_next_node_behind_what_was_given() -> None:
+    first = Stream(progress(3) + sent("4", 4, "a") + ": alive\n\n" + sent("5", 5, "b"))
+    second = Stream(sent("6", 6, "c"), ends=False)
+    async with (
+        Stub([first]) as one,
+        Stub([second]) as two,
+        AsyncClient([one.url, two.url], learn=False) as client,
+    ):
+        events = await read(client, 3, prefix="", from_revision=4)
+        assert keys(events) == [(4, "a"), (5, "b"), (6, "c")]
+        assert one.requests[0].query == {"prefix": "", "from": "4", "timeout": ANY}
+        assert "Last-Event-ID" not in one.requests[0].headers
+        assert two.requests[0].headers["Last-Event-ID"] == "5"
+
+
+async def test_a_watch_starts_with_its_block() -> None:
+    stream = Stream(progress(3) + sent("4", 4, "a"), ends=False)
+    async with Stub([stream]) as one, AsyncClient(one.url, learn=False) as client, client.watch("a") as watch:
+        assert (len(one.requests), watch.revision) == (1, 3)
+        assert [keys(list(await anext(watch.together()))) for _ in range(2)] == [[], [(4, "a")]]
+
+
+async def test_half_a_revision_is_not_given_and_is_asked_for_again() -> None:
+    half = Stream(sent("4", 4, "a") + sent("4.1", 5, "b"))
+    whole = Stream(sent("4.1", 5, "b") + sent("4.2", 5, "c") + sent("5", 5, "d", "delete"), ends=False)
+    async with (
+        Stub([half]) as one,
+        Stub([whole]) as two,
+        AsyncClient([one.url, two.url], learn=False) as client,
+    ):
+        groups = []
+        async with asyncio.timeout(DEADLINE_S), client.watch(prefix="") as watch:
+            async for events in watch.together():
+                groups.append(keys(list(events)))
+                if len(groups) == 2:
+                    break
+            assert watch.revision == 5
+        assert groups == [[(4, "a")], [(5, "b"), (5, "c"), (5, "d")]]
+        assert two.requests[0].headers["Last-Event-ID"] == "4"
+
+
+@pytest.mark.parametrize("step", [LOST, problem(503, "shutting_down"), problem(429, "too_many_requests")])
+async def test_a_node_that_can_not_be_watched_is_left_for_the_next(step: Step) -> None:
+    async with (
+        Stub([step]) as one,
+        Stub([Stream(sent("4", 4, "a"), ends=False)]) as two,
+        AsyncClient([one.url, two.url], learn=False) as client,
+    ):
+        assert keys(await read(client, 1, key="a")) == [(4, "a")]
+
+
+async def test_what_is_forgotten_is_raised_with_the_oldest_revision() -> None:
+    gone = 'event: compacted\ndata: {"oldest": 9, "end": "read anew"}\n\n'
+    async with Stub([Stream(sent("4", 4, "a") + gone)]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RevisionCompacted) as caught:
+            await read(client, 2, prefix="")
+        assert caught.value.extra["oldest"] == 9
+    async with Stub([problem(410, "compacted", oldest=9)]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RevisionCompacted) as caught:
+            await read(client, 1, prefix="", from_revision=1)
+        assert caught.value.extra["oldest"] == 9
+
+
+async def test_events_are_read_whatever_their_size_and_line_ends() -> None:
+    long = "x" * 300_000
+    text = (sent("4", 4, long) + sent("5", 5, "b", "delete", prev={"key": "b", "value": "old"})).replace(
+        "\n", "\r\n"
+    )
+    async with Stub([Stream(text, ends=False)]) as node, AsyncClient(node.url) as client:
+        put, delete = await read(client, 2, prefix="", previous=True)
+        assert put.key == long
+        assert put.item is not None
+        assert put.item.value == b"v"
+        assert (delete.kind, delete.item) == ("delete", None)
+        assert delete.previous is not None
+        assert delete.previous.value == b"old"
+        assert node.requests[0].query == {"prefix": "", "prev": "true", "timeout": ANY}
+
+
+async def test_a_watch_that_no_node_takes_fails_after_the_clients_timeout() -> None:
+    async with AsyncClient("http://127.0.0.1:1", timeout=0.2) as client, asyncio.timeout(DEADLINE_S):
+        for stream in (client.watch("k"), client.observe("e"), client.follow_instances("s")):
+            with pytest.raises(Unreachable, match=r"127\.0\.0\.1:1"):
+                await anext(aiter(stream))
+
+
+async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
+    def page(value: str) -> Answer:
+        item = {"key": "k", "value": value, "create_revision": 1, "mod_revision": 1, "version": 1}
+        return Answer({"items": [item], "cursor": None, "revision": 9})
+
+    down = problem(503, "no_quorum")
+    async with (
+        Stub([page("before"), down]) as node,
+        AsyncClient(node.url) as client,
+        client.view("") as view,
+    ):
+        client._caller.timeout_s = 0.1  # only now: the first read must succeed, also on a busy machine
+        # It has given up watching, and reads again.
+        await until(lambda: any(request.path == "/v1/kv" for request in node.requests[1:]))
+        client._caller.timeout_s = DEADLINE_S  # and so must the one that gets the new page
+        await until(lambda: node.requests[-1].query.get("timeout") == "4500ms")
+        node.script = [page("after"), Stream("", ends=False)]
+        await until(lambda: view.value("k") == b"after")
+
+
+async def test_what_is_no_stream_of_a_node_is_said_to_be_none() -> None:
+    async with Stub([Stream("id: 4\ndata: 7\n\n")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(BadAnswer, match="without a JSON object"):
+            await read(client, 1, key="a")
+
+
+@pytest.mark.parametrize("arguments", [{}, {"key": "a", "prefix": "b"}, {"key": "a", "start": "b"}])
+async def test_one_thing_is_watched(arguments: dict[str, str]) -> None:
+    with pytest.raises(BadRequest, match="watch a key"):
+        AsyncClient("http://127.0.0.1:1").watch(**arguments)  # type: ignore[arg-type]
+
+
+async def test_a_node_gives_up_before_the_client_does_and_so_can_say_that_there_is_no_quorum() -> None:
+    async with Stub([Stream(sent("1", 1, "a"), ends=False)]) as node, AsyncClient(node.url) as client:
+        await read(client, 1, prefix="")
+        assert int(node.requests[0].query["timeout"].removesuffix("ms")) < 5_000, "the client waits so long"
+
+
+async def test_other_tasks_run_while_a_large_revision_is_read(monkeypatch: pytest.MonkeyPatch) -> None:
+    loop, convert, size = asyncio.get_running_loop(), watching._event, 2_000
+    in_this_pass, counts = list[object](), list[int]()
+
+    def counted(event: Any) -> Any:
+        in_this_pass.append(event)
+        counts.append(len(in_this_pass))
+        loop.call_soon(in_this_pass.clear)
+        return event
+
+    monkeypatch.setattr(watching, "_event", lambda given: counted(convert(given)))
+    text = "".join(sent(f"4.{number}", 4, "a") for number in range(1, size)) + sent("4", 4, "last")
+    async with (
+        Stub([Stream(text, ends=False)]) as one,
+        AsyncClient(one.url, learn=False) as client,
+        client.watch(prefix="") as watch,
+    ):
+        async for event in watch:
+            if counted(event).key == "last":
+                break
+    assert (len(counts), max(counts) <= size // 2) == (2 * size, True)

@@ -1,0 +1,169 @@
+"""Clients with TLS: certificates on both sides, and clear errors where they don't fit."""
+
+from __future__ import annotations
+
+import pickle
+import shutil
+import ssl
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+import raftkv
+from raftkv.base.certificate_names import common_name
+from raftkv.cli import main
+from raftkv.client.http.tls import why_no_tls
+from raftkv.client.http.transport import Absent
+from raftkv.client.requests import Request
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.certificates import ca, certificates, node_files, user_files
+
+OWN_CA = str(node_files().ca)
+
+
+@pytest.fixture(scope="module")
+def loop_thread() -> Iterator[LoopThread]:
+    thread = LoopThread()
+    yield thread
+    thread.close()
+
+
+@pytest.fixture
+def node(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
+    monkeypatch.setattr(RestNode, "certificates", certificates())
+    node = RestNode(loop_thread)
+    yield node
+    node.close()
+
+
+@pytest.fixture
+def plain(loop_thread: LoopThread) -> Iterator[RestNode]:
+    """Without TLS."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(RestNode, "certificates", None)
+        node = RestNode(loop_thread)
+    yield node
+    node.close()
+
+
+def url(node: RestNode, scheme: str = "https") -> str:
+    return f"{scheme}://127.0.0.1:{node.port}"
+
+
+def users_of(node: RestNode) -> list[str]:
+    """The names of the connected clients."""
+    assert node._server is not None
+    transports = node._server.clients._transports.values()
+    return [common_name(transport.get_extra_info("peercert")) for transport in transports]
+
+
+def test_a_client_with_its_ca(node: RestNode) -> None:
+    with raftkv.Client(url(node), ca=OWN_CA, learn=False) as client:
+        client.put("a", b"v" * 3000)
+        item = client.get("a")
+        assert item is not None
+        assert item.value == b"v" * 3000
+        assert users_of(node) == [""]
+        with pickle.loads(pickle.dumps(client)) as copy:
+            assert copy.get("a") == item
+
+
+def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Given in the environment."""
+    alice = user_files()
+    for name, path in (("CA", alice.ca), ("CERT", alice.certificate), ("CERT_KEY", alice.key)):
+        monkeypatch.setenv(f"RAFTKV_{name}", str(path))
+    with raftkv.Client(url(node), learn=False) as client:
+        client.put("a", "1")
+        assert users_of(node) == ["alice"]
+
+
+@pytest.mark.slow
+def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Path) -> None:
+    other, alice = ca("another").issue_user("mallory"), user_files()
+    cases = [
+        (url(node), {"ca": other.ca}, "the node's certificate is rejected: self-signed certificate"),
+        (url(node), {"ca": ""}, "the node's certificate is rejected: self-signed certificate"),
+        (url(node, "http"), {}, "this port expects TLS: use https://"),
+        (url(plain), {"ca": OWN_CA}, "this node doesn't use TLS: write http://"),
+        (url(node), {"ca": tmp_path / "no"}, "can't use the TLS files .*no: No such file"),
+        (
+            url(node),
+            {"ca": OWN_CA, "cert": other.certificate, "key": other.key},
+            "the node rejects this client's certificate: .*unknown ca",
+        ),
+        (
+            url(node).replace("127.0.0.1", "127.0.0.2"),
+            {"ca": OWN_CA},
+            "IP address mismatch|connection refused",
+        ),
+        (
+            url(node),
+            {"ca": OWN_CA, "cert": alice.certificate, "key": other.key},
+            "isn't that of the certificate",
+        ),
+        (url(node), {"ca": OWN_CA, "cert": alice.certificate}, "Give the key with --cert-key"),
+        (url(node), {"ca": alice.key}, "the CA's file has no certificate"),
+    ]
+    for endpoint, options, message in cases:
+        with raftkv.Client(endpoint, timeout=30, learn=False, **options) as client:  # type: ignore[arg-type]
+            with pytest.raises(raftkv.RaftkvError, match=message) as error:
+                client.put("a", "1")
+            assert error.value.outcome == "not_applied"
+    assert node.store.revision == plain.store.revision == 0
+    with pytest.raises(ValueError, match="give both"):
+        raftkv.Client(url(node), key="alice.key")
+
+
+def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> None:
+    dead, other = "https://127.0.0.1:1", str(ca("another").path)
+    with raftkv.Client([dead, url(node)], ca=other) as client, pytest.raises(raftkv.Unreachable) as caught:
+        client.get("a")
+    assert caught.value.detail.startswith(f"{url(node)}: the node's certificate is rejected: ")
+    assert caught.value.detail.endswith(f"ca= in Python. No answer from {dead} (connection refused)")
+
+    options = ["--endpoints", f"{dead},{url(node)}", "--ca", other, "--timeout", "30s"]
+    status = CliRunner().invoke(main, ["status", *options])
+    assert status.exit_code == 1
+    assert status.stderr.startswith(f"Error: {url(node)}: the node's certificate is rejected: ")
+
+
+async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestNode) -> None:
+    other = ca("another").issue_user("mallory")
+    async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
+        with pytest.raises(Absent, match="rejects this client's certificate"):
+            await client._caller.exchange(Request("GET", "/livez"), url(node), 30)
+
+
+def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It requires a certificate."""
+    demanding = certificates()
+    demanding.current = replace(demanding.current, clients=demanding.current.peers)
+    monkeypatch.setattr(RestNode, "certificates", demanding)
+    with (
+        closing(RestNode(loop_thread)) as node,
+        raftkv.Client(url(node), ca=OWN_CA, timeout=5) as client,
+        pytest.raises(raftkv.Unreachable, match="this port is for other nodes"),
+    ):
+        client.put("a", "1")
+
+
+def test_an_expired_certificate_is_not_blamed_on_the_wrong_ca() -> None:
+    error = ssl.SSLCertVerificationError()
+    error.verify_code, error.verify_message = 10, "certificate has expired"
+    assert why_no_tls(error).endswith("this machine's clock")
+
+
+def test_replaced_files_are_used(node: RestNode, tmp_path: Path) -> None:
+    """For the next connection, in a program that runs for long."""
+    own = tmp_path / "ca.crt"
+    shutil.copy(ca("another").path, own)
+    with raftkv.Client(url(node), ca=own, learn=False, timeout=1) as client:
+        with pytest.raises(raftkv.Unreachable):
+            client.put("a", "1")
+        shutil.copy(OWN_CA, own)
+        client.put("a", "1", timeout=30)

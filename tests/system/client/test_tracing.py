@@ -1,0 +1,60 @@
+"""OpenTelemetry's standard instrumentations see the requests of both clients."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Iterator
+from typing import Any
+
+import pytest
+from opentelemetry.instrumentation.aiohttp_client import AioHttpClientInstrumentor
+from opentelemetry.instrumentation.urllib3 import URLLib3Instrumentor
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from raftkv import AsyncClient, Client
+from tests.support.client.stub import LOST, Answer, Stub
+
+
+@pytest.fixture
+def provider() -> Iterator[TracerProvider]:
+    provider, instrumentors = TracerProvider(), (URLLib3Instrumentor(), AioHttpClientInstrumentor())
+    for each in instrumentors:
+        each.instrument(tracer_provider=provider)
+    yield provider
+    for each in instrumentors:
+        each.uninstrument()
+
+
+async def with_asyncio(url: str, **options: Any) -> None:
+    async with AsyncClient(url, **options) as client:
+        await client.put("k", "pr1vate")
+
+
+async def blocking(url: str, **options: Any) -> None:
+    with Client(url, **options) as client:
+        await asyncio.to_thread(client.put, "k", "pr1vate")
+
+
+@pytest.mark.parametrize("put", [with_asyncio, blocking])
+async def test_each_attempt_is_a_span_of_the_callers_trace(
+    provider: TracerProvider, put: Any, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.DEBUG, "opentelemetry")
+    exporter = InMemorySpanExporter()
+    provider.add_span_processor(SimpleSpanProcessor(exporter))
+    async with Stub([LOST, Answer({"revision": 1, "version": 1, "created": True})]) as node:
+        with provider.get_tracer("test").start_as_current_span("work"):
+            await put(node.url, learn=False, token="t0ps3cret")
+    *attempts, work = spans = exporter.get_finished_spans()
+    assert [(span.name, span.parent, span.status.is_ok) for span in attempts] == [
+        ("PUT", work.context, False),
+        ("PUT", work.context, True),
+    ]
+    for span, request in zip(attempts, node.requests, strict=True):
+        assert f"{span.context.span_id:016x}" in request.headers["traceparent"]
+        assert f"{node.url}/v1/kv/k" in span.to_json()
+    assert not [span for span in spans for secret in ("t0ps3cret", "pr1vate") if secret in span.to_json()]
+    assert not [record for record in caplog.records if record.exc_info]

@@ -1,0 +1,170 @@
+"""Views in real programs: without a block, with callbacks, and while the cluster is down."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import os
+import queue
+import stat
+from pathlib import Path
+
+import pytest
+
+from raftkv import AsyncClient, Client, Item, PermissionDenied, Unreachable
+from raftkv.client.recipes.view_cache import ViewCache
+from tests.support.client.stub import DEADLINE_S, Answer, Stream, Stub, problem, until
+from tests.system.client.test_streams import progress, sent
+
+NOWHERE = "http://127.0.0.1:1"
+DOWN = problem(503, "no_quorum")
+OPEN = Stream(progress(9), ends=False)
+OLD = {"k": Item("k", b"old", 1, 1, 1)}
+
+
+def page(value: str) -> Answer:
+    item = {"key": "k", "value": value, "create_revision": 1, "mod_revision": 1, "version": 1}
+    return Answer({"items": [item], "cursor": None, "revision": 9})
+
+
+@pytest.mark.cluster
+def test_a_blocking_view_starts_when_it_is_read_and_stays_closed(raftkv_client: Client) -> None:
+    view = raftkv_client.view("config/")
+    raftkv_client.put("config/colour", "red")
+    assert view.value("config/colour") == b"red"
+    view.wait_for(raftkv_client.put("config/colour", "blue").revision, DEADLINE_S)
+    assert view.is_current
+    view.close()
+    raftkv_client.put("config/colour", "green")
+    assert (view["config/colour"].text, view.is_current) == ("blue", False)
+
+
+@pytest.mark.cluster
+def test_callbacks_and_iterators_keep_a_view_alive(
+    raftkv_client: Client, caplog: pytest.LogCaptureFixture
+) -> None:
+    seen: queue.SimpleQueue[list[str]] = queue.SimpleQueue()
+
+    @raftkv_client.view("c/").on_change
+    def fail(items: dict[str, Item]) -> None:
+        seen.put(list(items))
+        raise ZeroDivisionError
+
+    states = raftkv_client.view("c/").changes()
+    gc.collect()
+    assert seen.get(timeout=DEADLINE_S) == list(next(states)) == []
+    raftkv_client.put("c/k", "v")
+    assert seen.get(timeout=DEADLINE_S) == list(next(states)) == ["c/k"]
+    assert "ZeroDivisionError" in caplog.text
+
+
+async def test_a_view_that_is_dropped_stops() -> None:
+    async with Stub([page("v"), OPEN]) as node:
+        with Client(node.url) as client:
+            view = client.view("")
+            await asyncio.to_thread(view.start)
+            inner = view._made
+            del view
+            await until(lambda: not inner._is_following)
+
+
+def test_a_view_that_has_not_started_is_never_empty() -> None:
+    with pytest.raises(RuntimeError, match="not started"):
+        AsyncClient(NOWHERE).view("").get("k")
+    with Client(NOWHERE, timeout=0.05) as client:
+        view = client.view("")
+        for _ in range(2):
+            with pytest.raises(Unreachable):
+                view.get("k")
+        assert not view.is_current
+        with pytest.raises(TypeError, match="AsyncClient"):
+            view.on_change(asyncio.sleep)
+
+
+async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited() -> None:
+    seen = []
+
+    async def note(items: dict[str, Item]) -> None:
+        seen.append(items["k"].text)
+
+    async with Stub([page("v")]) as node, AsyncClient(node.url) as client:
+        view = client.view("")
+        view.on_change(note)
+        followers = []
+        view._follow = lambda is_fresh: followers.append(is_fresh) or asyncio.Event().wait()
+        await asyncio.gather(view.start(), view.start())
+        await until(lambda: bool(seen))
+        await view.stop()
+    assert (seen, followers) == (["v"], [True])
+
+
+async def test_a_view_is_not_current_while_it_looks_for_a_node() -> None:
+    script = [page("old"), Stream(sent("10", 10, "k")), DOWN]
+    async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
+        assert view.is_current
+        await until(lambda: not view.is_current)
+        assert view.value("k") == b"v"
+        node.script = [Stream(progress(10), ends=False)]
+        await until(lambda: view.is_current)
+
+
+async def test_a_view_that_has_failed_says_so(caplog: pytest.LogCaptureFixture) -> None:
+    script = [page("v"), problem(403, "permission_denied")]
+    async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
+        await until(lambda: not view.is_current)
+    assert "has ended, and keeps its last state" in caplog.text
+
+
+async def test_the_cache_file_is_private_and_follows_the_changes(tmp_path: Path) -> None:
+    path = tmp_path / "cache"
+    path.write_text("readable by all")
+    script = [page("old"), Stream(sent("10", 10, "new"), ends=False)]
+    async with Stub(script) as node, AsyncClient(node.url) as client, client.view("", cache=path) as view:
+        await view.wait_for(10, DEADLINE_S)
+    assert ViewCache(path, "").read() == (view.copy(), 10)
+    assert (stat.S_IMODE(path.stat().st_mode), os.listdir(tmp_path)) == (0o600, ["cache"])  # noqa: PTH208
+
+
+async def test_a_view_starts_from_its_cache_and_then_reads_everything(tmp_path: Path) -> None:
+    ViewCache(tmp_path / "cache", "").write(OLD, 100)
+    async with (
+        Stub([DOWN]) as node,
+        AsyncClient(node.url, timeout=0.1) as client,
+        client.view("", cache=tmp_path / "cache") as view,
+    ):
+        assert (view.copy(), view.is_current) == (OLD, False)
+        node.script = [page("new")]
+        await until(lambda: view.value("k") == b"new")
+        assert view.revision == 9
+
+
+async def test_a_cache_does_not_hide_a_refusal(tmp_path: Path) -> None:
+    ViewCache(tmp_path / "cache", "").write(OLD, 1)
+    async with Stub([problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(PermissionDenied):
+            await client.view("", cache=tmp_path / "cache").start()
+
+
+@pytest.mark.parametrize(
+    "content", [None, "", "[]", '{"format": 1, "prefix": "x", "revision": 1, "items": []}']
+)
+def test_an_unusable_cache_is_no_cache(tmp_path: Path, content: str | None) -> None:
+    if content is not None:
+        (tmp_path / "cache").write_text(content)
+    with Client(NOWHERE, timeout=0.05) as client, pytest.raises(Unreachable):
+        client.view("", cache=tmp_path / "cache").start()
+
+
+def test_a_failed_write_leaves_the_former_cache(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    cache, items = (
+        ViewCache(tmp_path / "cache", b"\xff"),
+        {"\udcff": Item("\udcff", b"\xff", 1, 2, 3, 4, "a/b")},
+    )
+    cache.write(items, 2)
+    monkeypatch.setattr(os, "fsync", lambda _: os.close(-1))
+    cache.write({}, 3)
+    cache.write({}, 4)
+    assert (cache.read(), len(list(tmp_path.iterdir()))) == ((items, 2), 1)
+    assert caplog.text.count("can't be written") == 1

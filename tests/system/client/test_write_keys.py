@@ -1,0 +1,112 @@
+"""The idempotency keys of clients: writes are applied once, and the keys are forgotten soon."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys
+from raftkv.client.http import idempotency
+from raftkv.client.http.idempotency import WriteKeys
+from raftkv.kv.commands.commands import MAX_SPAN
+from raftkv.kv.idempotency.numbers import ClientToken, parse_token
+from tests.support.client.stub import LOST, Answer, Stub, problem
+from tests.support.virtual_time import in_connected_time
+
+PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
+
+
+def token(key: str) -> ClientToken:
+    found = parse_token(key)
+    assert found is not None
+    return found
+
+
+def test_a_key_says_which_writes_are_settled() -> None:
+    keys = WriteKeys()
+    with keys.one() as first, keys.one() as second:
+        pass
+    with keys.one() as third:
+        with keys.one() as fourth:
+            pass
+        with keys.one() as fifth:
+            pass
+    said = [(token(each).seq, token(each).low) for each in (first, second, third, fourth, fifth)]
+    assert said == [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)]
+    assert len({token(each).client for each in (first, fifth)}) == 1
+
+
+def test_a_write_that_hangs_holds_up_no_others() -> None:
+    keys = WriteKeys()
+    with keys.one() as hangs:
+        for _ in range(MAX_SPAN + 10):
+            with keys.one() as key:
+                assert parse_token(key) is not None
+    assert token(key).client != token(hangs).client
+    with keys.one() as key:
+        assert token(key).low == token(key).seq
+
+
+def test_a_forked_process_is_another_client() -> None:
+    keys = WriteKeys()
+    with keys.one() as parents:
+        keys.after_fork()
+        with keys.one() as childs:
+            assert token(childs).client != token(parents).client
+
+
+@in_connected_time
+async def test_what_was_given_up_is_settled_too() -> None:
+    async with Stub([LOST]) as node, AsyncClient(node.url, learn=False) as client:
+        with pytest.raises(Exception, match="may have happened"):
+            await client.put("k", "v", timeout=1)
+        node.script = [PUT]
+        await client.put("k", "v")
+        last = token(node.requests[-1].headers["Idempotency-Key"])
+        assert (last.seq, last.low) == (2, 2)
+
+
+@pytest.mark.slow
+@in_connected_time
+async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    assert idempotency.MAX_RETRY_S == 300
+    monkeypatch.setattr("raftkv.client.http.idempotency.MAX_RETRY_S", 20.0)
+    async with Stub([LOST]) as node, AsyncClient(node.url, learn=False) as client:
+        loop = asyncio.get_running_loop()
+        began_s = loop.time()
+        with pytest.raises(Exception, match="may have happened"):
+            await client.put("k", "v", timeout=1_000)
+        assert 20 <= loop.time() - began_s < 30
+
+
+@in_connected_time
+async def test_no_room_for_a_users_key_is_told_at_once() -> None:
+    async with Stub([problem(429, "too_many_idempotency_keys")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(TooManyKeys):
+            await client.put("k", "v", idempotency_key="mine")
+        assert len(node.requests) == 1
+
+
+@in_connected_time
+async def test_results_that_were_not_kept() -> None:
+    answer = Answer({"revision": 7, "succeeded": True, "results": None, "detail": "done at revision 7"})
+    async with Stub([answer]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(ResultsNotKept, match="done at revision 7") as caught:
+            await client.increment("n")
+        assert caught.value.outcome == Outcome.APPLIED
+        assert caught.value.extra == {"revision": 7, "succeeded": True}
+
+
+@in_connected_time
+async def test_a_large_prefix_is_deleted_in_pages() -> None:
+    pages = [Answer({"deleted": 3, "more": more, "revision": 7 + more}) for more in (True, True, False)]
+    async with Stub([problem(413, "too_costly"), *pages]) as node, AsyncClient(node.url) as client:
+        told: list[int] = []
+        done = await client.delete_prefix("jobs/", on_page=told.append)
+        assert (done.deleted, done.revision, told) == (9, 7, [3, 3, 3])
+        assert {request.query["prefix"] for request in node.requests} == {"jobs/"}
+        assert [request.query.get("limit") for request in node.requests] == [None, "1000", "1000", "1000"]
+        assert len({request.headers["Idempotency-Key"] for request in node.requests}) == 4

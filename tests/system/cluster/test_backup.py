@@ -1,0 +1,120 @@
+"""Back up a running cluster, and restore a new cluster from the backup."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.load import Load, Writes
+
+pytestmark = pytest.mark.cluster
+
+KEYS = 10_000
+WRITERS = 48
+LOAD_DEADLINE_S = 240.0  # takes five seconds on an idle machine
+BUMP_REVISION = 1_000_000
+
+
+async def raftkv(*arguments: object) -> dict[str, Any]:
+    """Run a command that must succeed. Return its JSON output."""
+    command = (sys.executable, "-m", "raftkv", *map(str, arguments), "--output", "json")
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+    )
+    out, err = await process.communicate()
+    assert process.returncode == 0, err.decode()
+    done: dict[str, Any] = json.loads(out)
+    return done
+
+
+async def backup(cluster: Cluster, path: Path) -> dict[str, Any]:
+    endpoints = ",".join(node.url for node in cluster.nodes)
+    return await raftkv("backup", path, "--endpoints", endpoints)
+
+
+async def restore(path: Path, node: Node, *options: object) -> dict[str, Any]:
+    named = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
+    return await raftkv("restore", path, *named, *options)
+
+
+@pytest.mark.deep
+async def test_restore_a_backup_taken_under_load(tmp_path: Path) -> None:
+    path, writes = tmp_path / "backup.snap", Writes()
+    for name in ("old", "new"):
+        (tmp_path / name).mkdir()
+    async with running(tmp_path / "old") as old:
+        first, *_ = old.nodes
+        for value in ("one", "two"):  # the backup must also contain versions, deletions and content types
+            for number in range(20):
+                await old.put(first, f"mine/{number:02}", value)
+        for number in range(5):
+            await old.request("DELETE", first, f"/v1/kv/mine/{number:02}")
+        async with Load(old.nodes, "load/", writes=writes, writers=WRITERS) as load:
+            await load.until_acknowledged(KEYS, deadline_s=LOAD_DEADLINE_S)
+            before = list(writes.acknowledged)
+            done = await backup(old, path)
+            await load.until_acknowledged(100)
+        assert not writes.failures
+        held = await old.items(first, "")
+        old_id = ((await old.status(first)) or {})["cluster_id"]
+    expected = {key: item for key, item in held.items() if item["mod_revision"] <= done["revision"]}
+    assert KEYS < done["keys"] == len(expected) < len(held), "the backup must be of one revision"
+    assert set(before) <= expected.keys(), "the backup must have all earlier writes"
+    async with running(tmp_path / "new", start=False) as new:
+        made = [await restore(path, node, "--bump-revision", BUMP_REVISION) for node in new.nodes]
+        assert len({one["checksum"] for one in made}) == 1
+        for node in new.nodes:
+            node.start()
+        leader = await new.leader()
+        for node in new.nodes:
+            assert await new.items(node, "") == expected
+        status = await new.running_status(leader)
+        assert status["previous_cluster_ids"] == [old_id]
+        assert status["cluster_id"] != old_id
+        reply = await new.put(leader, "mine/07", "three")
+        assert (reply.body["version"], reply.body["created"]) == (3, False)
+        assert reply.body["revision"] == done["revision"] + BUMP_REVISION + 1
+        for node in new.nodes:  # sessions of the old cluster would deduplicate these
+            assert (await new.put(node, f"new/{node.name}", "x")).status == 201
+        for node in new.nodes:
+            node.kill()
+            node.start()
+        await new.leader()
+        assert (await new.get(leader, "mine/07")).raw == b"three"
+
+
+@pytest.mark.deep
+async def test_nodes_of_the_old_cluster_are_rejected(
+    tmp_path: Path,
+) -> None:
+    path = tmp_path / "backup.snap"
+    async with running(tmp_path) as cluster:
+        one, _, three = cluster.nodes
+        await cluster.put(one, "key", "old")
+        await backup(cluster, path)
+        await cluster.put(one, "key", "after the backup")
+        for node in cluster.nodes:
+            node.kill()
+        directory = three.data_dir
+        for node in cluster.nodes:
+            node.data_dir = tmp_path / "new" / node.name
+            await restore(path, node)
+            node.start()
+        await cluster.leader()
+        three.kill()
+        three.data_dir = directory  # it must not join the new cluster
+        three.start()
+
+        def refused() -> bool:
+            return any("cluster" in str(event.get("reason", "")) for event in three.events())
+
+        await cluster.until(refused, "the old n3 is rejected by the new cluster")
+        assert (await cluster.get(one, "key")).raw == b"old"
+        status = await cluster.running_status(three)
+        assert status["leader"] is None

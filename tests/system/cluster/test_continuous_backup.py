@@ -1,0 +1,271 @@
+"""``raftkv backup --follow`` and restores from it, with real nodes, and a real S3 server."""
+
+from __future__ import annotations
+
+import json
+import re
+import subprocess
+import sys
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from itertools import count
+from math import inf
+from pathlib import Path
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftkv import Client, RaftkvError, Unauthenticated
+from raftkv.cli import main
+from raftkv.kv.store.ring import shard_of
+from raftkv.launcher import NodeProcess, free_ports, kill_all
+from raftkv.testing import LocalCluster
+from tests.support.certificates import node_files
+from tests.support.etcd.servers import until
+from tests.support.s3 import BUCKET, s3_server
+
+pytestmark = pytest.mark.cluster
+
+ROOT = "r" * 64
+MAX_LOSS_S = 5.0
+CLOCKS_S = 0.05  # nodes read the clock in another way than this test
+
+
+def run(*arguments: object, fails: str = "") -> Result:
+    done = CliRunner().invoke(main, list(map(str, arguments)))
+    assert (done.exit_code != 0) == bool(fails), done.output
+    assert fails in done.output
+    return done
+
+
+def text_of(moment_s: float) -> str:
+    return datetime.fromtimestamp(moment_s, UTC).isoformat()
+
+
+class Following:
+    """A running ``raftkv backup --follow``."""
+
+    def __init__(self, port: int) -> None:
+        self._url = f"http://127.0.0.1:{port}/metrics"
+
+    def metrics(self) -> str:
+        try:
+            with urlopen(self._url) as response:
+                return str(response.read().decode())
+        except OSError:
+            return ""
+
+    def lags_s(self) -> dict[str, float]:
+        found = re.findall(r'raftkv_backup_lag_seconds\{group="(.+)"\} (.+)', self.metrics())
+        return {group: float(lag) for group, lag in found}
+
+    def catch_up(self, *groups: str) -> None:
+        """Until all that has happened so far can be restored."""
+        until(lambda: self.lags_s().keys() == set(groups))
+        begun_s = time.monotonic() + CLOCKS_S
+        until(lambda: time.monotonic() - begun_s > max(self.lags_s().values()))
+
+
+@contextmanager
+def following(url: object, endpoints: str, *options: str) -> Iterator[Following]:
+    (port,) = free_ports(1)
+    arguments = ["--follow", str(url), "--endpoints", endpoints, "--metrics-listen", f"127.0.0.1:{port}"]
+    with subprocess.Popen([sys.executable, "-m", "raftkv", "backup", *arguments, *options]) as process:
+        try:
+            yield Following(port)
+            process.terminate()
+            assert process.wait(30) == 0
+        finally:
+            process.kill()
+
+
+def restore(url: object, node: NodeProcess, *options: str) -> dict[str, Any]:
+    place = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
+    return dict(json.loads(run("restore", url, *place, "--output", "json", *options).stdout))
+
+
+def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
+    path, file = tmp_path / "backup", tmp_path / "before.snap"
+    with LocalCluster(1) as cluster, cluster.client() as client, following(path, cluster.endpoints) as backup:
+        client.put("a", "first")
+        backup.catch_up("g1")
+        assert "raftkv_backup_failures_total 0.0" in backup.metrics()
+        client.put("b", "second")
+        moment_s = time.time() + CLOCKS_S
+        until(lambda: time.time() > moment_s + CLOCKS_S)
+        client.delete_prefix("")
+        backup.catch_up("g1")
+    assert run("snapshot", "verify", path).stdout.startswith("0 keys")
+    run("snapshot", "verify", path, "--to", "1h", fails="The backup continues at")
+    run("snapshot", "extract", path, file, "--to", text_of(moment_s))
+    run("snapshot", "extract", path, file, fails="already exists")
+    run("snapshot", "verify", file, "--to", "1s", fails="--to needs a continuous backup")
+    run("snapshot", "verify", tmp_path, fails="has no continuous backup")
+    assert run("snapshot", "verify", file).stdout.startswith("2 keys")
+
+    cluster = LocalCluster(1)
+    restore(path, cluster.nodes[0], "--to", text_of(moment_s))
+    with cluster, cluster.client() as client:
+        assert {item.key: item.value for item in client.scan("")} == {"a": b"first", "b": b"second"}
+        before = sorted(path.iterdir())
+        run("backup", "--follow", path, "--endpoints", cluster.endpoints, fails="needs a new path")
+        assert sorted(path.iterdir()) == before
+
+
+# -- the loss of all disks ---------------------------------------------------------------------------------
+
+
+@dataclass
+class Write:
+    key: str
+    begun_s: float
+    acknowledged_s: float = inf
+
+
+class Load:
+    """Writers that each add keys, one after the other, and now and then delete the one before."""
+
+    def __init__(self, client: Client) -> None:
+        self.puts: list[Write] = []
+        self.deletes: dict[str, Write] = {}
+        self.is_over = threading.Event()
+        self._client = client
+
+    def write(self, writer: int) -> None:
+        for number in count():
+            if self.is_over.wait(0.01):
+                return
+            put = Write(f"{{{number % 8}}}/{writer}/{number}", time.time())
+            self.puts.append(put)
+            try:
+                self._client.put(put.key, put.key * 10)
+                put.acknowledged_s = time.time()
+                if number % 3 == 0:
+                    delete = self.deletes[put.key] = Write(put.key, time.time())
+                    self._client.delete(put.key)
+                    delete.acknowledged_s = time.time()
+            except RaftkvError:
+                continue
+
+    def wait_for(self, puts: int) -> None:
+        begin = len(self.puts)
+        until(lambda: sum(each.acknowledged_s < inf for each in self.puts[begin:]) >= puts)
+
+    def check(self, values: dict[str, bytes], from_s: float, to_s: float) -> None:
+        """``values`` has each write acknowledged before ``from_s``, and none begun after ``to_s``."""
+        never = Write("", inf)
+        required = {
+            put.key
+            for put in self.puts
+            if put.acknowledged_s < from_s and self.deletes.get(put.key, never).begun_s > to_s
+        }
+        allowed = {
+            put.key
+            for put in self.puts
+            if put.begun_s <= to_s and self.deletes.get(put.key, never).acknowledged_s >= from_s
+        }
+        assert len(required) > 50
+        assert not required - values.keys()
+        assert not values.keys() - allowed
+        assert all(value == key.encode() * 10 for key, value in values.items())
+
+
+@contextmanager
+def secured(directory: Path, sizes: dict[str, int], *backup: str) -> Iterator[dict[str, list[NodeProcess]]]:
+    """Running clusters, by name. ``backup``: the arguments from which each is restored."""
+    directory.mkdir()
+    (token := directory / "token").write_text(ROOT)
+    files, groups = node_files(), {}
+    with ExitStack() as stack:
+        for name, size in sizes.items():
+            (directory / name).mkdir()
+            options = ("--root-token-file", str(token))
+            nodes = groups[name] = NodeProcess.plan_cluster(directory / name, size, options=options)
+            stack.callback(kill_all, nodes)
+            if backup:
+                restored = [restore(backup[0], node, "--group", name, *backup[1:]) for node in nodes]
+                assert len({each["checksum"] for each in restored}) == 1
+            for node in nodes:
+                node.tls = files.certificate, files.key, files.ca
+                node.start()
+        for nodes in groups.values():
+            with Client(urls(nodes), timeout=2) as client:
+                for node in nodes:  # NB: one that was restored isn't ready before it is confirmed
+                    until(lambda: has_leader(client, node))  # noqa: B023
+        yield groups
+
+
+def urls(nodes: list[NodeProcess]) -> str:
+    return ",".join(node.url for node in nodes)
+
+
+def has_leader(client: Client, node: NodeProcess) -> bool:
+    try:
+        with client.with_endpoints(node.url) as one:
+            return one.cluster()["leader"] is not None
+    except RaftkvError:
+        return False
+
+
+def restored_values(directory: Path, home_size: int, token: str, *backup: str) -> dict[str, bytes]:
+    with secured(directory, {"g1": home_size, "g2": 1}, *backup) as groups:
+        home = urls(groups["g1"])
+        access = ("--endpoints", home, "--timeout", "30s")
+        assert not run("shards", "confirm", "--group", f"g2={urls(groups['g2'])}", *access).stderr
+        with Client(home, token="wrong") as stranger, pytest.raises(Unauthenticated):
+            stranger.get("a")
+        with Client(home, token=token, timeout=30) as client:
+            return {item.key: item.value for item in client.scan("")}
+
+
+@pytest.mark.deep
+def test_a_store_that_loses_all_disks_is_restored_from_s3(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTKV_TOKEN", ROOT)
+    monkeypatch.setenv("RAFTKV_CA", str(node_files().ca))
+    url = f"{BUCKET}/store"
+    with s3_server(tmp_path / "s3"):
+        with ExitStack() as stack:
+            groups = stack.enter_context(secured(tmp_path / "lost", {"g1": 3, "g2": 1}))
+            home = urls(groups["g1"])
+            access = ("--endpoints", home, "--timeout", "30s")
+            backup = stack.enter_context(following(url, home, "--every", "3s"))
+            backup.catch_up("g1")
+            run("shards", "add", "g2", urls(groups["g2"]), *access)
+            run("role", "set", "shop", "read,write:*", *access)
+            run("user", "set", "shop", "--role", "shop", *access)
+            token = run("token", "create", "shop", *access).stdout.strip()
+            backup.catch_up("g1", "g2")
+
+            client = stack.enter_context(Client(home, token=token, timeout=3))
+            load, pool = Load(client), stack.enter_context(ThreadPoolExecutor())
+            stack.callback(load.is_over.set)
+            writers = [pool.submit(load.write, number) for number in range(3)]
+            load.wait_for(150)
+            moving_s = time.time()
+            for tag in range(4):
+                run("shards", "move", shard_of(b"%d" % tag), "g2", *access)
+            moment_s = (moving_s + time.time()) / 2
+
+            with Client(home) as admin:
+                leader = admin.cluster()["leader"]
+            kill_all([node for node in groups["g1"] if node.name == leader])
+            load.wait_for(100)
+            failed_over_s = time.time()
+            until(lambda: time.time() > failed_over_s + MAX_LOSS_S)
+            kill_all(groups["g1"] + groups["g2"])
+            lost_s = time.time()
+        for each in writers:
+            each.result()
+
+        load.check(restored_values(tmp_path / "end", 3, token, url), lost_s - MAX_LOSS_S, lost_s)
+        earlier = restored_values(tmp_path / "earlier", 1, token, url, "--to", text_of(moment_s))
+        load.check(earlier, moment_s - CLOCKS_S, moment_s + CLOCKS_S)

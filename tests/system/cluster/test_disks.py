@@ -1,0 +1,193 @@
+"""Disks that are full, slow or broken, and crashes during an fsync."""
+
+from __future__ import annotations
+
+import signal
+from contextlib import ExitStack
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.disks import FILLER, fill, limit_file_size, small_filesystem, strace
+from tests.support.cluster.harness import ERROR_PREFIX, LONG_ELECTION_TIMEOUT, Cluster, Node, running
+from tests.support.cluster.load import Load, Writes
+
+pytestmark = pytest.mark.cluster
+
+EXIT_DISK = 74
+
+
+_FULL_DEADLINE_S = 120.0  # on a busy machine, it takes long to fill a disk
+
+
+async def expect_disk_exit(node: Node) -> None:
+    """It must exit with one message that says why."""
+    assert await node.exit_code(_FULL_DEADLINE_S) == EXIT_DISK
+    (line,) = [line for line in node.messages() if line.startswith(ERROR_PREFIX)]
+    assert str(node.data_dir) in line
+    assert "fail" in line or "No space left" in line or "File too large" in line
+
+
+async def check_writes(cluster: Cluster, writes: Writes, prefix: str = "load/") -> None:
+    for node in cluster.nodes:
+        await cluster.caught_up(node)
+        await writes.check(cluster, node, prefix)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(
+    "leads",
+    [pytest.param(True, id="the leader's"), pytest.param(False, id="a follower's", marks=pytest.mark.deep)],
+)
+async def test_a_full_disk(tmp_path: Path, leads: bool) -> None:
+    """The node exits, the others continue, and with free space it starts again."""
+    async with running(tmp_path) as cluster:
+        leader = await cluster.leader()
+        node = leader if leads else cluster.others(leader)[0]
+        writes, others_writes = Writes(), Writes()
+        async with (
+            Load(cluster.others(node), "load/others/", writes=others_writes) as others,
+            Load([node], "load/own/", writes=writes) as own,
+        ):
+            await own.until_acknowledged(100)
+            await others.until_acknowledged(100)
+            limit_file_size(node, 50_000)
+            await expect_disk_exit(node)
+            await others.until_acknowledged(200)
+        assert not others_writes.failures
+        node.start()
+        await cluster.leader()
+        await check_writes(cluster, writes, "load/own/")
+        await check_writes(cluster, others_writes, "load/others/")
+
+
+async def test_a_full_filesystem(tmp_path: Path) -> None:
+    """A single node rejects writes while its disk is full, also after a restart. Deletes free space."""
+    with small_filesystem(tmp_path / "n1", "8m"):
+        async with running(tmp_path, size=1) as cluster:
+            (node,) = cluster.nodes
+            value, stored = "x" * 100_000, 0
+            while (reply := await cluster.put(node, f"k{stored}", value)).status == 201:
+                stored += 1
+            assert (reply.status, reply.body["code"]) == (507, "disk_full")
+            node.kill()
+            fill(tmp_path / "n1")
+            node.start()
+            await cluster.leader()
+            assert (await cluster.get(node, "k0")).status == 200
+            assert (await cluster.put(node, "more", value)).status == 507
+            (tmp_path / "n1" / FILLER).unlink()
+            assert (await cluster.request("DELETE", node, "/v1/kv?prefix=k")).status == 200
+
+            async def has_room() -> bool:
+                return (await cluster.put(node, "after", "all")).status == 201
+
+            await cluster.until(has_room, "deletes free space")
+
+
+async def test_one_full_disk_of_three(tmp_path: Path) -> None:
+    """The node transfers its leadership, but keeps running. All nodes accept writes, and it catches up when
+    it has space.
+    """
+    with ExitStack() as volumes:
+        for name in ("n1", "n2", "n3"):
+            volumes.enter_context(small_filesystem(tmp_path / name, "16m"))
+        async with running(tmp_path) as cluster:
+            full = await cluster.leader()
+            fill(full.data_dir)
+            writes = Writes()
+            async with Load(cluster.nodes, "load/", writes=writes, value_bytes=1_000) as load:
+                await cluster.leader(cluster.others(full))
+                await load.until_acknowledged(len(writes.acknowledged) + 1_000)
+            assert full.alive
+            (full.data_dir / FILLER).unlink()
+            await check_writes(cluster, writes)
+
+
+async def test_a_write_with_a_failed_fsync_is_not_acknowledged(tmp_path: Path) -> None:
+    """A single node with one writer: the disk thread's first fsyncs are for its vote and the no-op of its
+    term, then there is one for each write. The twelfth fails, so at most nine writes can be acknowledged.
+    """
+    async with running(tmp_path, size=1) as cluster:
+        (node,) = cluster.nodes
+        await node.terminate()
+        node.start(strace(tmp_path, "error=EIO:when=12"))
+        await cluster.leader()  # otherwise, a write could share the no-op's fsync
+        writes = Writes()
+        async with Load(cluster.nodes, "load/", writes=writes, writers=1):
+            await expect_fsync_exit(node)
+        assert 0 < len(writes.acknowledged) <= 9
+        assert len(writes.unknown) == 1
+        node.start()
+        await cluster.leader()
+        await check_writes(cluster, writes)
+
+
+async def test_a_failing_fsync_of_the_leader(tmp_path: Path) -> None:
+    """It exits at the first failed fsync. The others continue, and it can start again."""
+    async with running(tmp_path) as cluster:
+        writes = Writes()
+        for failing in (3, 20):
+            node = await cluster.leader()
+            await node.terminate()
+            node.start(strace(tmp_path, f"error=EIO:when={failing}"))
+            await cluster.until_serving(node)
+            async with Load(cluster.nodes, f"load/{failing}/", writes=writes):
+                await expect_fsync_exit(node)
+            node.start()
+            await check_writes(cluster, writes)
+        assert writes.acknowledged
+
+
+async def expect_fsync_exit(node: Node) -> None:
+    assert await node.exit_code() == EXIT_DISK
+    line = node.messages()[-1]
+    assert line.startswith(ERROR_PREFIX)
+    assert "Input/output error" in line
+
+
+@pytest.mark.deep
+async def test_slow_fsyncs(tmp_path: Path) -> None:
+    """The leader and a follower have slow fsyncs, which take longer than two heartbeats. The leader must
+    stay, and no write may be acknowledged before one of the two has synced it.
+    """
+    async with running(tmp_path, start=False) as cluster:
+        leader, *others = cluster.nodes
+        for node in others:  # so that the slow leader isn't replaced
+            node.options = LONG_ELECTION_TIMEOUT
+        for node in (leader, others[0]):
+            node.start(strace(tmp_path, "delay_enter=200000"))
+        others[1].start()
+        await cluster.leader()
+
+        async def leads() -> bool:
+            reply = await cluster.request("POST", leader, "/v1/cluster/leader", json={"id": leader.name})
+            return reply.status == 200
+
+        await cluster.until(leads, f"{leader.name} is the leader")
+        before = await cluster.running_status(leader)
+        writes = Writes()
+        async with Load(cluster.nodes, "load/", writes=writes) as load:
+            await load.until_acknowledged(40)
+        after = await cluster.running_status(leader)
+        assert not writes.failures
+        assert min(ack.latency_s for ack in load.acks) > 0.2
+        assert (after["role"], after["term"]) == ("leader", before["term"])
+        await cluster.logged(leader, "Slow fsync")
+
+
+@pytest.mark.parametrize("size", [1, pytest.param(3, marks=pytest.mark.deep)])
+async def test_kill_during_an_fsync(tmp_path: Path, size: int) -> None:
+    """Kill a node after a write and before its fsync, including the first ones after a start."""
+    async with running(tmp_path, size) as cluster:
+        writes = Writes()
+        node = cluster.nodes[0]
+        for number in (1, 2, 5) if size == 1 else (2, 5):
+            await node.terminate()
+            node.start(strace(tmp_path, f"signal=KILL:when={number}"))
+            await cluster.until_serving(node)
+            async with Load(cluster.nodes, f"load/{number}/", writes=writes):
+                assert await node.exit_code() == -signal.SIGKILL
+            node.start()
+            await cluster.leader()
+            await check_writes(cluster, writes)

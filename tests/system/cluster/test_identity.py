@@ -1,0 +1,182 @@
+"""Clusters never mix, and a node with lost or old data is rejected."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import shutil
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv.launcher import free_ports
+from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
+
+pytestmark = pytest.mark.cluster
+
+
+async def end(*nodes: Node, by: signal.Signals = signal.SIGKILL) -> None:
+    for node in nodes:
+        node.signal(by)
+    for node in nodes:
+        await node.exit_code()
+
+
+async def write(cluster: Cluster, node: Node, *keys: str) -> None:
+    for key in keys:
+        assert (await cluster.put(node, key, "v", "?timeout=20s")).status == 201
+
+
+async def until_waiting_for(cluster: Cluster, node: Node, *names: str) -> None:
+    async def waits() -> bool:
+        status = await cluster.status(node)
+        return status is not None and sorted(status.get("waiting_for", ())) == sorted(names)
+
+    await cluster.until(waits, f"{node.name} waits for {names}")
+
+
+async def test_two_of_three_initial_nodes_do_not_create_a_cluster(tmp_path: Path) -> None:
+    async with running(tmp_path, start=False) as cluster:
+        n1, n2, n3 = cluster.nodes
+        n1.start()
+        n2.start()
+        await until_waiting_for(cluster, n1, "n3")
+        await until_waiting_for(cluster, n2, "n3")
+        assert (await cluster.put(n1, "key", "v")).body["outcome"] == "not_applied"
+        await end(n2)
+        shutil.rmtree(n2.data_dir)  # there is no cluster yet, so it may start again
+        n3.start()
+        await until_waiting_for(cluster, n3, "n2")
+        n2.start()
+        leader = await cluster.leader()
+        status = await cluster.running_status(leader)
+        assert status["level"] == status["supported_level"], "a new cluster has the highest level"
+        txn = {"then": [{"put": {"key": "a", "value": "1"}}]}
+        reply = await cluster.request("POST", leader, "/v1/txn", json=txn)
+        assert reply.status == 200, reply
+        assert (await cluster.get(leader, "a", f"?revision={reply.body['revision']}")).status == 200
+
+
+async def test_a_node_with_an_erased_disk_is_rejected_and_replaced(
+    tmp_path: Path,
+) -> None:
+    """n3 missed writes, and n2 is empty. Together they are a majority, but must not serve."""
+    async with running(tmp_path) as cluster:
+        n1, n2, n3 = cluster.nodes
+        await write(cluster, n1, "before")
+        await end(n3)
+        await write(cluster, n1, "after")
+        await end(n1, n2)
+        shutil.rmtree(n2.data_dir)
+        n2.start()
+        n3.start()
+        assert await n2.exit_code() == 65
+        assert (await cluster.get(n3, "after", "?timeout=1s")).status == 503
+        n1.start()
+        await cluster.leader()
+        assert (await cluster.get(n3, "after")).status == 200
+
+        message = n2.messages()[-1]
+        options = re.search(r"--id (\S+) and --join (\S+) instead of --cluster", message)
+        command = re.search(r"run: raftkv (member replace .*?) \.", message)
+        assert options is not None
+        assert command is not None
+        n2.name, n2.join = options.groups()
+        n2.start()
+        replaces = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "raftkv", *command[1].split(), stdout=asyncio.subprocess.DEVNULL
+        )
+        assert await replaces.wait() == 0
+
+        async def votes() -> bool:
+            status = await cluster.status(n2)
+            return status is not None and status.get("voters") == ["n1", n2.name, "n3"]
+
+        await cluster.until(votes, "the new member is a voter")
+        assert (await cluster.get(n2, "after")).status == 200
+
+
+@pytest.mark.deep
+async def test_a_node_with_an_old_disk_exits_when_a_majority_rejects_it(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        n1, n2, n3 = cluster.nodes
+        await end(n3, by=signal.SIGTERM)
+        shutil.copytree(n3.data_dir, tmp_path / "copy")
+        n3.start()
+
+        def registered() -> bool:
+            events = [event["event"] for event in n3.events()]
+            return "Connected to the cluster" in events[len(events) - events[::-1].index("Data loaded") :]
+
+        await cluster.until(
+            lambda: n3.events()[-1]["event"] != "Stopped" and registered(), "n3 is registered"
+        )
+        await write(cluster, n1, "after")
+        await cluster.caught_up(n2)
+        await end(n1, n2, n3)
+        shutil.rmtree(n3.data_dir)
+        shutil.copytree(tmp_path / "copy", n3.data_dir)
+        n2.start()
+        n3.start()
+
+        async def rejected() -> bool:
+            status = await cluster.status(n3)
+            return status is not None and "copy" in status["rejected_by"].get("n2", "")
+
+        await cluster.until(rejected, "n2 rejects n3, and n3 reports it")
+        assert (await cluster.get(n3, "key", "?timeout=1s")).status == 503
+        assert n3.alive, "a single peer may be wrong"
+        n1.start()
+        assert await n3.exit_code() == 65
+        await cluster.leader()
+        assert (await cluster.get(n2, "after")).status == 200
+
+
+@pytest.mark.parametrize("is_live", [False, pytest.param(True, marks=pytest.mark.deep)])
+async def test_a_second_process_on_a_copied_directory_is_rejected(is_live: bool, tmp_path: Path) -> None:
+    """``is_live``: the copy was made while the node ran, so it lacks later writes."""
+    async with running(tmp_path) as cluster:
+        n3 = cluster.nodes[2]
+        if is_live:
+            shutil.copytree(n3.data_dir, tmp_path / "copy")
+            await write(cluster, n3, "after")
+            await cluster.caught_up(n3)
+        else:
+            await end(n3)
+            shutil.copytree(n3.data_dir, tmp_path / "copy")
+            n3.start()
+        await cluster.leader()
+        port, peer_port = free_ports(2)
+        copy = Node("n3", port, peer_port, tmp_path / "copy", n3.cluster)
+        cluster.nodes.append(copy)
+        copy.start()
+        assert await copy.exit_code() == 65
+        assert "another process was started from a copy" in copy.messages()[-1]
+        cluster.nodes.remove(copy)
+        await cluster.leader()
+        assert n3.alive
+
+
+async def test_a_node_that_was_removed_while_it_was_down_exits(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        n1, _, n3 = cluster.nodes
+        await end(n3)
+        reply = await cluster.request("DELETE", n1, "/v1/cluster/members/n3?timeout=20s")
+        assert reply.status == 200
+        n3.start()
+        assert await n3.exit_code() == 0
+        assert any("removed from the cluster" in event["event"] for event in n3.events())
+
+
+async def test_a_node_that_has_its_removal_in_its_log_exits(tmp_path: Path) -> None:
+    """After a start, it doesn't know that the entry is committed, and the leader no longer tells it."""
+    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+        leader = await cluster.leader()
+        removed = cluster.others(leader)[0]
+        reply = await cluster.request("DELETE", leader, f"/v1/cluster/members/{removed.name}?timeout=20s")
+        assert reply.status == 200
+        assert await removed.exit_code() == 0
+        removed.start()
+        assert await removed.exit_code() == 0

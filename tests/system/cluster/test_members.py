@@ -1,0 +1,256 @@
+"""Add, remove and replace nodes: no acknowledged write is lost, and removed nodes exit with a clear
+message.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.launcher import free_ports
+from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, Reply, running
+from tests.support.cluster.load import Load, Writes
+
+pytestmark = pytest.mark.cluster
+
+DAMAGED = 65
+LONG_S = 60.0
+
+
+def start_new_node(cluster: Cluster, name: str, by: Node) -> Node:
+    """Start a node that asks ``by`` for the cluster. It must still be added."""
+    port, peer_port = free_ports(2)
+    path = cluster.directory
+    node = Node(name, port, peer_port, path / name, join=by.url)
+    cluster.nodes.append(node)
+    node.start()
+    return node
+
+
+async def add(cluster: Cluster, node: Node, by: Node, **more: Any) -> Reply:
+    body = {"id": node.name, "address": node.peer_address, **more}
+    return await cluster.request("POST", by, "/v1/cluster/members?timeout=20s", json=body)
+
+
+async def remove(cluster: Cluster, name: str, by: Node, query: str = "") -> Reply:
+    return await cluster.request("DELETE", by, f"/v1/cluster/members/{name}?timeout=20s{query}")
+
+
+async def roles(cluster: Cluster, by: Node) -> dict[str, str]:
+    """The members' roles. The leader counts as a voter."""
+    reply = await cluster.request("GET", by, "/v1/cluster/members")
+    assert reply.status == 200, reply
+    return {each["id"]: each["role"].replace("leader", "voter") for each in reply.body["members"]}
+
+
+async def until_voters(cluster: Cluster, by: Node, *names: str) -> None:
+    """Wait until exactly these nodes are members, all of them voters, and no change is in progress."""
+
+    async def settled() -> bool:
+        reply = await cluster.request("GET", by, "/v1/cluster/members")
+        members = {each["id"]: each["role"] for each in reply.body["members"]}
+        is_over = reply.body["committed"] and not reply.body["joint"]
+        return is_over and set(members) == set(names) and set(members.values()) <= {"voter", "leader"}
+
+    await cluster.until_serving(by)
+    await cluster.until(settled, f"{', '.join(names)} are the voters", LONG_S)
+
+
+async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        writes = Writes()
+        async with Load([n1], "a", writers=4, writes=writes) as load:
+            await load.until_acknowledged(20)
+            for name in ("n2", "n3", "n4", "n5"):
+                node = start_new_node(cluster, name, n1)
+                reply = await add(cluster, node, n1)
+                assert reply.status == 200, reply
+                assert reply.body["index"] > 0
+                await until_voters(cluster, n1, *(each.name for each in cluster.nodes))
+                await load.until_acknowledged(20)
+            for node in reversed(cluster.nodes[1:]):
+                reply = await remove(cluster, node.name, n1)
+                assert reply.status == 200, reply
+                assert await node.exit_code() == 0
+                assert node.events("This node was removed")
+                await load.until_acknowledged(20)
+            await until_voters(cluster, n1, "n1")
+        assert not writes.failures, list(writes.failures.items())[:3]
+        await writes.check(cluster, n1, "a")
+
+
+async def test_a_stopped_node_is_replaced_in_one_step(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster:
+        leader = await cluster.leader()
+        stopped, other = cluster.others(leader)
+        for number in range(50):
+            assert (await cluster.put(leader, f"k{number}", "v")).status == 201
+        stopped.kill()
+        new = start_new_node(cluster, "n4", other)
+        reply = await add(cluster, new, other, replaces=stopped.name)
+        assert reply.status == 200, reply
+        await until_voters(cluster, leader, leader.name, other.name, "n4")
+        await cluster.caught_up(new)
+        other.kill()  # now a majority needs the new node
+        await cluster.leader(among=[leader, new])
+        assert (await cluster.get(new, "k49")).raw == b"v"
+        # The replaced node comes back: it must not disturb the others.
+        term = (await cluster.request("GET", leader, "/v1/status")).body["term"]
+        stopped.start()
+        await cluster.until_serving(stopped)
+        assert (await cluster.put(new, "after", "v")).status == 201
+        assert (await cluster.request("GET", leader, "/v1/status")).body["term"] == term
+
+
+@pytest.mark.deep
+async def test_all_nodes_change_their_addresses(tmp_path: Path) -> None:
+    """The options have the new addresses of the other nodes. The list in the log is updated automatically."""
+    async with running(tmp_path, size=3) as cluster:
+        assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
+        for node in cluster.nodes:
+            node.kill()
+        for node, port in zip(cluster.nodes, free_ports(3), strict=True):
+            node.peer_port = port
+        addresses = {node.name: node.peer_address for node in cluster.nodes}
+        for node in cluster.nodes:
+            node.cluster = ",".join(f"{name}={address}" for name, address in addresses.items())
+            node.start()
+        await cluster.leader()
+
+        async def listed() -> bool:
+            replies = [await cluster.request("GET", node, "/v1/cluster/members") for node in cluster.nodes]
+            found = [{each["id"]: each["address"] for each in reply.body["members"]} for reply in replies]
+            return all(each == addresses for each in found)
+
+        await cluster.until(listed, "all nodes list the new addresses", LONG_S)
+        for node in cluster.nodes:
+            assert (await cluster.get(node, "key")).raw == b"value"
+        # From now on, nodes find each other with that list, even if the options are outdated.
+        for node in cluster.nodes:
+            node.kill()
+            node.cluster = "n1=127.0.0.1:1,n2=127.0.0.1:2,n3=127.0.0.1:3"
+            node.options = ("--advertise-peer", node.peer_address)
+            node.start()
+        await cluster.leader()
+
+
+async def test_a_node_with_an_erased_disk_is_told_to_use_a_new_id(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster:
+        leader = await cluster.leader()
+        wiped, _ = cluster.others(leader)
+        wiped.kill()
+        shutil.rmtree(wiped.data_dir)
+        wiped.start()
+        assert await wiped.exit_code() == DAMAGED
+        (line,) = (line for line in wiped.messages() if line.startswith(ERROR_PREFIX))
+        assert f"raftkv member replace {wiped.name}" in line
+
+
+@pytest.mark.deep
+async def test_an_erased_disk_is_recognized_after_a_restart_of_the_others(tmp_path: Path) -> None:
+    """The others have restarted, so they know the node's starts only from the log."""
+    async with running(tmp_path, size=3) as cluster:
+        leader = await cluster.leader()
+        wiped, _ = cluster.others(leader)
+        wiped.kill()
+        wiped.start()
+        await cluster.leader()
+        assert (await cluster.put(wiped, "key", "value")).status == 201  # by its second run
+        wiped.kill()
+        shutil.rmtree(wiped.data_dir)
+        others = cluster.others(wiped)
+        for node in others:
+            await cluster.caught_up(node)
+        for node in others:
+            node.kill()
+        for node in others:
+            node.start()
+        await cluster.leader(among=others)
+        wiped.start()
+        assert await wiped.exit_code() == DAMAGED
+
+
+async def test_a_node_that_waits_to_be_added(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        n2 = start_new_node(cluster, "n2", n1)
+        await cluster.until_serving(n2)
+        waits = await cluster.logged(n2, "Waiting to be added to the cluster")
+        assert [event["run"] for event in waits] == [f"raftkv member add n2 {n2.peer_address}"]
+        status = (await cluster.request("GET", n2, "/v1/status")).body
+        assert (status["members"], status["role"]) == ([], "follower")
+        assert (await cluster.request("GET", n2, "/v1/cluster")).body["has_quorum"] is False
+        assert (await cluster.request("GET", n2, "/readyz")).status == 503
+        # After a restart, it doesn't need --join, and can still be added.
+        n2.kill()
+        n2.join = "http://127.0.0.1:1"
+        n2.start()
+        await cluster.until_serving(n2)
+        assert (await add(cluster, n2, n1, promote=False)).status == 200
+        await cluster.leader()
+        assert await roles(cluster, n2) == {"n1": "voter", "n2": "learner"}
+        assert (await cluster.put(n2, "key", "value")).status == 201
+        reply = await cluster.request("POST", n1, "/v1/cluster/members/n2/promote?timeout=20s")
+        assert reply.status == 200, reply
+        # As a member, it knows the others from its log.
+        # And once more as a member: from its log it knows the others.
+        n2.kill()
+        n2.start()
+        await cluster.leader()
+
+
+async def test_a_removal_that_loses_the_quorum_is_rejected(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster:
+        leader = await cluster.leader()
+        stopped, other = cluster.others(leader)
+        stopped.kill()
+
+        async def noticed() -> bool:
+            members = (await cluster.request("GET", leader, "/v1/cluster/members")).body["members"]
+            return {each["id"]: each["healthy"] for each in members} == {
+                node.name: node is not stopped for node in cluster.nodes
+            }
+
+        await cluster.until(noticed, "the leader reports the node as unhealthy")
+        reply = await remove(cluster, other.name, leader)
+        assert (reply.status, reply.body["outcome"]) == (409, "not_applied"), reply
+        assert stopped.name in reply.body["detail"]
+        assert await roles(cluster, leader) == {"n1": "voter", "n2": "voter", "n3": "voter"}
+        assert (await remove(cluster, stopped.name, leader)).status == 200
+        await until_voters(cluster, leader, leader.name, other.name)
+        assert (await cluster.put(other, "key", "value")).status == 201
+        assert (await remove(cluster, stopped.name, leader)).status == 200  # removing it again succeeds
+        await asyncio.gather(*(cluster.caught_up(node) for node in (leader, other)))
+
+
+@pytest.mark.deep
+async def test_members_are_in_snapshots(tmp_path: Path) -> None:
+    """A restart finds them there, and so does a new node that gets a snapshot."""
+    options = ("--snapshot-margin-bytes", "0")
+    async with running(tmp_path, size=1, options=options) as cluster:
+        (n1,) = cluster.nodes
+        n2 = start_new_node(cluster, "n2", n1)
+        n2.options = options
+        assert (await add(cluster, n2, n1)).status == 200
+        await until_voters(cluster, n1, "n1", "n2")
+        for number in range(20):
+            assert (await cluster.put(n1, f"k{number}", "v")).status == 201
+        await cluster.caught_up(n2)
+        for node in (n1, n2):
+            assert (await cluster.request("POST", node, "/v1/snapshot?timeout=20s")).status == 200
+        for node in (n1, n2):
+            node.kill()
+        for node in (n1, n2):
+            node.start()
+        await cluster.leader()
+        assert await roles(cluster, n1) == await roles(cluster, n2) == {"n1": "voter", "n2": "voter"}
+        n3 = start_new_node(cluster, "n3", n2)
+        assert (await add(cluster, n3, n2)).status == 200
+        await until_voters(cluster, n3, "n1", "n2", "n3")
+        await cluster.logged(n3, "Snapshot installed")
+        assert (await cluster.get(n3, "k19")).raw == b"v"

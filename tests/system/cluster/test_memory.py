@@ -1,0 +1,125 @@
+"""The default quota keeps real nodes within their memory."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.server.memory import Budget
+from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, Reply, running
+
+pytestmark = pytest.mark.slow
+
+MIB = 1 << 20
+LIMITED = ("sh", "-c", f'ulimit -d {300 << 10} && exec "$@"', "sh")
+
+
+def start_with(node: Node, memory_mib: int) -> None:
+    node.options = ("--memory-bytes", str(memory_mib * MIB))
+    node.start()
+
+
+async def until_quota(cluster: Cluster, node: Node, member: Node, memory_mib: int) -> None:
+    async def has_it() -> bool:
+        status = await cluster.status(node) or {}
+        wanted = Budget.of(memory_mib * MIB).store_bytes, member.name
+        return (status.get("quota_bytes"), status.get("quota_member")) == wanted
+
+    await cluster.until(has_it, f"the quota of {node.name} follows from {member.name}")
+
+
+async def test_the_quota_is_that_of_the_smallest_member(tmp_path: Path) -> None:
+    async with running(tmp_path, start=False) as cluster:
+        n1, n2, n3 = cluster.nodes
+        for node, memory_mib in ((n1, 4000), (n2, 2000), (n3, 8)):
+            start_with(node, memory_mib)
+        await until_quota(cluster, n1, n3, 8)
+        await cluster.until_serving(n1)
+
+        n3.kill()
+        await n1.terminate()
+        n1.start()
+        await until_quota(cluster, n1, n3, 8)  # although this process has never heard from n3
+        await cluster.until_serving(n1)
+        refused = await cluster.put(n1, "k", "v" * MIB)
+        assert (refused.status, refused.body["code"]) == (507, "quota_exceeded")
+        assert "restart n3" in refused.body["detail"]
+
+        start_with(n3, 1000)
+        await until_quota(cluster, n1, n3, 1000)
+        assert (await cluster.put(n1, "k", "v" * MIB)).status == 201
+        metrics = (await cluster.request("GET", n1, "/metrics")).raw.decode()
+        assert f"raftkv_memory_limit_bytes {4000 * MIB / 1e9}e+09" in metrics
+
+        assert (await cluster.request("DELETE", n1, "/v1/cluster/members/n3")).status == 200
+        await until_quota(cluster, n1, n2, 2000)
+
+
+def large_values(number: int) -> list[dict[str, Any]]:
+    return [{"put": {"key": f"{number:04}/", "value": "v" * 1_000_000}}]
+
+
+def tiny_keys(number: int) -> list[dict[str, Any]]:
+    return [{"put": {"key": f"{number:04}/{each}", "value": ""}} for each in range(5_000)]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems don't enforce the limit")
+@pytest.mark.parametrize("puts", [large_values, pytest.param(tiny_keys, marks=pytest.mark.deep)])
+async def test_a_full_store_fits_in_memory(tmp_path: Path, puts: Callable[[int], list[Any]]) -> None:
+    """Also with a full log and history, while a node receives a snapshot, and after a restart."""
+    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT, start=False) as cluster:
+        for node in cluster.nodes:
+            node.start(LIMITED)
+        leader = await cluster.leader()
+
+        async def write(operations: list[Any]) -> Reply:
+            while True:
+                reply = await cluster.request(
+                    "POST", leader, "/v1/batch?timeout=25s", json={"ops": operations}
+                )
+                if reply.body.get("code") != "overloaded":
+                    return reply
+
+        async def delete(number: int) -> None:
+            deletes = [{"delete": {"key": each["put"]["key"]}} for each in puts(number)]
+            assert (await write(deletes)).status == 200
+
+        async def fill(number: int) -> int:
+            while (reply := await write(puts(number))).status == 200:
+                number += 1
+            assert reply.body["code"] == "quota_exceeded"
+            return number
+
+        async def overwrite() -> None:
+            for _ in range(20):
+                assert (await write(large_values(9999))).status == 200
+
+        written = await fill(0)
+        behind = cluster.others(leader)[0]
+        await cluster.caught_up(behind)
+        behind.kill()
+        for number in range(4):
+            await delete(number)
+        await asyncio.gather(*(overwrite() for _ in range(4)))
+        await fill(written)
+        behind.start(LIMITED)
+        await cluster.caught_up(behind)
+        await cluster.logged(behind, "Snapshot installed")
+
+        for node in cluster.nodes:
+            assert node.alive
+            node.kill()
+            node.start(LIMITED)
+        leader = await cluster.leader()
+        await cluster.until_serving(leader)
+        assert (await write(puts(0))).status == 507
+        await delete(4)
+        await delete(5)
+        assert (await write(puts(0))).status == 200
+        for node in cluster.nodes:
+            await cluster.caught_up(node)

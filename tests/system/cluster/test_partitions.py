@@ -1,0 +1,151 @@
+"""Partitions between running nodes: silent, half-open, in one direction, or between some nodes only."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.relays import running_with_relays
+
+pytestmark = pytest.mark.cluster
+
+
+async def test_a_leader_with_half_open_connections(tmp_path: Path) -> None:
+    """The others' connections to it are reset, and they elect a new leader within milliseconds. The old
+    leader doesn't know, and has heard from a majority just before. It must confirm its leadership before it
+    answers a read.
+    """
+    async with running_with_relays(tmp_path) as (cluster, network):
+        for number in range(2):
+            leader = await cluster.leader()
+            others = cluster.others(leader)
+            assert (await cluster.put(leader, "key", f"old {number}")).status in (200, 201)
+            network.half_open(leader)
+            assert (await cluster.put(others[0], "key", f"new {number}")).status == 200
+            reads = await asyncio.gather(*(cluster.get(leader, "key", "?timeout=1s") for _ in range(10)))
+            assert {reply.status for reply in reads} == {503}
+            network.heal()
+            await cluster.leader()
+            assert (await cluster.get(leader, "key")).raw == b"new %d" % number
+
+
+@pytest.mark.parametrize(("consensus", "statuses"), [("paxos", (200, 201)), ("raft", (503,))])
+@pytest.mark.deep
+async def test_only_an_outdated_node_reaches_a_majority(
+    tmp_path: Path, consensus: str, statuses: tuple[int, ...]
+) -> None:
+    """One of five nodes is down while the others write. Then all others are disconnected from each other, so
+    that only this node reaches a majority. With Paxos it becomes the leader, and gets the writes; with Raft
+    there is no leader.
+    """
+    async with running_with_relays(tmp_path, 5, ("--consensus", consensus)) as (cluster, network):
+        hub = cluster.others(await cluster.leader())[0]
+        hub.kill()
+        others = cluster.others(hub)
+        for number, node in enumerate(others):
+            assert (await cluster.put(node, f"key-{number}", "old")).status == 201
+        for one, other in itertools.combinations(others, 2):
+            network.disconnect(one, other)
+
+        async def are_alone() -> bool:
+            return all(s and s["leader"] is None for s in [await cluster.status(node) for node in others])
+
+        await cluster.until(are_alone, "there is no leader")
+        hub.start()
+        await cluster.until_serving(hub)
+        status = await cluster.running_status(hub)
+        assert status["consensus"] == consensus
+        assert (await cluster.put(hub, "key-0", "new", "?timeout=5s")).status in statuses
+        if consensus == "paxos":
+            assert (await cluster.get(hub, "key-1")).raw == b"old"
+        network.heal()
+        await cluster.leader()
+        assert {(await cluster.get(node, "key-3")).raw for node in cluster.nodes} == {b"old"}
+
+
+async def test_a_silent_partition_of_the_leader(tmp_path: Path) -> None:
+    """The others elect a new leader after the election timeout. After the partition, the old leader catches
+    up, and hasn't lost any acknowledged write.
+    """
+    async with running_with_relays(tmp_path) as (cluster, network):
+        writes = Writes()
+        leader = await cluster.leader()
+        others = cluster.others(leader)
+        async with (
+            Load(others, "load/others/", writes=writes) as load,
+            Load([leader], "load/own/", writes=writes, writers=4) as own,
+        ):
+            await load.until_acknowledged(100)
+            await own.until_acknowledged(50)
+            network.isolate(leader)
+            await cluster.leader(among=others)
+
+            async def steps_down() -> bool:
+                status = await cluster.status(leader)
+                return status is not None and status["leader"] is None
+
+            await cluster.until(steps_down, "the isolated leader steps down")
+            await load.until_acknowledged(100)
+            network.heal()
+            await cluster.leader()
+            await own.until_acknowledged(20)
+        assert not writes.failures
+        for node in cluster.nodes:
+            await cluster.caught_up(node)
+            await writes.check(cluster, node, "load/")
+
+
+async def test_a_leader_that_can_only_receive(tmp_path: Path) -> None:
+    """It receives messages, but the others don't receive its own. It must step down, and not disrupt its
+    successor.
+    """
+    async with running_with_relays(tmp_path) as (cluster, network):
+        writes = Writes()
+        leader = await cluster.leader()
+        others = cluster.others(leader)
+        async with Load(others, "load/", writes=writes) as load:
+            await load.until_acknowledged(50)
+            network.mute(leader)
+            successor = await cluster.leader(among=others)
+            before = await cluster.running_status(successor)
+            await load.until_acknowledged(200)
+            network.heal()
+            assert await cluster.leader() == successor
+        after = await cluster.running_status(successor)
+        assert before["term"] == after["term"]
+        assert not writes.failures
+        await writes.check(cluster, leader, "load/")
+
+
+@pytest.mark.deep
+async def test_a_partial_partition_keeps_the_leader(tmp_path: Path) -> None:
+    """A follower and the leader are disconnected, but both reach the third node. That one must not vote for
+    the follower, although its log is up to date.
+    """
+    async with running_with_relays(tmp_path) as (cluster, network):
+        writes = Writes()
+        leader = await cluster.leader()
+        apart, third = cluster.others(leader)
+        assert (await cluster.put(apart, "load/first", "value")).status == 201
+        writes.acknowledged["load/first"] = "value"
+        await cluster.caught_up(apart)
+        before = await cluster.running_status(leader)
+        network.disconnect(leader, apart)
+
+        def asks_for_votes() -> bool:
+            return any(event.get("role") == "pre_candidate" for event in apart.events()[seen:])
+
+        seen = len(apart.events())
+        await cluster.until(asks_for_votes, "the follower asks for votes")
+        async with Load([leader, third], "load/", writes=writes) as load:
+            await load.until_acknowledged(300)
+            network.heal()
+            await cluster.caught_up(apart)
+        after = await cluster.running_status(leader)
+        assert (after["role"], after["term"]) == ("leader", before["term"])
+        assert not writes.failures
+        await writes.check(cluster, apart, "load/")

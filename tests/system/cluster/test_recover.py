@@ -1,0 +1,108 @@
+"""Recover after the permanent loss of a majority: create a new cluster from the data of one survivor."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.launcher import free_ports
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.load import Load, Writes
+from tests.system.cluster.test_members import add, start_new_node, until_voters
+
+pytestmark = pytest.mark.cluster
+
+BUMP_REVISION = 1_000_000
+OPTIONS = ("--snapshot-bytes", "20000", "--snapshot-margin-bytes", "1000")
+
+
+async def recover(survivor: Node, new: Node, *options: str) -> tuple[int, dict[str, Any], str]:
+    """Return the exit code, the JSON output and the error output."""
+    arguments = ("--data-dir", survivor.data_dir, "--new-data-dir", new.data_dir, "--id", new.name)
+    command = ("recover", *map(str, arguments), "--cluster", new.cluster, "--output", "json", *options)
+    process = await asyncio.create_subprocess_exec(
+        *(sys.executable, "-m", "raftkv", *command),
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.PIPE,
+    )
+    out, err = await process.communicate()
+    return process.returncode or 0, json.loads(out) if out else {}, err.decode()
+
+
+def new_node(cluster: Cluster, name: str) -> Node:
+    port, peer_port = free_ports(2)
+    path = cluster.directory
+    own = f"{name}=127.0.0.1:{peer_port}"
+    return Node(name, port, peer_port, path / f"new-{name}", own)
+
+
+def contents(directory: Path) -> dict[str, bytes]:
+    """Without the lock file, which has the id of the last process."""
+    return {path.name: path.read_bytes() for path in directory.iterdir() if path.name != "LOCK"}
+
+
+@pytest.mark.deep
+async def test_recover_from_one_survivor(tmp_path: Path) -> None:
+    async with running(tmp_path, options=OPTIONS) as cluster:
+        writes = Writes()
+        async with Load(cluster.nodes, "load/", writes=writes) as load:
+            await load.until_acknowledged(1_000)
+        assert not writes.failures
+        n1, n2, n3 = cluster.nodes
+        for node in cluster.nodes:
+            await cluster.caught_up(node)
+        held = await cluster.items(n1, "")
+        for node in cluster.nodes:
+            node.kill()
+        assert list(n1.data_dir.glob("snapshot-*.snap")), "the test needs a snapshot"
+        for lost in (n2, n3):
+            cluster.nodes.remove(lost)
+        shutil.rmtree(n2.data_dir)
+        cluster.nodes.remove(n1)
+        new = new_node(cluster, "n1")
+
+        before = contents(n1.data_dir)
+        code, output, error = await recover(n1, new)
+        assert (code, output["cluster_id"]) == (0, None)
+        assert error == "Nothing was changed. To create the new cluster, add --force-new-cluster.\n"
+        assert "are lost" in output["warning"]
+        assert not new.data_dir.exists()
+
+        bump = ("--bump-revision", str(BUMP_REVISION))
+        code, output, error = await recover(n1, new, "--force-new-cluster", *bump)
+        assert code == 0, error
+        assert output["keys"] == len(held)
+        assert contents(n1.data_dir) == before, "the survivor's data must not change"
+        code, _, error = await recover(n1, new, "--force-new-cluster")
+        assert code == 1
+        assert "isn't empty" in error
+
+        cluster.nodes.append(new)
+        new.start()
+        assert await cluster.leader() is new
+        assert await cluster.items(new, "") == held
+        reply = await cluster.put(new, "after", "v")
+        assert reply.status == 201
+        assert reply.body["revision"] > BUMP_REVISION + max(item["mod_revision"] for item in held.values())
+
+        n4 = start_new_node(cluster, "n4", new)
+        await cluster.until_serving(n4)
+        assert (await add(cluster, n4, new)).status == 200
+        await until_voters(cluster, new, "n1", "n4")
+        assert (await cluster.items(n4, "")).keys() == {*held, "after"}
+
+
+async def test_a_running_node_is_rejected(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        new = new_node(cluster, "n1")
+        code, _, error = await recover(n1, new, "--force-new-cluster")
+        assert code == 1
+        assert "in use by process" in error
+        assert not new.data_dir.exists()

@@ -1,0 +1,97 @@
+"""Real nodes with damaged files: they repair them, alone or from the others, or they don't start."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
+
+pytestmark = pytest.mark.cluster
+
+EXIT_DAMAGED = 65
+
+
+def value(number: int) -> str:
+    return f"value number {number:03}"
+
+
+async def put_all(cluster: Cluster, numbers: range) -> None:
+    leader = await cluster.leader()
+    for number in numbers:
+        assert (await cluster.put(leader, f"k/{number}", value(number))).status == 201
+    for node in cluster.nodes:
+        await cluster.caught_up(node)
+
+
+def damage(node: Node, number: int) -> None:
+    with max(node.data_dir.glob("wal-*.log")).open("r+b") as log:
+        log.seek(log.read().index(value(number).encode()))
+        log.write(b"w")
+
+
+async def expect_all(cluster: Cluster, count: int) -> None:
+    await cluster.leader()
+    for node in cluster.nodes:
+        await cluster.caught_up(node)
+        items = await cluster.items(node, "k/")
+        assert {key: item["value"] for key, item in items.items()} == {
+            f"k/{n}": value(n) for n in range(count)
+        }
+        assert not (await cluster.running_status(node))["repairing"]
+
+
+async def test_damage_is_repaired_from_the_other_nodes(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        await put_all(cluster, range(20))
+        follower = cluster.others(await cluster.leader())[0]
+        await cluster.until(lambda: all(node.starts_registered() for node in cluster.nodes), "all starts")
+        follower.kill()  # the leader remembers what it has acknowledged
+        damage(follower, 5)
+        follower.start()
+        await cluster.until(lambda: follower.starts_registered() == 2, "the second start")
+        await put_all(cluster, range(20, 30))
+        await expect_all(cluster, 30)
+
+        other = await cluster.leader()
+        one, intact = cluster.others(other)
+        for node in (one, intact, other):  # NB: without an election, so that the intact log is the latest
+            node.kill()
+        damage(one, 22)
+        damage(other, 12)
+        one.start()
+        await cluster.until(lambda: is_repairing(cluster, one), "a repair")
+        for node in cluster.others(one):
+            node.start()
+        await expect_all(cluster, 30)
+        assert (await cluster.running_status(other))["damage"]["found"] == 1
+
+
+async def is_repairing(cluster: Cluster, node: Node) -> bool:
+    status = await cluster.status(node)
+    return status is not None and bool(status["repairing"])
+
+
+async def test_a_single_node_replaces_damaged_files_only_while_it_runs(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1, options=["--scrub-interval", "100ms"]) as cluster:
+        (node,) = cluster.nodes
+        await put_all(cluster, range(10))
+        damage(node, 9)
+
+        async def is_replaced() -> bool:
+            found = (await cluster.running_status(node))["damage"]
+            return bool(found["found"] == 1 and not found["files"])
+
+        await cluster.until(is_replaced, "a new log")
+        node.kill()
+        node.start()
+        await put_all(cluster, range(10, 20))
+        await expect_all(cluster, 20)
+
+        node.kill()
+        damage(node, 15)
+        node.start()
+        assert await node.exit_code() == EXIT_DAMAGED
+        (line,) = [line for line in node.messages() if line.startswith(ERROR_PREFIX)]
+        assert "Nothing was changed. Replace this member" in line

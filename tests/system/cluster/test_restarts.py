@@ -1,0 +1,128 @@
+"""Nodes that are killed and restarted, all at once or one by one."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import signal
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from raftkv import AsyncClient
+from tests.support.cluster.harness import DEADLINE_S, Cluster, running
+from tests.support.cluster.load import Load, Writes
+
+pytestmark = pytest.mark.cluster
+
+
+async def crash_all(cluster: Cluster, rng: random.Random) -> None:
+    for node in rng.sample(cluster.nodes, len(cluster.nodes)):
+        node.signal(signal.SIGKILL)
+    for node in cluster.nodes:
+        assert await node.exit_code() == -signal.SIGKILL
+        node.start()
+    await cluster.leader()
+
+
+async def test_kill_all_nodes_under_load(tmp_path: Path) -> None:
+    """kill -9 doesn't lose the page cache. test_disk.py tests that fsync is called and waited for."""
+    rng = random.Random(4)
+    async with running(tmp_path, options=("--segment-bytes", "16384")) as cluster:
+        writes = Writes()
+        for number in range(4):
+            async with Load(cluster.nodes, f"load/{number}/", writes=writes, writers=12) as load:
+                await load.until_acknowledged(rng.randint(50, 300))
+                await crash_all(cluster, rng)
+            await writes.check(cluster, cluster.nodes[number % 3], "load/")
+        for node in cluster.nodes:
+            await writes.check(cluster, node, "load/")
+        assert len(list(cluster.nodes[0].data_dir.glob("*.log"))) > 3, "the test needs several segments"
+
+
+@pytest.mark.deep
+async def test_a_node_that_was_down_for_long(tmp_path: Path) -> None:
+    """It catches up under load. Then a majority needs it, since another node is killed."""
+    async with running(tmp_path) as cluster:
+        leader = await cluster.leader()
+        away, other = cluster.others(leader)
+        away.kill()
+        writes = Writes()
+        async with Load([leader, other], "large/", writes=writes, writers=6, value_bytes=32_000) as load:
+            await load.until_acknowledged(250)
+        async with Load([leader, other], "small/", writes=writes, writers=12) as load:
+            await load.until_acknowledged(2_000)
+            away.start()
+            await cluster.caught_up(away)
+            await load.until_acknowledged(100)
+        assert not writes.failures
+        other.kill()
+        await writes.check(cluster, away, "")
+        assert (await cluster.put(away, "after", "all")).status == 201
+
+
+@pytest.mark.parametrize(
+    "leads",
+    [
+        pytest.param(True, id="the leader is left"),
+        pytest.param(False, id="a follower is left", marks=pytest.mark.deep),
+    ],
+)
+async def test_a_minority_rejects_requests(tmp_path: Path, leads: bool) -> None:
+    """With two of three nodes down, writes and linearizable reads fail within their timeout. Stale reads
+    work.
+    """
+    async with running(tmp_path) as cluster:
+        assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
+        leader = await cluster.leader()
+        left = leader if leads else cluster.others(leader)[0]
+        await cluster.caught_up(left)
+        for node in cluster.others(left):
+            node.kill()
+        # The first requests may reach a leader that hasn't noticed yet, but must also be answered in time.
+        async with asyncio.timeout(2.5):
+            written, read = await asyncio.gather(
+                cluster.put(left, "minority", "?", "?timeout=1s"), cluster.get(left, "key", "?timeout=1s")
+            )
+        assert written.status == read.status == 503
+        assert read.body["outcome"] == "not_applied"
+        assert written.body["outcome"] in ("unknown", "not_applied")
+        stale = await cluster.get(left, "key", "?consistency=stale")
+        assert (stale.status, stale.raw) == (200, b"value")
+        assert int(stale.headers["Raftkv-Staleness-Ms"]) > 0
+        assert (await cluster.request("GET", left, "/livez")).status == 200
+        assert (await cluster.request("GET", left, "/readyz")).status == 503
+        back = cluster.others(left)[0]
+        back.start()
+        await cluster.leader()
+        assert (await cluster.put(left, "key", "again")).status == 200
+        assert (await cluster.get(back, "key")).raw == b"again"
+        later = await cluster.get(back, "minority")
+        if written.body["outcome"] == "not_applied":
+            assert later.status == 404
+        assert (await cluster.request("GET", left, "/readyz")).status == 200
+
+
+async def test_a_low_limit_of_open_files(tmp_path: Path) -> None:
+    """The soft limit is raised. Leaked connections then leave enough files for new segments of the log."""
+    async with running(tmp_path, size=1, options=("--segment-bytes", "4096"), start=False) as cluster:
+        (node,) = cluster.nodes
+        node.start(("sh", "-c", 'ulimit -Sn 64 && ulimit -Hn 600 && exec "$@"', "sh"))
+        await cluster.leader()
+        async with AsyncExitStack() as stack:
+
+            async def connect() -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+                reader, writer = await asyncio.open_connection(node.host, node.port)
+                stack.callback(writer.close)
+                return reader, writer
+
+            for reader, writer in [await connect() for _ in range(100)]:
+                writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
+                assert b" 200 " in await asyncio.wait_for(reader.readline(), DEADLINE_S)
+            for _ in range(600):
+                await connect()
+            async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
+                for _ in range(10):
+                    await client.put("key", bytes(4096))
+        assert node.alive

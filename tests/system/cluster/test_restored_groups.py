@@ -1,0 +1,251 @@
+"""Groups of a secured store are restored, copied, removed, and moved to new addresses, as documented."""
+
+from __future__ import annotations
+
+import json
+import ssl
+from collections.abc import Iterator
+from http.client import HTTPSConnection
+from itertools import count
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from raftkv.cli import main
+from raftkv.kv.store.ring import shard_of
+from raftkv.launcher import kill_all
+from tests.support.certificates import node_files
+from tests.support.cluster.harness import DEADLINE_S, Node, Reply
+from tests.support.etcd.servers import until
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+
+ROOT = "r" * 64
+
+
+class Site:
+    """Starts groups of one node. All have a certificate of the same CA."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        self.nodes: list[Node] = []
+        self.token = ROOT  # of commands
+        self._numbers = count()
+        self._token_file = directory / "root.token"
+        self._token_file.write_text(ROOT)
+        self._tls = ssl.create_default_context(cafile=node_files().ca)
+
+    def plan(self, *, has_token: bool = True) -> Node:
+        options = ("--root-token-file", str(self._token_file)) if has_token else ()
+        (node,) = Node.plan_cluster(self._new_directory(), 1, options=options)
+        files = node_files()
+        node.tls = files.certificate, files.key, files.ca
+        self.nodes.append(node)
+        return node
+
+    def _new_directory(self) -> Path:
+        directory = self.directory / str(next(self._numbers))
+        directory.mkdir()
+        return directory
+
+    def start(self, node: Node) -> Node:
+        def is_ready() -> bool:
+            try:
+                return self.ask(node, "GET", "/readyz").status == 200
+            except OSError:
+                return False
+
+        node.start()
+        until(is_ready)
+        return node
+
+    def store(self, groups: int) -> list[Node]:
+        """g3 has no root token: only its certificate. Each group has one key, which is its name."""
+        nodes = [self.start(self.plan(has_token=number != 2)) for number in range(groups)]
+        for number, node in enumerate(nodes, 1):
+            self.add(nodes[0], f"g{number}", node)
+        return nodes
+
+    def add(self, home: Node, name: str, node: Node) -> None:
+        if node is not home:
+            self.run(home, "shards", "add", name, node.url)
+        self.run(home, "put", name, "first")
+        if node is not home:
+            self.run(home, "shards", "move", shard_of(name.encode()), name)
+
+    def user(self, home: Node, name: str) -> str:
+        """Returns its token."""
+        self.run(home, "role", "set", name, "read,write:*")
+        self.run(home, "user", "set", name, "--role", name)
+        return self.run(home, "token", "create", name).stdout.strip()
+
+    def backup(self, home: Node) -> Path:
+        path = self._new_directory() / "backup.snap"
+        self.run(home, "backup", path)
+        return path
+
+    def restore(self, backup: Path, group: str = "", *, instead_of: Node | None = None) -> Node:
+        """``instead_of``: at its address; None: at a new one."""
+        node = instead_of or self.plan()
+        node.kill()
+        node.data_dir = self._new_directory() / node.name
+        arguments = [
+            "restore",
+            backup,
+            "--data-dir",
+            node.data_dir,
+            "--id",
+            node.name,
+            "--cluster",
+            node.cluster,
+        ]
+        done = CliRunner().invoke(main, [*map(str, arguments), *(["--group", group] if group else [])])
+        assert done.exit_code == 0, done.output
+        return self.start(node)
+
+    def run(self, node: Node, *arguments: object, fails: str = "", timeout: str = "20s") -> Result:
+        """A command. ``fails``: with this in its message."""
+        access = ("--endpoints", node.url, "--ca", node_files().ca)
+        done = CliRunner().invoke(
+            main, [*map(str, (*arguments, *access, "--timeout", timeout))], env={"RAFTKV_TOKEN": self.token}
+        )
+        assert (done.exit_code != 0) == bool(fails), done.output
+        assert fails in done.output
+        return done
+
+    def ask(self, node: Node, method: str, path: str, token: str = "", body: Any = None) -> Reply:
+        connection = HTTPSConnection(node.host, node.port, timeout=DEADLINE_S, context=self._tls)
+        try:
+            connection.request(method, path, body, {"Authorization": f"Bearer {token}"} if token else {})
+            response = connection.getresponse()
+            raw, is_json = response.read(), response.headers.get_content_type().endswith("json")
+            return Reply(response.status, dict(response.headers), raw, json.loads(raw) if is_json else {})
+        finally:
+            connection.close()
+
+    def values(self, node: Node, token: str) -> dict[str, str]:
+        """Empty if they can't be listed."""
+        items = self.ask(node, "GET", "/v1/kv?timeout=20s", token).body.get("items", [])
+        return {item["key"]: item["value"] for item in items}
+
+
+@pytest.fixture
+def site(tmp_path: Path) -> Iterator[Site]:
+    site = Site(tmp_path)
+    try:
+        yield site
+    finally:
+        kill_all(site.nodes)
+    assert not [line for node in site.nodes for line in node.unexpected_output()]
+
+
+def test_a_drill_leaves_the_live_store_alone(site: Site) -> None:
+    g1, g2 = site.store(2)
+    shop = site.user(g1, "shop")
+    backup = site.backup(g1)
+    copy1, copy2 = site.restore(backup), site.restore(backup, "g2")
+    assert site.ask(copy1, "DELETE", "/v1/kv/g2", ROOT).body["code"] == "not_in_store"
+    assert site.ask(copy2, "GET", "/v1/kv", shop).body["code"] == "not_in_store"
+    site.run(copy1, "shards", "confirm", fails="add --group g2=URLS")
+    site.run(copy1, "shards", "confirm", "--group", f"g2={g2.url}", fails="g2 of the running store")
+    site.run(copy1, "shards", "confirm", "--group", f"g2={copy2.url}")
+
+    assert site.ask(copy1, "DELETE", "/v1/kv/g2", shop).body["deleted"] == 1
+    assert site.ask(g2, "PUT", "/v1/kv/g1", shop, "live").status == 200
+    assert site.values(g1, shop) == site.values(g2, shop) == {"g1": "live", "g2": "first"}
+    assert site.values(copy1, shop) == site.values(copy2, shop) == {"g1": "first"}
+
+
+def test_a_group_is_replaced_by_one_on_other_machines(site: Site) -> None:
+    g1, old = site.store(2)
+    shop = site.user(g1, "shop")
+    new = site.restore(site.backup(g1), "g2")
+    site.run(g1, "shards", "move", shard_of(b"g1"), "g2")
+    site.run(g1, "shards", "add", "g2", new.url, fails=f"confirm --replace --group g2={new.url}")
+    site.run(new, "shards", "confirm", "--replace", fails="send the command to the home cluster")
+    done = site.run(g1, "shards", "confirm", "--replace", "--group", f"g2={new.url}")
+    assert f"keys are missing in 1 shard ({shard_of(b'g1')})" in done.stderr
+    assert site.values(g1, shop) == {"g2": "first"}
+    until(lambda: site.ask(old, "GET", "/readyz").body["status"] == "not in store")
+    assert site.ask(old, "PUT", "/v1/kv/g2", shop).body["group_status"] == "replaced"
+
+
+def test_a_group_that_no_backup_knows_stops_when_the_others_are_replaced(site: Site) -> None:
+    g1, g2 = site.store(2)
+    backup, g3 = site.backup(g1), site.start(site.plan())
+    site.add(g1, "g3", g3)
+    site.restore(backup, instead_of=g1)
+    site.restore(backup, "g2", instead_of=g2)
+    site.run(g1, "shards", "confirm", "--replace")
+    until(lambda: site.ask(g3, "GET", "/readyz").body["status"] == "not in store")
+    assert site.ask(g3, "PUT", "/v1/kv/g3", ROOT).body["group_status"] == "replaced"
+
+
+def test_a_home_cluster_from_before_the_shards_takes_over_only_when_told(site: Site) -> None:
+    (g1,) = site.store(1)
+    shop, g2 = site.user(g1, "shop"), site.start(site.plan())
+    last_night = site.backup(g1)
+    site.add(g1, "g2", g2)
+    site.restore(last_night, instead_of=g1)
+    assert site.ask(g2, "PUT", "/v1/kv/g1?timeout=1s", shop, "lost").body["outcome"] == "not_applied"
+    site.run(g1, "shards", "add", "g2", g2.url, fails="group g2 of another store")
+    site.run(g1, "shards", "confirm", "--replace", "--group", f"g2={g2.url}")
+    assert site.values(g1, shop) == site.values(g2, shop) == {"g1": "first", "g2": "first"}
+    locks = [site.ask(node, "POST", "/v1/locks/g2", shop, '{"ttl": "1h"}').status for node in (g1, g2)]
+    assert locks == [200, 409]
+
+
+def test_after_a_restore_all_groups_require_the_credentials_of_the_backup(site: Site) -> None:
+    g1, g2, g3 = site.store(3)
+    early = site.user(g1, "early")
+    site.run(g1, "backup", site.directory / "refused.snap", fails="use an administrator's token")
+    site.run(g1, "role", "set", "early", "admin")
+    site.token = early
+    backup = site.backup(g1)
+    site.token = ROOT
+    late = site.user(g1, "late")
+    assert site.ask(g3, "GET", "/v1/kv/g3", late).status == 200
+    for name, node in (("g1", g1), ("g2", g2)):
+        site.restore(backup, name, instead_of=node)
+    site.run(g1, "shards", "confirm", "--replace")
+    for node in (g1, g2, g3):
+        assert [site.ask(node, "GET", "/v1/kv", token).status for token in ("", late, early)] == [
+            401,
+            401,
+            200,
+        ]
+
+
+def test_a_removed_group_lets_no_user_in(site: Site) -> None:
+    g1, g2 = site.store(2)
+    shop = site.user(g1, "shop")
+    site.run(g1, "role", "set", "shop", "admin")
+    assert "g2" not in site.run(g2, "shards", "remove", "g2").stdout
+    site.run(g1, "user", "delete", "shop")
+    for method, path in (("GET", "/v1/kv"), ("PUT", "/v1/kv/g1"), ("GET", "/v1/snapshot")):
+        assert site.ask(g2, method, path, shop).body["group_status"] == "removed"
+    site.run(g1, "shards", "add", "g2", g2.url)
+    assert site.ask(g2, "GET", "/v1/kv", shop).status == 401
+
+
+def test_a_revocation_names_the_group_that_hangs(site: Site) -> None:
+    g1, g2, g3 = site.store(3)
+    shop = site.user(g1, "shop")
+    g3.pause()
+    assert "not confirmed by g3." in site.run(g1, "user", "delete", "shop").stderr
+    assert site.ask(g2, "GET", "/v1/kv/g2", shop).status == 401
+    g3.resume()
+    until(lambda: site.ask(g3, "GET", "/v1/kv/g3", shop).status == 401)
+
+
+def test_a_group_that_restarts_at_a_new_address_is_found(site: Site) -> None:
+    g1, g2 = site.store(2)
+    g2.stop()
+    site.run(g1, "get", "g2", fails=f"raftkv status --endpoints {g2.url}", timeout="3s")
+    moved = site.plan()
+    moved.data_dir = g2.data_dir
+    site.start(moved)
+    until(lambda: moved.url in site.run(g1, "shards").stdout)
+    assert site.run(g1, "get", "g2").stdout.strip() == "first"

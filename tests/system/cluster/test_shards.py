@@ -1,0 +1,44 @@
+"""Two clusters become one store, while clients write."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.harness import Node, running
+from tests.support.cluster.load import Load, Writes
+
+pytestmark = pytest.mark.cluster
+
+
+async def test_a_cluster_grows_while_its_leader_is_killed(tmp_path: Path) -> None:
+    """Half of the shards move to a new group. Then all nodes of both groups list all acknowledged writes."""
+    directories = tmp_path / "g1", tmp_path / "g2"
+    for directory in directories:
+        directory.mkdir()
+    writes = Writes()
+    async with running(directories[0]) as home, running(directories[1]) as other:
+
+        async def counts(node: Node) -> dict[str, int]:
+            table = await home.request("GET", node, "/v1/shards")
+            is_settled = not any(each["moves_to"] or each["wanted"] for each in table.body["shards"])
+            return {group["name"]: group["shards"] for group in table.body["groups"]} if is_settled else {}
+
+        nodes = [*home.nodes, *other.nodes]
+        async with Load(home.nodes, "load/", writes=writes) as load:
+            await load.until_acknowledged(100)
+            leader = await home.leader()
+            group = {"name": "g2", "urls": [node.url for node in other.nodes]}
+            assert (await home.request("POST", leader, "/v1/groups", json=group)).status == 200
+            assert (await home.request("POST", leader, "/v1/moves")).status == 200
+            leader.kill()
+            nodes.remove(leader)
+
+            async def is_even() -> bool:
+                return [await counts(node) for node in nodes] == [{"g1": 128, "g2": 128}] * len(nodes)
+
+            await home.until(is_even, "both groups own 128 shards")
+            await load.until_acknowledged(100)
+        for node in nodes:
+            await writes.check(home, node, "load/")

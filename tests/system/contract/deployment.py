@@ -1,0 +1,364 @@
+"""A store of real processes in one configuration, and what an operator does with it.
+
+| topology | groups (nodes)        | clients ask | their keys are in |
+|----------|-----------------------|-------------|-------------------|
+| one      | g1 (1)                | g1          | g1                |
+| three    | g1 (3)                | g1          | g1                |
+| through  | g1 (1), g2 (1), g3 (3)| g2          | g3                |
+| moving   | g1 (1), g2 (3)        | g2          | g1 and g2 in turn |
+
+With mutual TLS, only the home cluster g1 has the root token. The others learn from it that credentials are
+required.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import signal
+import zlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager, suppress
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+from typing import IO, Any, TypeVar
+
+from raftkv.cli.admin.certificates import TrialCa
+from raftkv.launcher import HOST, PROGRAM, NodeProcess, free_ports, kill_all
+from tests.support.cluster.forked import ForkedNode
+from tests.support.cluster.harness import until
+from tests.system.contract import front_ends, program
+from tests.system.contract.configurations import Api, Configuration, Security, Topology
+from tests.system.contract.front_ends import DEADLINE_S, Endpoint, Failure, FrontEnd, Rest, User
+
+TAG = "{contract}"  # all keys of the promises begin with it, so they are in one shard
+SHARD = zlib.crc32(TAG[1:-1].encode()) >> 24
+GROUP_SIZES = {Topology.ONE: [1], Topology.THREE: [3], Topology.THROUGH: [1, 1, 3], Topology.MOVING: [1, 3]}
+FRONT_ENDS: dict[Api, type[FrontEnd]] = {
+    Api.REST: front_ends.Rest,
+    Api.CLIENT: front_ends.Client,
+    Api.ASYNC_CLIENT: front_ends.AsyncClient,
+    Api.ETCD: front_ends.Etcd,
+    Api.EMBEDDED: front_ends.Embedded,
+}
+SomeFrontEnd = TypeVar("SomeFrontEnd", bound=FrontEnd)
+
+
+class Node(NodeProcess):
+    """``raftkv serve``, or a program that embeds a node."""
+
+    settings: dict[str, Any]  # further options, by their names in ``raftkv.Config``
+    program_port = 0  # not 0: it is embedded
+    machine: program.Idle | None = None  # the program's own
+
+    @property
+    def endpoint(self) -> Endpoint:
+        return Endpoint(self.url, self.program_port)
+
+    def _spawn(self, wrapper: Sequence[str], output: int | IO[bytes]) -> None:
+        options = [
+            f"--{name.replace('_', '-')}" + ("" if value is True else f"={value}")
+            for name, value in self.settings.items()
+        ]
+        main = None
+        if self.program_port:
+            settings = {"node_id": self.name, "data_dir": self.data_dir, "cluster": self.cluster}
+            settings |= {"listen": f"{self.host}:{self.port}", "peer_listen": self.peer_address}
+            settings |= zip(("tls_cert", "tls_key", "tls_ca"), self.tls or (), strict=False)
+            main = partial(program.main, self.program_port, settings | self.settings, self.machine)
+        self.process = ForkedNode([*self.arguments, *options], self.log_path, main)
+
+
+class Deployment:
+    """``past.deployed`` builds one."""
+
+    def __init__(self, configuration: Configuration, directory: Path) -> None:
+        self.configuration, self.directory = configuration, directory
+        self.groups: dict[str, list[Node]] = {}
+        self.anonymous = self.root = self.admin = self.app = User()
+        """``root`` has the root token, ``admin`` may do everything, ``app`` may use the promises' keys."""
+        self.prefix = TAG  # for the keys of the current promise
+        self._clients = AsyncExitStack()
+        self._all_nodes: list[Node] = []
+        self._moving: asyncio.Task[None] | None = None
+        self._moves = 0
+        self._group = "g1"  # that has the shard
+        self._may_move = asyncio.Lock()
+
+    # -- nodes ---------------------------------------------------------------------------------------------
+
+    @property
+    def nodes(self) -> list[Node]:
+        return [node for group in self.groups.values() for node in group]
+
+    @property
+    def home(self) -> list[Node]:
+        return self.groups["g1"]
+
+    @property
+    def entries(self) -> list[Node]:
+        """The nodes that clients ask."""
+        return self.groups.get("g2", self.home)
+
+    @property
+    def owners(self) -> list[Node]:
+        """The nodes that have the clients' keys. Faults are for them."""
+        return list(self.groups.values())[-1]
+
+    def plan_group(self, name: str, size: int) -> list[Node]:
+        """The nodes of a new cluster, not started."""
+        (self.directory / name).mkdir()
+        nodes = Node.plan_cluster(self.directory / name, size)
+        for node in nodes:
+            node.group = name
+            node.settings = {"request_timeout_ms": DEADLINE_S * 1000, "drain_ms": 500}
+            node.settings["work_budget"] = 10_000  # so that a transaction can exceed it
+            if self.configuration.api == Api.EMBEDDED:
+                (node.program_port,) = free_ports(1)
+            if self.configuration.is_secured:
+                node.settings["audit_log"] = node.log_path.with_suffix(".audit")
+                if name == "g1" or not self.configuration.has_tls:
+                    node.settings["root_token_file"] = self.directory / "root.token"
+            if self.configuration.has_tls:
+                files = self.directory / "tls" / node.host
+                node.tls = files / "tls.crt", files / "tls.key", files / "ca.crt"
+                node.settings["client_cert_auth"] = True
+        self._all_nodes += nodes
+        return nodes
+
+    @asynccontextmanager
+    async def spare_cluster(self, machine: program.Idle | None = None) -> AsyncIterator[Node]:
+        """A new cluster of one node, which isn't part of the store."""
+        (node,) = self.plan_group(f"spare{len(self._all_nodes)}", 1)
+        node.machine = machine
+        try:
+            await self.start([node])
+            yield node
+        finally:
+            node.kill()
+
+    async def start(self, nodes: Sequence[Node], probe: str = "/readyz") -> None:
+        """Start or resume those that need it, and wait until all pass the probe."""
+        for node in nodes:
+            node.resume() if node.alive else node.start()
+        for node in nodes:
+            await self.eventually(partial(self.rest(self.anonymous, node).request, "GET", probe))
+            if node.program_port:
+                await until(partial(_listens, node.program_port), f"the program of {node.title} listens")
+
+    async def stop(self, nodes: Sequence[Node]) -> None:
+        """SIGTERM. They must exit with 0."""
+        for node in nodes:
+            node.signal(signal.SIGTERM)
+        await until(lambda: not any(node.alive for node in nodes), "the nodes stop", DEADLINE_S)
+        assert [node.exit_status for node in nodes] == [0] * len(nodes)
+
+    async def heal(self) -> None:
+        """End all faults, and wait until clients are served."""
+        await self.start(self.nodes)
+        for node in self.entries:
+            await self.eventually(partial(self.rest(self.admin, node).get, TAG))
+
+    async def leader(self) -> Node:
+        """Of the ``owners``, which must all run."""
+        clients, found = {node: self.rest(self.admin, node) for node in self.owners}, []
+
+        async def agreed() -> bool:
+            names = {(await each.request("GET", "/v1/status"))["leader"] for each in clients.values()}
+            found[:] = [node for node in clients if {node.name} == names]
+            return bool(found)
+
+        await until(agreed, "the nodes agree on a leader", DEADLINE_S)
+        return found[0]
+
+    async def eventually(self, call: Callable[[], Awaitable[Any]]) -> Any:
+        """Repeat a call until it doesn't fail."""
+        results: list[Any] = []
+
+        async def succeeds() -> bool:
+            try:
+                results[:] = [await call()]
+            except Failure as failure:
+                results[:] = [failure]
+            return not isinstance(results[0], Failure)
+
+        try:
+            await until(succeeds, "a call succeeds", DEADLINE_S)
+        except AssertionError as error:
+            raise error from results[0]
+        return results[0]
+
+    # -- clients, which are closed after each promise --------------------------------------------------------
+
+    def key(self, name: str = "") -> str:
+        """A key, prefix or lock that no other promise uses."""
+        return self.prefix + name
+
+    def connect(self, user: User | None = None, *nodes: Node, timeout_s: float = DEADLINE_S) -> FrontEnd:
+        """The configuration's front end. Default: as ``app``, at the ``entries``."""
+        kind = FRONT_ENDS[self.configuration.api]
+        if kind is front_ends.Embedded and user not in (None, self.app):
+            kind = front_ends.AsyncClient  # ``node.database`` is for the program itself: users use its port
+        return self.opened(kind, user or self.app, nodes or self.entries, timeout_s)
+
+    def rest(self, user: User, *nodes: Node) -> Rest:
+        """For what only the REST API has. Default: at the ``entries``."""
+        return self.opened(Rest, user, nodes or self.entries)
+
+    def opened(
+        self, kind: type[SomeFrontEnd], user: User, nodes: Sequence[Node], timeout_s: float = DEADLINE_S
+    ) -> SomeFrontEnd:
+        client = kind([node.endpoint for node in nodes], user, timeout_s)
+        self._clients.push_async_callback(client.close)
+        return client
+
+    async def close_clients(self) -> None:
+        await self._clients.aclose()
+
+    # -- the operator ----------------------------------------------------------------------------------------
+
+    async def run(self, *arguments: object) -> str:
+        """Run ``raftkv``, and return its output. Raises ``Failure`` with the code "exit N"."""
+        process = await asyncio.create_subprocess_exec(
+            *PROGRAM, *map(str, arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+        )
+        try:
+            output = (await process.communicate())[0].decode()
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+        if process.returncode:
+            raise Failure(
+                f"exit {process.returncode}", "unknown" if process.returncode == 3 else "not_applied", output
+            )
+        return output
+
+    async def command(self, *arguments: object, user: User | None = None, at: Sequence[Node] = ()) -> str:
+        """Run ``raftkv`` against some nodes. Default: as ``admin``, at the home cluster."""
+        user = user or self.admin
+        files = {"--ca": user.ca, "--cert": user.cert, "--cert-key": user.key}
+        if user.token:
+            files["--token-file"] = self._secret(f"{user.name}.token", user.token)
+        options = [f"{option}={path}" for option, path in files.items() if path]
+        return await self.run(
+            *arguments, *options, f"--endpoints={urls(at or self.home)}", f"--timeout={DEADLINE_S}"
+        )
+
+    def _secret(self, name: str, text: str) -> Path:
+        path = self.directory / name
+        if not path.exists():
+            path.touch(0o600)
+            path.write_text(text)
+        return path
+
+    def create_secrets(self) -> None:
+        if self.configuration.has_tls:
+            self.anonymous = User(ca=TrialCa(self.directory / "tls").issue_node([HOST]).ca)
+        if self.configuration.is_secured:
+            token = secrets.token_hex(32)
+            self._secret("root.token", token)
+            self.root = self.admin = replace(self.stranger("root"), token=token)
+
+    def stranger(self, name: str) -> User:
+        """Credentials with the right form, of a user that the store doesn't have to know."""
+        if not self.configuration.has_tls:
+            return User(name, token=secrets.token_hex(32))
+        ca, cert, key = TrialCa(self.directory / "tls").issue_user(name)
+        return User(name, ca=ca, cert=cert, key=key)
+
+    async def add_user(self, name: str, *permissions: dict[str, Any], **fields: Any) -> User:
+        """Create a user, and its role of the same name. ``fields``: of ``PUT /v1/users/{name}``."""
+        operator = self.rest(self.admin)
+        await operator.request("PUT", f"/v1/roles/{name}", json={"permissions": permissions})
+        await operator.request("PUT", f"/v1/users/{name}", json={"roles": [name], **fields})
+        return await self.credentials(name)
+
+    async def credentials(self, name: str) -> User:
+        """New ones for an existing user."""
+        if self.configuration.security != Security.TOKENS:
+            return self.stranger(name)
+        created = await self.rest(self.admin).request("POST", "/v1/tokens", json={"user": name})
+        return User(name, token=created["token"])
+
+    # -- the shard of the promises' keys ---------------------------------------------------------------------
+
+    async def move_to(self, group: str) -> None:
+        """Return when the shard is there."""
+        operator = Rest([node.endpoint for node in self.home], self.admin)
+
+        async def has_arrived() -> bool:
+            shard = (await self.eventually(partial(operator.request, "GET", "/v1/shards")))["shards"][SHARD]
+            return (shard["group"], shard["moves_to"], shard["wanted"]) == (group, None, None)
+
+        try:
+            await self.eventually(partial(operator.request, "PUT", f"/v1/moves/{SHARD}", json={"to": group}))
+            await until(has_arrived, f"the shard is in {group}", DEADLINE_S)
+            self._group = group
+        finally:
+            await operator.close()
+
+    def keep_moving(self) -> None:
+        async def move() -> None:
+            while True:
+                async with self._may_move:
+                    await self.move_once()
+
+        self._moving = asyncio.create_task(move())
+
+    async def move_once(self) -> None:
+        """For ``shard_at_rest``: move the shard to the other group, if it is one that moves."""
+        if self._moving is not None:
+            await self.move_to("g1" if self._group == "g2" else "g2")
+            self._moves += 1
+
+    async def after_a_move(self) -> None:
+        """If the shard keeps moving, return when it has changed its group."""
+        if (moving := self._moving) is not None:
+            enough = self._moves + 2  # the current move may be complete already
+            await until(lambda: self._moves >= enough or moving.done(), "the shard moves", DEADLINE_S)
+            if moving.done():
+                moving.result()
+
+    @asynccontextmanager
+    async def shard_at_rest(self) -> AsyncIterator[None]:
+        """In the block, the ``owners`` have the shard until ``move_once``."""
+        async with self._may_move:
+            if self._moving is not None:
+                await self.move_to("g2")
+            yield
+
+    # -- the end ---------------------------------------------------------------------------------------------
+
+    def logs(self) -> str:
+        return "\n".join(f"--- {node.log_path}\n{node.log_tail(5)}" for node in self._all_nodes)
+
+    def tracebacks(self) -> list[Path]:
+        """The logs that have one."""
+        paths = [node.log_path for node in self._all_nodes if node.log_path.exists()]
+        return [path for path in paths if "Traceback" in path.read_text(errors="replace")]
+
+    async def close(self) -> None:
+        kill_all(self._all_nodes)
+        if self._moving is not None:
+            self._moving.cancel()
+            await asyncio.gather(self._moving, return_exceptions=True)
+        await self.close_clients()
+
+
+def urls(nodes: Sequence[Node]) -> str:
+    return ",".join(node.url for node in nodes)
+
+
+def may(actions: str, prefix: str) -> dict[str, Any]:
+    """A permission. ``actions``: such as "read,write"."""
+    return {"actions": actions.split(","), "prefix": prefix}
+
+
+async def _listens(port: int) -> bool:
+    with suppress(OSError):
+        _, writer = await asyncio.open_connection("127.0.0.1", port)
+        writer.close()
+        return True
+    return False

@@ -1,0 +1,343 @@
+"""The promises of docs/reference/guarantees.md."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from contextlib import suppress
+
+import pytest
+
+from raftkv.launcher import kill_all
+from tests.support.cluster.harness import until
+from tests.system.contract.configurations import Api, Past
+from tests.system.contract.front_ends import (
+    DEADLINE_S,
+    LONG_TTL_S,
+    NOT_APPLIED,
+    UNAVAILABLE,
+    Change,
+    Entry,
+    Failure,
+    FrontEnd,
+)
+from tests.system.contract.past import EARLIER, EARLIER_LOCK, LEASED_KEY, Store
+from tests.system.contract.promises import Page, refused
+from tests.system.contract.workloads import Register, Writers
+
+PAGE = Page("guarantees.md")
+promise = PAGE.promise
+
+# Rows whose faults can't be caused from outside of a process, and what tests them instead.
+TESTED_ELSEWHERE = {
+    "the network loses, repeats, delays or reorders messages": "tests/unit/sim",
+    "system clocks jump or disagree": "tests/unit/sim",
+    "clocks run at different speeds": "tests/unit/sim",
+    "the leader's disk hangs": "tests/system/cluster/test_disks.py",
+    "a disk is full": "tests/system/cluster/test_disks.py",
+    "a write to the disk fails": "tests/system/cluster/test_disks.py",
+    "a node crashes in the middle of a write": "tests/system/cluster/test_disks.py",
+    "the log is damaged on disk": "tests/unit/storage",
+    "memory errors or bugs change a node's data": "tests/system/cluster/test_diverged_data.py",
+    "a member loses its disk": "tests/system/cluster/test_identity.py",
+    "clients use too many connections or too much memory, through any API": "tests/unit/api/test_connections.py",
+    "clients store more than fits in memory": "tests/system/cluster/test_memory.py",
+    "a node was away for long": "tests/system/cluster/test_snapshots.py",
+    "a member on a slow link is far behind": "tests/unit/sim",
+    "nodes of different clusters meet": "tests/system/cluster/test_backup.py",
+}
+
+# -- the past ----------------------------------------------------------------------------------------------
+
+
+@promise("durability", "Later writes are lost")
+async def earlier_keys_and_leases_are_there(store: Store) -> None:
+    client = store.connect()
+    assert len(store.earlier.entries) == 2
+    assert await client.scan(EARLIER) == store.earlier.entries
+    await client.renew(store.earlier.lease)
+    assert await client.get(LEASED_KEY) is not None
+    await client.revoke(store.earlier.lease)
+    assert await client.get(LEASED_KEY) is None
+
+
+@promise("no revision, lease id or fencing token is used again")
+async def numbers_are_not_used_again(store: Store) -> None:
+    client, earlier = store.connect(), store.earlier
+    assert await client.put(store.key(), "v") > earlier.last_revision
+    assert await client.grant(LONG_TTL_S, store.key()) not in (earlier.lease, earlier.last_lease)
+    async with client.lock(EARLIER_LOCK) as fencing_token:
+        assert fencing_token > earlier.last_fencing_token
+
+
+@promise("the cluster is restored from a backup, or recovered", when=lambda c: c.past == Past.RESTORED)
+async def revisions_from_before_a_restore_are_gone(store: Store) -> None:
+    with refused("compacted"):
+        await store.connect().get(f"{EARLIER}a", revision=store.earlier.last_revision)
+
+
+# -- without faults ----------------------------------------------------------------------------------------
+
+
+@promise("2xx", "linearizability")
+async def every_node_shows_an_acknowledged_write(store: Store) -> None:
+    key, clients = store.key(), [store.connect(None, node) for node in store.nodes]
+    for version, writer in enumerate(clients, 1):
+        written = Entry(f"v{version}", await writer.put(key, f"v{version}"), version)
+        assert [await reader.get(key) for reader in clients] == [written] * len(clients)
+    await clients[0].delete(key)
+    assert [await reader.get(key) for reader in clients] == [None] * len(clients)
+
+
+@promise('error with `"outcome": "not_applied"`')
+async def a_refused_write_changes_nothing(store: Store) -> None:
+    client, key = store.connect(), store.key()
+    first = await client.put(key, "first")
+    lease = await client.grant(LONG_TTL_S, key)
+    await client.revoke(lease)
+    await store.after_a_move()
+    second = await client.put(key, "second", if_revision=first)
+    with refused("condition_failed"):
+        await client.put(key, "third", if_revision=first)
+    with refused("no_such_lease"):
+        await client.put(key, "fourth", lease=lease)
+    assert await client.get(key) == Entry("second", second, version=2)
+
+
+@promise("linearizability")
+async def one_of_several_conditional_writes_wins(store: Store) -> None:
+    key, clients = store.key(), [store.connect(None, node) for node in store.nodes * 2]
+    revision = await clients[0].put(key, "")
+    writes = (client.put(key, str(at), if_revision=revision) for at, client in enumerate(clients))
+    results = await asyncio.gather(*writes, return_exceptions=True)
+    (winner,) = (at for at, result in enumerate(results) if isinstance(result, int))
+    assert await clients[0].get(key) == (str(winner), results.pop(winner), 2)
+    assert {(each.code, each.outcome) for each in results} == {("condition_failed", NOT_APPLIED)}
+
+
+@promise("read your writes")
+async def a_stale_read_includes_the_nodes_own_writes(store: Store) -> None:
+    for node in store.nodes:
+        client = store.connect(None, node)
+        for number in range(10):
+            revision = await client.put(store.key(), str(number))
+            assert (await client.get(store.key(), stale=True) or ())[:2] == (str(number), revision)
+
+
+@promise("safe retries", when=lambda c: c.api != Api.ETCD)  # it has no idempotency keys
+async def a_repeated_write_is_applied_once(store: Store) -> None:
+    key, once = store.key(), "a write that is repeated"
+    revision = await store.connect().put(key, "v", idempotency_key=once)
+    await store.after_a_move()
+    (await store.leader()).kill()
+    await store.heal()
+    for node in store.nodes:
+        client = store.connect(None, node)
+        assert await client.put(key, "v", idempotency_key=once) == revision
+        with refused("token_reused"):
+            await client.put(key, "another value", idempotency_key=once)
+    assert await client.get(key) == Entry("v", revision, version=1)
+
+
+@promise("bounded work")
+async def too_much_work_is_refused(store: Store) -> None:
+    client, values = store.connect(), {store.key(str(number)): "v" for number in range(450)}
+    with refused("too_costly"):
+        await client.transact(values)
+    assert await client.scan(store.key()) == {}
+    some = dict(list(values.items())[:100])
+    revision = await client.transact(some)
+    assert await client.scan(store.key()) == dict.fromkeys(some, Entry("v", revision, version=1))
+
+
+@promise("exclusive locks")
+async def a_lock_has_one_holder_at_a_time(store: Store) -> None:
+    name, counter, fencing_tokens = store.key("lock"), store.key("counter"), []
+
+    async def count(client: FrontEnd) -> None:
+        for _ in range(3):
+            async with client.lock(name) as fencing_token:
+                fencing_tokens.append(fencing_token)
+                before = await client.get(counter)
+                await client.put(counter, str(int(before.value) + 1 if before else 1))
+
+    async with asyncio.TaskGroup() as tasks:
+        for node in (store.entries * 3)[:3]:
+            tasks.create_task(count(store.connect(None, node)))
+    assert (await store.connect().get(counter)).value == "9"
+    assert fencing_tokens == sorted(set(fencing_tokens))
+
+
+@promise("exclusive locks")
+async def a_lock_goes_to_the_next_client_that_still_waits(store: Store) -> None:
+    name, holder, leaving = store.key("lock"), store.connect(), store.connect()
+
+    async def wait(client: FrontEnd) -> int:
+        async with client.lock(name) as fencing_token:
+            return fencing_token
+
+    async def has_waiters(number: int) -> bool:
+        return await holder.waiters(name) == number
+
+    async with asyncio.TaskGroup() as tasks, holder.lock(name) as first:
+        gone = tasks.create_task(wait(leaving))
+        await until(lambda: has_waiters(1), "a client waits")
+        staying = tasks.create_task(wait(store.connect()))
+        await until(lambda: has_waiters(2), "two clients wait")
+        await store.after_a_move()
+        gone.cancel()
+        await asyncio.wait([gone])
+        await leaving.close()
+        await until(lambda: has_waiters(1), "the client that has left loses its place")
+        assert not staying.done()
+    assert staying.result() > first
+
+
+@promise("full lifetimes")
+async def a_lease_expires_but_not_early(store: Store) -> None:
+    client, key = store.connect(), store.key()
+    began_s = time.monotonic()
+    lease = await client.grant(1, key)
+    with suppress(Failure):  # on a busy machine, it may be too late for these
+        await client.put(key, "v", lease=lease)
+        renewed_s = time.monotonic()
+        await client.renew(lease)
+        began_s = renewed_s
+
+    async def is_gone() -> bool:
+        return await client.get(key) is None
+
+    await until(is_gone, "the key expires")
+    assert time.monotonic() - began_s >= 1
+    with refused("no_such_lease"):
+        await client.renew(lease)
+
+
+# -- with faults -------------------------------------------------------------------------------------------
+
+
+@promise("complete watches")
+async def a_watch_gets_each_change_once_and_in_order(store: Store) -> None:
+    """Also if its shard moves away and back, and its node crashes."""
+    prefix, victim = store.key(), await store.leader()
+    watcher = store.connect(None, *sorted(store.entries, key=lambda node: node is not victim))
+
+    async def crash() -> None:
+        victim.kill()
+        await store.heal()
+
+    async with store.shard_at_rest(), watcher.watch(prefix) as changes:
+        for turn, event in enumerate((store.move_once, store.move_once, crash)):
+            client = store.connect()
+            made = [Change(f"{prefix}{number % 2}", f"{turn}.{number}") for number in range(4)]
+            for key, value in made:
+                await client.put(key, value)
+            await event()
+            await store.connect().delete(f"{prefix}0")
+            assert [await anext(changes) for _ in range(5)] == [*made, Change(f"{prefix}0", None)]
+
+
+@promise(
+    "a minority of the nodes crashes, hangs or is cut off",
+    "exactly once",
+    'error with `"outcome": "unknown"`, or no response',
+    when=lambda c: c.is_replicated,
+)
+async def the_others_continue_when_the_leader_crashes(store: Store) -> None:
+    leader = await store.leader()
+    others = [node for node in store.entries if node is not leader]
+    async with Writers(store, others, DEADLINE_S) as patient, Writers(store), Register(store) as register:
+        await patient.progress()
+        leader.kill()
+        await patient.progress()
+        await register.progress()
+        await store.after_a_move()
+    if not store.configuration.is_sharded:  # else they may have been forwarded to the leader
+        assert not patient.failures
+
+
+@promise("a minority of the nodes crashes, hangs or is cut off", when=lambda c: c.is_replicated)
+async def the_others_continue_when_any_node_hangs(store: Store) -> None:
+    async with Writers(store) as writers:
+        for node in store.owners:
+            node.pause()
+            await writers.progress()
+            await store.start(store.owners)
+
+
+@promise("a process is paused", when=lambda c: c.is_replicated)
+async def a_paused_leader_returns_no_old_value(store: Store) -> None:
+    """The requests wait in its sockets, so it may get them before it hears of its successor."""
+    key = store.key()
+    async with store.shard_at_rest():
+        leader = await store.leader()
+        readers = [store.connect(None, leader) for _ in range(5)]
+        for reader in readers:
+            await reader.put(key, "old")
+        leader.pause()
+        writer = store.connect(None, *(node for node in store.owners if node is not leader))
+        await writer.put(key, "new")
+        reads = asyncio.gather(*(reader.get(key) for reader in readers))
+        late = asyncio.create_task(readers[0].put(store.key("late"), "v"))
+        await writer.get(key)  # meanwhile, they are sent
+        leader.resume()
+        assert {entry.value for entry in await reads} == {"new"}
+        assert Entry("v", await late, version=1) == await writer.get(store.key("late"))
+
+
+@promise("a node is stopped with SIGTERM", when=lambda c: c.is_replicated)
+async def no_request_to_the_others_fails_when_the_leader_is_stopped(store: Store) -> None:
+    leader = await store.leader()
+    others = [node for node in store.entries if node is not leader]
+    async with Writers(store, others, DEADLINE_S) as patient, Writers(store):
+        await patient.progress()
+        await store.stop([leader])
+        await patient.progress()
+    assert not patient.failures
+
+
+@promise("durability", "all nodes crash at once")
+async def acknowledged_writes_survive_a_crash_of_all_nodes(store: Store) -> None:
+    async with Writers(store) as writers, Register(store) as register:
+        await writers.progress()
+        kill_all(store.nodes)
+        await store.heal()
+        await writers.progress()
+        await register.progress()
+
+
+@promise("no split brain", "consistent stale reads", "bounded waiting", when=lambda c: c.is_replicated)
+async def a_minority_serves_only_stale_reads(store: Store) -> None:
+    key = store.key()
+    async with store.shard_at_rest():
+        left = await store.leader()
+        asked = left if left in store.entries else store.entries[0]
+        patient, hasty = store.connect(None, asked), store.connect(None, asked, timeout_s=0.5)
+        committed = Entry("committed", await patient.put(key, "committed"), version=1)
+        await store.eventually(lambda: hasty.get(key))  # it has logged in
+        assert await store.connect(None, left).get(key) == committed
+        kill_all([node for node in store.owners if node is not left])
+        async with asyncio.timeout(DEADLINE_S / 2):  # well before the nodes' default timeout
+            with pytest.raises(Failure) as write:
+                await hasty.put(key, "uncommitted")
+            with refused(*UNAVAILABLE):
+                await hasty.get(key)
+        assert write.value.code in UNAVAILABLE
+        assert await patient.get(key, stale=True) == committed
+        await store.heal()
+    if write.value.outcome == NOT_APPLIED:
+        assert await patient.get(key) == committed
+
+
+@promise("there is no leader for a while")
+async def the_time_without_a_leader_does_not_count_for_leases(store: Store) -> None:
+    outage_s, operator = 1.5, store.rest(store.admin)
+    async with store.shard_at_rest():
+        began_s = time.monotonic()
+        lease = await store.connect().grant(LONG_TTL_S, store.key())
+        kill_all(store.owners)
+        killed_s = time.monotonic()
+        await until(lambda: time.monotonic() > killed_s + outage_s, "the outage is over")
+        await store.heal()
+        remaining_s = (await operator.request("GET", f"/v1/leases/{lease}"))["remaining_ms"] / 1000
+        assert LONG_TTL_S - remaining_s <= time.monotonic() - began_s - outage_s

@@ -1,0 +1,172 @@
+"""The promises of docs/guide/history.md. Changes are made through the configuration's front end."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+
+from tests.support.cluster.harness import until
+from tests.system.contract import front_ends
+from tests.system.contract.configurations import Api, Past, Topology
+from tests.system.contract.deployment import may
+from tests.system.contract.front_ends import LONG_TTL_S, Change, User
+from tests.system.contract.past import EARLIER, Store
+from tests.system.contract.promises import Page, refused
+
+PAGE = Page("history.md")
+promise = PAGE.promise
+
+
+class History:
+    """With the configuration's client, or else over REST: etcd's API has no such requests."""
+
+    def __init__(self, store: Store, user: User | None = None) -> None:
+        self._rest, self._python = store.rest(user or store.app), store.connect(user)
+
+    async def _call(self, name: str, **arguments: Any) -> Any:
+        """None: there is no client."""
+        if not isinstance(python := self._python, front_ends.AsyncClient):
+            return None
+        return await python._call(getattr(python._client.history, name), **arguments) or True
+
+    async def versions(self, key: str) -> list[dict[str, Any]]:
+        found = await self._call("versions", key=key)
+        page = found.document if found else await self._rest.request("GET", "/v1/history", {"key": key})
+        return list(page["versions"])
+
+    async def values(self, key: str) -> list[str | None]:
+        return [each["item"] and each["item"]["value"] for each in await self.versions(key)]
+
+    async def at(self, prefix: str, moment: str) -> dict[str, str]:
+        if isinstance(python := self._python, front_ends.AsyncClient):
+            return {each.key: each.text for each in await python._all(python._client.scan(prefix, at=moment))}
+        page = await self._rest.request("GET", "/v1/kv", {"prefix": prefix, "at": moment})
+        return {each["key"]: each["value"] for each in page["items"]}
+
+    async def preview(self, prefix: str, moment: str) -> tuple[str, str]:
+        if found := await self._call("diff", prefix=prefix, since=moment):
+            return found.since, found.until
+        page = await self._rest.request("GET", "/v1/diff", {"prefix": prefix, "from": moment})
+        return page["from_moment"], page["to_moment"]
+
+    async def rollback(self, prefix: str, to: str, unchanged_since: str = "0s") -> dict[str, str]:
+        """Returns the skipped keys."""
+        query = {"prefix": prefix, "to": to, "unchanged_since": unchanged_since}
+        if found := await self._call("rollback", **query):
+            return dict(found.skipped)
+        page = await self._rest.request("POST", "/v1/rollback", query)
+        return {each["key"]: each["reason"] for each in page["skipped"]}
+
+    async def purge(self, key: str) -> None:
+        if not await self._call("purge", key=key):
+            await self._rest.request("POST", "/v1/purge", {"key": key})
+
+
+async def moment_of(store: Store, key: str) -> str:
+    """The time of a key's last change, once later changes get a later one in every group."""
+    client, history, tick = store.connect(), History(store), store.key()[:-1] + "-tick"
+    time: str = (await history.versions(key))[0]["time"]
+
+    async def has_passed() -> bool:
+        await client.put(tick, "")
+        return bool((await history.versions(tick))[0]["time"] > time)
+
+    await until(has_passed, "the cluster's clock advances")
+    return time
+
+
+@promise("each version, with its time and its user", "also for keys that have moved")
+async def every_node_has_each_version(store: Store) -> None:
+    client, key, began = store.connect(), store.key("k"), datetime.now(UTC)
+    await client.put(key, "1")
+    first = await moment_of(store, key)
+    await store.after_a_move()
+    await client.put(key, "2")
+    await client.delete(key)
+    history = History(store)
+    assert await history.values(key) == [None, "2", "1"]
+    assert await history.at(store.key(), first) == {key: "1"}
+    versions = await history.versions(key)
+    assert abs((datetime.fromisoformat(first) - began).total_seconds()) < 600
+    configuration = store.configuration
+    users = {each["user"] for each in versions}
+    client_user = "app" if configuration.is_secured else None
+    if configuration.api != Api.EMBEDDED or configuration.topology == Topology.THROUGH:
+        assert users == {client_user}  # an embedding program uses a client for the keys of other groups
+    elif configuration.topology == Topology.MOVING:
+        assert users <= {client_user, None}
+    else:
+        assert users == {None}
+    for node in store.nodes:
+        page = await store.rest(store.app, node).request("GET", "/v1/history", {"key": key})
+        assert [each["revision"] for each in page["versions"]] == [each["revision"] for each in versions]
+
+
+@promise("It survives restarts", when=lambda c: c.past in (Past.NEW, Past.RESTARTED))
+async def earlier_versions_are_there(store: Store) -> None:
+    assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
+
+
+@promise("an import of etcd begins a new history", when=lambda c: c.past == Past.RESTORED)
+async def the_time_before_a_restore_is_gone(store: Store) -> None:
+    with refused("compacted"):
+        await History(store).at(EARLIER, "1d")
+
+
+@promise(
+    "so watchers see it",
+    "Keys that change after the preview are skipped",
+    "Keys with a lease are left alone",
+)
+async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
+    client, history = store.connect(), History(store)
+    deleted, fixed, leased = (store.key(name) for name in ("deleted", "fixed", "leased"))
+    await client.put(leased, "old", lease=(lease := await client.grant(LONG_TTL_S, leased)))
+    for key in (deleted, fixed):
+        await client.put(key, "old")
+    before = await moment_of(store, fixed)
+    await client.delete(deleted)
+    await client.put(fixed, "mistake")
+    await client.revoke(lease)
+    preview = await history.preview(store.key(), before)
+    await store.after_a_move()
+    await client.put(fixed, "new")
+    async with store.shard_at_rest(), client.watch(store.key()) as changes:
+        for _ in range(2):
+            assert await history.rollback(store.key(), *preview) == {fixed: "changed", leased: "leased"}
+        assert await anext(changes) == Change(deleted, "old")
+    found = await client.scan(store.key())
+    assert {key: entry.value for key, entry in found.items()} == {deleted: "old", fixed: "new"}
+    assert found[deleted].version == 1
+
+
+@promise("erases the old versions of a key")
+async def a_purged_version_is_gone_at_every_node(store: Store) -> None:
+    client, key = store.connect(), store.key("k")
+    await client.put(key, "leaked")
+    leaked = await moment_of(store, key)
+    await store.after_a_move()
+    await client.put(key, "new")
+    await History(store, store.admin).purge(key)
+    assert await History(store).values(key) == ["new"]
+    for node in store.nodes:
+        with refused("compacted", saying="purged"):
+            await store.rest(store.app, node).request("GET", "/v1/kv", {"prefix": key, "at": leaked})
+
+
+@promise("Reading the past of a key needs `read`", when=lambda c: c.is_secured)
+async def the_past_needs_the_permissions_of_the_present(store: Store) -> None:
+    await store.connect().put(key := store.key("own/k"), "v")
+    moment = await moment_of(store, key)
+    history = History(store, await store.add_user("historian", may("read", store.key("own/"))))
+    assert await history.values(key) == ["v"]
+    for request in (
+        partial(history.versions, store.key("other")),
+        partial(history.at, store.key(), moment),
+        partial(history.preview, store.key(), moment),
+        partial(history.rollback, store.key("own/"), moment),
+        partial(History(store).purge, key),
+    ):
+        with refused("permission_denied"):
+            await request()

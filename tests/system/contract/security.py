@@ -1,0 +1,298 @@
+"""The promises of docs/operations/security.md."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+
+import pytest
+
+from tests.support.cluster.harness import until
+from tests.system.contract.configurations import Api, Past, Security
+from tests.system.contract.deployment import SHARD, TAG, may
+from tests.system.contract.front_ends import (
+    LONG_TTL_S,
+    Change,
+    Endpoint,
+    Entry,
+    Failure,
+    FrontEnd,
+    Rest,
+    User,
+)
+from tests.system.contract.past import EARLIER, PASSWORD, Store
+from tests.system.contract.promises import Page, refused
+
+PAGE = Page("security.md")
+promise = partial(PAGE.promise, when=lambda c: c.is_secured)
+
+DENIED = "unauthenticated", "permission_denied"
+
+
+async def can_do_nothing(store: Store, client: FrontEnd, *codes: str) -> None:
+    """Each kind of request fails with one of the codes, and has no effect."""
+    key, app = store.key("protected"), store.connect()
+    lease = await app.grant(LONG_TTL_S, key)
+    await app.put(key, "secret", lease=lease)
+    before = await app.scan(store.key())
+    for request in (
+        lambda: client.get(key),
+        lambda: client.get(key, stale=True),
+        lambda: client.scan(store.key()),
+        lambda: client.scan(""),
+        lambda: client.put(key, "changed"),
+        lambda: client.transact({key: "changed"}),
+        lambda: client.delete(key),
+        lambda: client.renew(lease),
+        lambda: client.revoke(lease),
+        lambda: client.lock(key).__aenter__(),
+        lambda: client.watch(store.key()).__aenter__(),
+    ):
+        with refused(*codes):
+            await request()
+    assert await app.scan(store.key()) == before
+
+
+# -- credentials -------------------------------------------------------------------------------------------
+
+
+@promise("has no credentials, and reaches the client port", "A restored cluster requires credentials")
+async def every_node_refuses_clients_without_credentials(store: Store) -> None:
+    stranger = store.stranger("stranger")
+    for node in store.nodes:
+        await can_do_nothing(store, store.connect(store.anonymous, node), *DENIED)
+        with refused(*DENIED):
+            await store.connect(stranger, node).get(f"{EARLIER}a")
+        anonymous = store.rest(store.anonymous, node)
+        for path in ("/v1/status", "/v1/snapshot", "/v1/users", "/v1/shards", "/metrics"):
+            with refused("unauthenticated"):
+                await anonymous.request("GET", path)
+        for path in ("/livez", "/readyz"):
+            await store.eventually(partial(anonymous.request, "GET", path))
+
+
+@promise("**Passwords** are for people")
+async def a_password_works_like_other_credentials(store: Store) -> None:
+    user = replace(store.app, token=None, password=PASSWORD)
+    client = store.connect(user)
+    revision = await client.put(store.key(), "v")
+    assert await client.get(store.key()) == Entry("v", revision, version=1)
+    with refused("permission_denied"):
+        await client.get("elsewhere")
+    with refused("unauthenticated"):
+        await store.connect(replace(user, password="not the password")).get(store.key())
+
+
+@promise("They can expire", when=lambda c: c.security == Security.TOKENS)
+async def a_token_expires(store: Store) -> None:
+    created = await store.rest(store.admin).request("POST", "/v1/tokens", json={"user": "app", "ttl": "1s"})
+    client = store.connect(User("app", token=created["token"]))
+
+    async def is_refused() -> bool:
+        try:
+            await client.get(store.key())
+        except Failure as failure:
+            return failure.code == "unauthenticated"
+        return False
+
+    await until(is_refused, "the token expires")
+
+
+# -- permissions -------------------------------------------------------------------------------------------
+
+
+@promise("`read:config`", "`write:shop/*`", "`watch:a..d`", "Everything else is denied")
+async def a_permission_allows_one_action_on_its_keys(store: Store) -> None:
+    readable, writable, watchable = (store.key(f"{name}/") for name in ("read", "write", "watch"))
+    user = await store.add_user(
+        "narrow", may("read", readable), may("write", writable), may("watch", watchable)
+    )
+    client, app = store.connect(user), store.connect()
+    await store.after_a_move()
+    revision = await app.put(f"{readable}k", "v")
+    assert await client.scan(readable) == {f"{readable}k": Entry("v", revision, version=1)}
+    await client.put(f"{writable}k", "v")
+    async with store.shard_at_rest(), client.watch(watchable) as changes:
+        await app.put(f"{watchable}k", "v")
+        assert await anext(changes) == Change(f"{watchable}k", "v")
+    for prefix in (writable, watchable):
+        with refused("permission_denied"):
+            await client.get(f"{prefix}k")
+    for prefix in (readable, watchable):
+        with refused("permission_denied"):
+            await client.delete(f"{prefix}k")
+    for prefix in (readable, writable):
+        with refused("permission_denied"):
+            await client.watch(prefix).__aenter__()
+    assert len(await app.scan(store.key())) == 3
+
+
+@promise("is a user", "**Leases** need the permissions for all keys", "**Locks, elections and services**")
+async def a_user_can_do_nothing_with_the_keys_of_others(store: Store) -> None:
+    user = await store.add_user("neighbour", may("read,write,watch", store.key("own/")))
+    client = store.connect(user)
+    await can_do_nothing(store, client, "permission_denied")
+    async with client.lock(store.key("own/lock")):
+        pass
+    with refused("permission_denied"):
+        await client.transact({store.key("own/k"): "v", store.key("other"): "v"})
+    assert await client.get(store.key("own/k")) is None
+
+
+@promise("**Monitoring** needs a role without permissions", "Users without any role can do nothing")
+async def monitoring_sees_the_status_but_no_keys(store: Store) -> None:
+    user = await store.add_user("monitoring")
+    await can_do_nothing(store, store.connect(user), "permission_denied")
+    with refused("permission_denied"):
+        await store.connect(user).grant(LONG_TTL_S, store.key())
+    with refused("permission_denied"):  # it would take a place among the idempotency keys
+        await store.rest(user).request("POST", "/v1/txn", json={"then": []}, headers={"Idempotency-Key": "k"})
+    for node in store.nodes:
+        for path in ("/v1/status", "/metrics"):
+            await store.rest(user, node).request("GET", path)
+    await store.rest(store.admin).request("PUT", "/v1/users/monitoring", json={"roles": []})
+    with refused("permission_denied"):
+        await store.rest(user).request("GET", "/v1/status")
+
+
+@promise("`admin`")
+async def only_administrators_manage_the_store(store: Store) -> None:
+    for node in (group[0] for group in store.groups.values()):
+        app = store.rest(store.app, node)
+        for method, path, document in (
+            ("GET", "/v1/log", None),
+            ("GET", "/v1/snapshot", None),
+            ("GET", "/v1/users", None),
+            ("PUT", "/v1/users/app", {"roles": ["admin"]}),
+            ("POST", "/v1/tokens", {"user": "admin"}),
+            ("DELETE", "/v1/cluster/members/n1", None),
+            ("PUT", f"/v1/moves/{SHARD}", {"to": "g1"}),
+        ):
+            with refused("permission_denied"):
+                await app.request(method, path, json=document)
+        users = await store.rest(store.admin, node).request("GET", "/v1/users")
+        assert {user["name"]: user["roles"] for user in users["users"]}["app"] == ["app"]
+
+
+@promise("**Limits** keep one user from slowing down the others")
+async def a_user_cannot_exceed_its_limits(store: Store) -> None:
+    user = await store.add_user("limited", may("read", TAG), limits={"requests_per_s": 1})
+    client = store.rest(user, store.entries[0])  # the Python clients would wait and repeat
+    results = await asyncio.gather(*(client.get(store.key()) for _ in range(40)), return_exceptions=True)
+    assert {result and result.code for result in results} == {None, "user_limit"}
+    await store.connect().get(store.key())
+
+
+# -- changes -----------------------------------------------------------------------------------------------
+
+
+@promise("a deleted token is useless there, a new one works")
+async def a_change_of_users_holds_at_every_node(store: Store) -> None:
+    user = await store.add_user("leaver", may("read", TAG))
+    clients = [store.connect(user, node) for node in store.nodes]
+    for client in clients:
+        await client.get(store.key())
+    await store.rest(store.admin).request("DELETE", "/v1/users/leaver")
+    for client in clients:
+        with refused(*DENIED):
+            await client.get(store.key())
+
+
+@promise("watches that are no longer permitted have ended")
+async def a_watch_ends_with_its_permission(store: Store) -> None:
+    user, app = await store.add_user("watcher", may("watch", TAG)), store.connect()
+    async with store.shard_at_rest(), store.connect(user).watch(store.key()) as changes:
+        await store.move_once()
+        await app.put(store.key(), "permitted")
+        assert await anext(changes) == Change(store.key(), "permitted")
+        await store.rest(store.admin).request("PUT", "/v1/roles/watcher", json={"permissions": []})
+        await app.put(store.key(), "no longer permitted")
+        with refused("permission_denied"):
+            await anext(changes)
+
+
+@promise("a deleted token is useless there", when=lambda c: c.is_secured and c.is_sharded)
+async def a_removed_group_admits_no_deleted_user(store: Store) -> None:
+    user = await store.add_user("former", may("read,write,watch", ""))
+    async with store.spare_cluster() as node, store.shard_at_rest():
+        await store.command("shards", "add", "removed", node.url)
+        await store.eventually(partial(store.connect(user, node).get, store.key()))
+        await store.command("shards", "remove", "removed")
+        await store.rest(store.admin).request("DELETE", "/v1/users/former")
+        await can_do_nothing(store, store.opened(Rest, user, [node], timeout_s=0.2))
+
+
+@promise(
+    "Backups contain users, roles and tokens",
+    "deleted after the backup are valid again",
+    when=lambda c: c.is_secured and c.past == Past.RESTORED,
+)
+async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
+    for node in store.nodes:
+        assert await store.connect(store.earlier.deleted_user, node).scan(EARLIER) == store.earlier.entries
+        with refused(*DENIED):
+            await store.connect(store.earlier.later_user, node).scan(EARLIER)
+
+
+# -- what is written down ------------------------------------------------------------------------------------
+
+
+@promise("Values, passwords and tokens are never written. Keys are.")
+async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
+    user, node = await store.add_user("audited", may("write", TAG)), store.entries[0]
+    await store.connect(user, node).put(store.key("audited-key"), "audited-value")
+    path = node.settings["audit_log"]
+
+    def records() -> list[dict[str, object]]:
+        lines = path.read_text().split("\n")[:-1]
+        return [json.loads(line) for line in lines if "audited-key" in line]
+
+    await until(lambda: bool(records()), "the request is in the audit log")
+    assert {record["user"] for record in records()} == {"audited"}
+    assert "audited-value" not in path.read_text()
+
+
+@promise("reads a backup or a node's disk", "Values, passwords and tokens are never written")
+async def no_file_of_a_node_has_a_token_or_password(store: Store) -> None:
+    secrets = [
+        each.encode() for each in (store.root.token, store.admin.token, store.app.token, PASSWORD) if each
+    ]
+    await store.command("backup", backup := store.directory / "searched.snap")
+    for path in (backup, *store.directory.glob("g?/**/*")):
+        with suppress(FileNotFoundError, IsADirectoryError):  # the nodes are running
+            content = path.read_bytes()
+            assert not any(secret in content for secret in secrets), path
+
+
+# -- connections ---------------------------------------------------------------------------------------------
+
+
+@promise("it only accepts TLS", "A node rejects one that its CA hasn't signed", when=lambda c: c.has_tls)
+async def only_tls_with_a_certificate_of_the_ca_is_accepted(store: Store) -> None:
+    await store.run("cert", other := store.directory / "other-ca", "--user", "app")
+    foreign = replace(store.app, cert=other / "app" / "tls.crt", key=other / "app" / "tls.key")
+    for node in store.entries:
+        with pytest.raises(Failure):
+            await store.connect(foreign, node, timeout_s=1).put(store.key(), "v")
+        with refused("unauthenticated"):  # although its token is valid
+            await store.connect(replace(store.root, cert=None, key=None), node).put(store.key(), "v")
+        plain = Rest([Endpoint(node.url.replace("https", "http"))], User(token=store.root.token))
+        try:
+            with pytest.raises(Failure):
+                await plain.put(store.key(), "v")
+        finally:
+            await plain.close()
+    assert await store.connect().get(store.key()) is None
+
+
+@promise("is a web page in a user's browser", when=lambda c: c.api == Api.REST)
+async def a_web_page_cannot_use_the_store(store: Store) -> None:
+    headers, client = {"Origin": "https://example.com"}, store.rest(store.app)
+    with refused("cross_site"):
+        await client.request(
+            "POST", "/v1/txn", json={"then": [{"put": {"key": store.key(), "value": "v"}}]}, headers=headers
+        )
+    assert await client.get(store.key()) is None

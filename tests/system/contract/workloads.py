@@ -1,0 +1,137 @@
+"""Clients that keep working while a promise breaks something, and are checked afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import secrets
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Awaitable, Sequence
+from itertools import count
+from typing import Any, Self
+
+from tests.support.cluster.harness import until
+from tests.system.contract.deployment import Deployment, Node
+from tests.system.contract.front_ends import DEADLINE_S, NOT_APPLIED, UNAVAILABLE, Entry, Failure, FrontEnd
+
+CLIENTS = 3
+TIMEOUT_S = 1.0  # of a request: a hung node costs so much
+
+
+class Workload(ABC):
+    """``async with``: at the end of the block, all faults are healed, and the results are checked."""
+
+    def __init__(self, store: Deployment, nodes: Sequence[Node] = (), timeout_s: float = TIMEOUT_S) -> None:
+        """``nodes``: those that the clients ask; each begins with another. Default: the ``entries``."""
+        self.store = store
+        self.failures: list[Failure] = []
+        self._successes = 0
+        self._is_over = False
+        self._tasks: list[asyncio.Task[None]] = []
+        nodes = list(nodes or store.entries)
+        orders = (nodes[at % len(nodes) :] + nodes[: at % len(nodes)] for at in range(CLIENTS))
+        self._clients = [store.connect(None, *order, timeout_s=timeout_s) for order in orders]
+
+    @abstractmethod
+    async def step(self, client: FrontEnd, name: str) -> None:
+        """Send requests, and note their results. ``name`` is unique. Raises ``Failure``."""
+
+    @abstractmethod
+    async def check(self) -> None: ...
+
+    async def progress(self, steps: int = 15) -> None:
+        """Return when so many more steps have succeeded."""
+        enough = self._successes + CLIENTS + steps  # some may have been answered already
+        try:
+            await until(lambda: self._successes >= enough, "clients are served", DEADLINE_S / 2)
+        except AssertionError as error:
+            raise error from (self.failures[-1] if self.failures else None)
+
+    async def _work(self, number: int, client: FrontEnd) -> None:
+        steps = count()
+
+        async def is_done() -> bool:
+            """``until`` pauses between the steps, which leaves processor time to other tests."""
+            try:
+                await self.step(client, f"{number}.{next(steps)}")
+                self._successes += 1
+            except Failure as failure:
+                self.failures.append(failure)
+            return self._is_over
+
+        await until(is_done, "the workload ends", float("inf"))
+
+    async def __aenter__(self) -> Self:
+        self._tasks = [asyncio.create_task(self._work(*each)) for each in enumerate(self._clients)]
+        return self
+
+    async def __aexit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        self._is_over = True
+        try:
+            if kind is None:
+                await self.store.heal()
+                await asyncio.gather(*self._tasks)
+                assert not [failure for failure in self.failures if failure.code not in UNAVAILABLE]
+                async with self.store.shard_at_rest():  # a list in pages doesn't survive a move
+                    await self.check()
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+class Writers(Workload):
+    """Each key is written once. Its response must tell the truth about it."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self.prefix = self.store.key(f"{secrets.token_hex(4)}/")
+        self.acknowledged: dict[str, Entry] = {}
+        self.unknown: set[str] = set()
+
+    async def step(self, client: FrontEnd, name: str) -> None:
+        key = self.prefix + name
+        try:
+            self.acknowledged[key] = Entry(name, await client.put(key, name), version=1)
+        except Failure as failure:
+            if failure.outcome != NOT_APPLIED:
+                self.unknown.add(key)
+            raise
+
+    async def check(self) -> None:
+        for node in self.store.entries:
+            found = await self.store.connect(None, node).scan(self.prefix)
+            assert {key: found[key] for key in found.keys() - self.unknown} == self.acknowledged
+            assert {entry.version for entry in found.values()} == {1}
+
+
+class Register(Workload):
+    """All clients write and read one key. ``raftkv verify`` must find their history linearizable."""
+
+    def __init__(self, *arguments: Any, **options: Any) -> None:
+        super().__init__(*arguments, **options)
+        self._key = self.store.key("register")
+        self._history: list[dict[str, Any]] = []
+
+    async def step(self, client: FrontEnd, name: str) -> None:
+        await self._record(client.put(self._key, name), client=name, op="put", value=name)
+        await self._record(client.get(self._key), client=name, op="get")
+
+    async def _record(self, request: Awaitable[Any], **line: Any) -> None:
+        line |= {"key": self._key, "call": time.monotonic(), "outcome": "unknown"}
+        self._history.append(line)
+        try:
+            result = await request
+        except Failure as failure:
+            if failure.outcome == NOT_APPLIED or line["op"] == "get":
+                line |= {"outcome": "fail", "return": time.monotonic()}
+            raise
+        line |= {"outcome": "ok", "return": time.monotonic(), "result": {}}
+        if line["op"] == "get":
+            line["result"] = {"found": True, "value": result.value} if result else {"found": False}
+
+    async def check(self) -> None:
+        path = self.store.directory / "history.jsonl"
+        path.write_text("".join(json.dumps(line) + "\n" for line in self._history))
+        await self.store.run("verify", "--model", "register", path)

@@ -1,0 +1,63 @@
+"""A page that must have no errors, and a check of its accessibility."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import tarfile
+from collections.abc import Callable, Iterator
+
+import pytest
+from playwright.sync_api import Browser, Page
+
+from tests.support.dashboard.browser import CHROMIUM, chromium
+
+AXE = "axe-core@4.14.1"
+
+
+@pytest.fixture(scope="module")
+def browser() -> Iterator[Browser]:
+    if CHROMIUM is None:
+        pytest.skip("Chromium isn't installed")
+    with chromium() as started:
+        yield started
+
+
+@pytest.fixture
+def page(browser: Browser) -> Iterator[Page]:
+    errors: list[object] = []
+    with browser.new_context() as context:
+        page = context.new_page()
+        page.on("pageerror", lambda error: errors.append(error.stack))
+        yield page
+    assert not errors
+
+
+@pytest.fixture(scope="session")
+def axe(tmp_path_factory: pytest.TempPathFactory) -> str:
+    if shutil.which("npm") is None:
+        pytest.skip("npm isn't installed, which fetches axe-core")
+    directory = tmp_path_factory.mktemp("axe")
+    subprocess.run(["npm", "pack", "--silent", "--prefer-offline", AXE], cwd=directory, check=True)
+    with tarfile.open(next(directory.glob("*.tgz"))) as package:
+        return package.extractfile("package/axe.min.js").read().decode()
+
+
+@pytest.fixture
+def check_access(page: Page, axe: str) -> Callable[[], None]:
+    """axe-core finds nothing, and nothing is wider than the screen: on a dark phone, and on a light
+    desktop.
+    """
+
+    def check() -> None:
+        if page.evaluate("typeof axe") == "undefined":
+            page.evaluate(axe)
+        for scheme, width in (("dark", 360), ("light", 1280)):
+            page.emulate_media(color_scheme=scheme)
+            page.set_viewport_size({"width": width, "height": 800})
+            search = "axe.run({resultTypes: ['violations']}).then((result) => result.violations)"
+            found = page.evaluate(search) and page.evaluate(search)  # the page may change during a search
+            assert not [(each["id"], each["nodes"][0]["html"]) for each in found]
+            assert page.evaluate("document.documentElement.scrollWidth") <= width
+
+    return check

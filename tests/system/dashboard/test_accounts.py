@@ -1,0 +1,93 @@
+"""An administrator manages users, roles and tokens on the page."""
+
+from __future__ import annotations
+
+from base64 import b64encode
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from raftkv.testing import LocalCluster
+from tests.support.dashboard.browser import click, see
+from tests.support.etcd.servers import Server
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+
+TOKEN = "0123456789abcdef0123"
+
+
+def grant_permissions(page: Page) -> None:
+    page.get_by_label("Role name").fill("app")
+    page.get_by_label("Prefix (empty").fill("app/")
+    page.get_by_role("checkbox", name="write").check()
+    click(page, "Grant")
+    see(page, "read, write on the prefix app/")
+    see(page, "read on the prefix \\xff")  # it is kept
+    page.get_by_label("Role name").fill("ops")
+    page.get_by_label("Applies to").select_option("admin")
+    click(page, "Grant")
+    expect(page.get_by_role("checkbox", name="ops")).to_be_visible()
+
+
+def test_users_roles_and_tokens(page: Page, tmp_path: Path, check_access: Callable[[], None]) -> None:
+    def confirm(name: str, text: str) -> None:
+        click(page, name)
+        click(page, "Confirm")
+        see(page, text)
+
+    def write_as(authorization: str) -> int:
+        return Server(root.port, authorization).send("/v1/kv/app/a", "v", "PUT")[0]
+
+    (tmp_path / "token").write_text(TOKEN)
+    with LocalCluster(1, directory=tmp_path, options=[f"--root-token-file={tmp_path / 'token'}"]) as cluster:
+        root = Server(cluster.nodes[0].port, f"Bearer {TOKEN}")
+        binary = {"actions": ["read"], "prefix_base64": "/w=="}
+        assert root.send("/v1/roles/app", {"permissions": [binary]}, "PUT")[0] == 201
+        page.add_init_script(f"sessionStorage.setItem('authorization', 'Bearer {TOKEN}')")
+        page.goto(f"{root.url}/ui#access")
+
+        grant_permissions(page)
+        page.get_by_label("User name").fill("ada")
+        page.get_by_label("Password (optional)").fill("pässword")
+        page.get_by_role("checkbox", name="app").check()
+        click(page, "Create user")
+        see(page, "Saved the user ada.")
+        password = f"Basic {b64encode('ada:pässword'.encode()).decode()}"
+        assert write_as(password) == 201
+        page.get_by_label("User name").fill("ada")
+        click(page, "Create user")
+        see(page, "there is a user ada already")
+
+        page.get_by_label("For user").fill("ada")
+        page.get_by_label("Valid for").fill("1h")
+        click(page, "Create token")
+        secret = page.locator(".notice code").inner_text()
+        assert write_as(f"Bearer {secret}") == 200
+        check_access()
+
+        click(page, "Edit user ada")
+        assert root.send("/v1/users/ada", {"limits": {"watches": 7}}, "PUT")[0] == 200
+        click(page, "Save user")
+        see(page, "someone else has changed ada")
+        page.reload()
+        click(page, "Edit user ada")
+        assert secret not in page.content()
+        expect(page.get_by_label("Watches")).to_have_value("7")
+        page.get_by_label("Remove the password").check()
+        click(page, "Save user")
+        see(page, "Saved the user ada.")
+        assert (write_as(password), write_as(f"Bearer {secret}")) == (401, 200)
+
+        confirm("Revoke read, write on the prefix app/ from app", "Revoked the permission.")
+        assert write_as(f"Bearer {secret}") == 403
+        confirm(f"Delete token {secret.removeprefix('raftkv~').rpartition('~')[0]}", "Deleted the token")
+        assert write_as(f"Bearer {secret}") == 401
+        confirm("Delete role app", "Deleted the role app.")
+        confirm("Delete user ada", "Deleted the user ada.")
+        expect(page.get_by_role("group", name="Users")).to_have_count(0)
+        assert [root.send(f"/v1/{path}", method="GET")[0] for path in ("roles/app", "users/ada")] == [
+            404,
+            404,
+        ]

@@ -1,0 +1,344 @@
+"""The page of real nodes."""
+
+from __future__ import annotations
+
+import subprocess
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, Route, expect
+
+from raftkv.launcher import PROGRAM
+from raftkv.testing import LocalCluster
+from tests.support.dashboard.browser import click, row_of, see
+from tests.support.etcd.servers import Server
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+
+Check = Callable[[], None]
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    steady = ["--election-timeout-min-ms=2000", "--election-timeout-max-ms=3000"]  # beside a busy browser
+    with LocalCluster(directory=tmp_path, options=steady) as started:
+        yield started
+
+
+def press(page: Page, name: str) -> None:
+    """With the keyboard alone."""
+    see(page, name)
+    for _ in range(60):
+        page.keyboard.press("Tab")
+        if (
+            page.evaluate("document.activeElement.matches('a, button') && document.activeElement.textContent")
+            == name
+        ):
+            return page.keyboard.press("Enter")
+    raise AssertionError(f"Tab doesn't reach {name}")
+
+
+@pytest.mark.parametrize("path", ["ui", "ui/"])
+def test_the_page_works_under_a_prefix(page: Page, tmp_path: Path, path: str) -> None:
+    prefix, outside = "http://localhost:8999/tools/kv/", []
+
+    def forward(route: Route) -> None:
+        if (url := route.request.url).startswith(prefix):
+            inner = f"{cluster.nodes[0].url}/{url.removeprefix(prefix)}"
+            response = route.fetch(url=inner, headers=route.request.headers | {"host": "localhost:8999"})
+            assert response.ok, response.text()
+            route.fulfill(response=response)
+        else:
+            outside.append(url)
+            route.abort()
+
+    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client() as client:
+        client.put("behind-the-proxy", "v")
+        page.route("**/*", forward)
+        page.goto(f"{prefix}{path}#keys")
+        see(page, "behind-the-proxy")
+        page.unroute_all(behavior="ignoreErrors")
+    assert not outside
+
+
+def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    old = cluster.leader()
+    second, last = (node for node in cluster.nodes if node is not old)
+    page.goto(f"http://localhost:{old.port}/ui")
+    see(page, "1 more node may fail")
+    Server(old.port).call("maintenance/alarm", action="ACTIVATE", alarm="NOSPACE")
+    see(page, "etcdctl alarm disarm")
+    Server(old.port).call("maintenance/alarm", action="DEACTIVATE", alarm="NOSPACE")
+    check_access()
+    click(page, "Keys")
+    click(page, "Watch all keys")
+    see(page, "Watching.")
+    old.kill()
+    with cluster.client() as client:
+        client.put("after", "the kill")
+    see(page, "after = the kill")
+    see(page, f"{old.name}, which served this page, doesn't respond")
+    click(page, "Cluster")
+    expect(row_of(page, old.name)).to_contain_text("stale")
+    for text in (
+        f"lost the link to {old.name}",
+        f"{cluster.leader().name} is elected",
+        "No more nodes may fail",
+    ):
+        see(page, text)
+    second.kill()
+    see(page, "No quorum: 1 of 3 nodes")
+    see(page, "Start or reconnect 1 of")
+    check_access()
+    click(page, "Keys")
+    click(page, "after")
+    see(page, f"Stale: this is the copy of {last.name}")
+    page.evaluate("location.hash = 'keys?key=missing'")
+    see(page, "lacks the key, but it may exist")
+    last.kill()
+    see(page, "No node responds.")
+    expect(page.get_by_role("link", name=f"127.0.0.1:{last.port}")).to_be_visible()
+    click(page, "Watch all keys")
+    see(page, "Interrupted.")
+    for node in cluster.nodes:
+        node.start()
+    see(page, "3 of 3 nodes up")
+
+
+def test_its_node_dies_before_the_page_has_asked_the_others(page: Page, cluster: LocalCluster) -> None:
+    with cluster.client() as client:
+        client.put("key", "still there")
+    page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # so it polls only once
+    page.goto(f"{cluster.nodes[0].url}/ui#keys")
+    expect(page.get_by_role("link", name="key", exact=True)).to_be_visible()
+    cluster.nodes[0].kill()
+    click(page, "key")
+    see(page, "still there")
+
+
+def test_a_read_without_a_response_is_repeated(page: Page, cluster: LocalCluster) -> None:
+    page.route("**/v1/kv?*", lambda route: route.abort(), times=len(cluster.nodes))
+    page.goto(f"{cluster.nodes[0].url}/ui#keys")
+    see(page, "There are no keys here")
+
+
+def test_nodes_that_the_browser_cannot_reach(page: Page, cluster: LocalCluster) -> None:
+    """As through kubectl port-forward."""
+    page.route(lambda url: not url.startswith(cluster.nodes[0].url), lambda route: route.abort())
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    see(page, "3 of 3 nodes up")
+    expect(row_of(page, "n3")).to_contain_text("reported by n1")
+    cluster.node("n3").pause()
+    expect(row_of(page, "n3")).to_contain_text("unreachable")
+
+
+def test_other_programs_get_no_credentials(page: Page, cluster: LocalCluster) -> None:
+    """Through a tunnel, the address that a node advertises may belong to something else."""
+    other, received = cluster.node("n3").url, []
+
+    def respond(route: Route) -> None:
+        received.append(route.request.headers)
+        route.fulfill(json={}, headers={"Access-Control-Allow-Origin": "*"})
+
+    page.route(f"{other}/**", respond)
+    page.add_init_script("sessionStorage.setItem('authorization', 'Bearer secret')")
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    for _ in range(3):
+        page.wait_for_event("response", lambda response: response.url.startswith(other))
+    expect(row_of(page, "n3")).to_contain_text("reported by")
+    assert received
+    assert "secret" not in str(received)
+
+
+def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    with cluster.client() as client:
+        client.put("app/config", '{"id":12345678901234567890,"workers":1}')
+        client.put(b"app/\xff?", b"\0\1A")
+        page.goto(f"{cluster.nodes[0].url}/ui")
+        for name in ("Keys", "app/", "config"):
+            press(page, name)
+        see(page, '"id": 12345678901234567890,')
+        press(page, "Edit")
+        page.keyboard.press("Control+A")
+        page.keyboard.type("<b>mine</b> ä")
+        click(page, "Cluster")
+        see(page, "Timeline")
+        page.go_back()  # the text is kept, with the revision that it is based on
+        lease = int(Server(cluster.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
+        client.put(
+            "app/config", '{"id":12345678901234567890,"workers":2}', lease=lease, content_type="text/x"
+        )
+        press(page, "Save")
+        press(page, "Confirm")  # it isn't JSON
+        expect(page.locator("[role=alert] ins")).to_have_text('+ "workers": 2')
+        assert client.get("app/config").version == 2
+        check_access()
+        press(page, "Save")
+        press(page, "Confirm")  # it isn't JSON
+        see(page, "+ <b>mine</b> ä")  # in its history
+        saved = client.get("app/config")
+        assert (saved.text, saved.lease, saved.content_type) == ("<b>mine</b> ä", lease, "text/x")
+        click(page, "All keys")
+        see(page, "Watch all keys")
+        page.get_by_label("Search keys").fill("?")
+        click(page, "Search")
+        click(page, "app/\\xff?")
+        see(page, "00 01 41")
+        for name in ("Delete", "Confirm"):
+            press(page, name)
+        see(page, "Deleted.")
+        assert client.get(b"app/\xff?") is None
+
+
+def test_invalid_json_is_saved_only_after_a_warning(page: Page, tmp_path: Path) -> None:
+    def save(key: str, text: str) -> None:
+        page.goto(f"{cluster.nodes[0].url}/ui#keys?key={key}")
+        expect(page.get_by_role("heading", name=key, exact=True)).to_be_visible()
+        click(page, "Edit")
+        page.get_by_role("textbox", name="Value").fill(text)
+        click(page, "Save")
+
+    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client() as client:
+        page.goto(f"{cluster.nodes[0].url}/ui#keys")
+        page.get_by_label("Key", exact=True).fill("new")
+        page.get_by_role("textbox", name="Value").fill('{"a": 1,}')
+        click(page, "Create")
+        see(page, "Save invalid JSON?")
+        click(page, "Cancel")
+        assert client.get("new") is None
+        page.get_by_role("textbox", name="Value").fill('{"a": 1}')
+        click(page, "Create")
+        see(page, "version 1")
+
+        client.put("typed", "1", content_type="application/json")
+        for key in ("new", "typed"):
+            save(key, "one")
+            see(page, "Save invalid JSON?")
+            assert client.get(key).version == 1
+            click(page, "Confirm")
+            see(page, "Saved as revision")
+            assert client.get(key).text == "one"
+        for key, before in (("number", "1"), ("ini", "[section]")):
+            client.put(key, before)
+            save(key, "[other]")
+            see(page, "Saved as revision")
+
+
+def test_a_lock_queue(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    node = Server(cluster.nodes[0].port)
+    node.call("/v1/services/web", id="web-1", address="10.0.0.1:80", ttl="1h")
+    node.call("/v1/elections/boss", value="cleo", ttl="1h")
+    leases = [node.call("/v1/leases", ttl="1h")["lease"] for _ in range(2)]
+    node.call("/v1/locks/job", value="ada", lease=leases[1])
+    page.goto(f"{node.url}/ui#coordination")
+    queue = page.get_by_role("group", name="Queues of locks").locator("tbody tr")
+    with ThreadPoolExecutor() as threads:
+        threads.submit(node.call, "/v1/locks/job?wait=60s", value="bob", lease=leases[0])
+        expect(queue).to_contain_text(["holderada", "waiting, no. 1bob"])
+        for text in ("10.0.0.1:80", "leadercleo", "3,600 s"):
+            see(page, text)
+        check_access()
+        node.send(f"/v1/leases/{leases[1]}", method="DELETE")
+        expect(queue).to_contain_text(["holderbob"])
+
+
+def test_semaphores_job_queues_and_schedules(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    def stop(run: object) -> None:
+        raise KeyboardInterrupt
+
+    with cluster.client() as client, client.semaphore("pool", 2), client.semaphore("pool", 2):
+        queue = client.queue("mail")
+        for text in "abc":
+            queue.put(text)
+        queue.get()
+        with pytest.raises(KeyboardInterrupt):
+            client.schedule("report", "* * * * * *", stop)
+        page.goto(f"{cluster.nodes[0].url}/ui#coordination")
+        for name, texts in (
+            ("Queues of locks", ["poolholder", "poolholder"]),
+            ("Jobs", ["mail210"]),
+            ("Last runs", ["report* * * * * * (UTC)"]),
+        ):
+            expect(page.get_by_role("group", name=name, exact=True).locator("tbody tr")).to_contain_text(
+                texts
+            )
+        check_access()
+
+
+def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+    target = next(node.name for node in cluster.nodes if node is not cluster.leader())
+    page.goto(f"{cluster.nodes[0].url}/ui#operations")
+    click(page, "Remove")
+    see(page, "2 voters, of which 2 must be up")
+    check_access()
+    page.keyboard.press("Escape")
+    page.get_by_label("New leader").select_option(target)
+    member = page.get_by_role("combobox", name="Member")
+    member.select_option("n3")
+    page.get_by_label("Id", exact=True).fill("n4")
+    page.get_by_label("Peer address").fill("127.0.0.1:1")
+    with page.expect_download() as download:
+        for name, text in (
+            ("Download a backup", "Downloaded"),
+            ("Transfer", f"{target} is the leader"),
+            ("Add", "n4 was added"),
+        ):
+            click(page, name)
+            click(page, "Confirm")
+            see(page, text)
+    subprocess.run([*PROGRAM, "snapshot", "verify", download.value.path()], check=True)
+    expect(member).to_contain_text("n4")
+    expect(member).to_have_value("n3")
+    member.select_option("n4")
+    for name in ("Remove", "Confirm"):
+        click(page, name)
+    see(page, "n4 was removed")
+    check_access()
+    click(page, "Cluster")
+    see(page, f"transfers leadership to {target}")
+    see(page, "3 of 3 nodes up")
+    click(page, "Operations")
+    member.select_option("n1")  # the page's own
+    for name in ("Remove", "Confirm"):
+        click(page, name)
+    expect(page).to_have_url(f"{cluster.node('n2').url}/ui")
+    see(page, "2 of 2 nodes up")
+
+
+def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
+    (token := tmp_path / "token").write_text("0123456789abcdef0123")
+    with LocalCluster(directory=tmp_path, options=[f"--root-token-file={token}"]) as cluster:
+        root = Server(cluster.nodes[0].port, f"Bearer {token.read_text()}")
+        role = {"permissions": [{"actions": ["read"], "prefix": "app/"}]}
+        user = {"roles": ["app"], "password": "pässword:1"}
+        for path, body in (
+            ("roles/app", role),
+            ("users/ada", user),
+            ("kv/app/a", "visible"),
+            ("kv/secret", ""),
+        ):
+            assert root.send(f"/v1/{path}", body, "PUT")[0] == 201
+        page.goto(f"{root.url}/ui#keys")
+        page.get_by_label("User").fill("ada")
+        check_access()
+        for password, text in (("wrong", "the password is wrong"), (user["password"], "app/")):
+            page.get_by_label("Password").fill(password)
+            click(page, "Sign in")
+            see(page, text)
+        assert "secret" not in page.inner_text("body")
+        cluster.nodes[0].kill()  # she stays signed in
+        for name in ("app/", "a"):
+            click(page, name)
+        see(page, "visible")
+        expect(page.get_by_role("button", name="Edit")).to_have_count(0)
+        click(page, "Operations")
+        see(page, "These need the permission admin, which ada doesn't have")
+        click(page, "Access")
+        see(page, "This needs the permission admin")
+        click(page, "Operations")
+        click(page, "Sign out")
+        page.get_by_label("Token").fill(token.read_text())
+        click(page, "Use token")
+        see(page, "Transfer leadership")

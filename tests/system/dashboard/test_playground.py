@@ -1,0 +1,158 @@
+"""The page of ``raftkv playground``."""
+
+from __future__ import annotations
+
+import re
+import subprocess
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Page, expect
+
+from raftkv import Client
+from raftkv.launcher import PROGRAM
+from raftkv.playground.stories import STORIES
+from tests.support.dashboard.browser import click, leader_on, playground, row_of, see
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+
+
+@pytest.fixture(scope="module")
+def url() -> Iterator[str]:
+    with playground("--nodes=1") as started:
+        yield started
+
+
+def play(page: Page) -> None:
+    page.get_by_label("Speed").select_option("50")
+    click(page, "Play")
+    expect(page.locator(".story")).to_contain_text(re.compile("The end|can't go on"), timeout=180_000)
+    assert "The end" in page.inner_text(".story")
+
+
+def cut_between_followers(page: Page, url: str) -> None:
+    """Then a follower may fail, but not the leader. On a busy machine, the leader may change meanwhile."""
+    while True:
+        one, other = {"n1", "n2", "n3"} - {leader := leader_on(page)}
+        cut = {"sources": [one], "targets": [other], "both_ways": True}
+        page.request.post(url.replace("ui", "playground/cut"), data=cut)
+        successor = page.locator(".node.leader .name").filter(has_not_text=leader)
+        expect(page.get_by_text("1 more follower may fail").or_(successor).first).to_be_visible()
+        if not successor.count():
+            return
+        page.request.post(url.replace("ui", "playground/repair"), data="{}")
+
+
+def test_faults_under_load(page: Page, check_access: Callable[[], None]) -> None:
+    with playground("--nodes=3", "--consensus=mixed") as url:
+        page.goto(url)
+        expect(row_of(page, "n2")).to_contain_text("paxos")
+        click(page, "Start writing")
+        faults = {
+            "Kill n1": "unreachable",
+            "Pause n1": "unreachable",
+            "Slow disk of n1": "slow",
+            "Full disk of n1": "full",
+            "Cut both ways": "lost n2, n3",
+        }
+        for fault, effect in faults.items():
+            click(page, fault)
+            expect(row_of(page, "n1")).to_contain_text(effect)
+            click(page, "Repair everything")
+            expect(row_of(page, "n1")).not_to_contain_text(effect)
+            see(page, "1 more node may fail")
+        cut_between_followers(page, url)
+        click(page, "Repair everything")
+        see(page, "No link is cut.")
+        click(page, "Cut one way")
+        expect(row_of(page, "n2")).to_contain_text("lost n1")
+        click(page, "Stop writing")
+        see(page, "No more nodes may fail")
+        click(page, "Check for lost writes")
+        see(page, "acknowledged writes is missing")
+        check_access()
+        assert page.request.delete(
+            f"http://127.0.0.1:{page.evaluate('+location.port + 2')}/v1/kv?prefix=load/&limit=100"
+        ).ok
+        click(page, "Check for lost writes")
+        see(page, "Acknowledged but missing")
+
+
+@pytest.mark.parametrize("name", STORIES)
+def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]) -> None:
+    page.goto(f"{url}#stories")
+    click(page, f"Begin: {STORIES[name].title}")
+    try:
+        if name == "moving_shard":
+            see(page, "Step 1 of")
+            click(page, "Next")
+            see(page, "Group g2 has no leader that responds")
+        play(page)
+        assert (
+            len(page.request.post(url.replace("ui", "playground/next"), data="{}").json()["story"]["texts"])
+            == STORIES[name].steps
+        )
+        if name == "moving_shard":
+            see(page, "g2128")
+            check_access()
+    finally:
+        click(page, "All stories")
+        see(page, "1 of 1 nodes up")
+
+
+def test_a_split_vote_with_a_follower_that_is_behind(page: Page, url: str) -> None:
+    """Such a follower can't become a candidate, and slow links keep it behind."""
+    page.goto(f"{url}#stories")
+    click(page, f"Begin: {STORIES['split_vote'].title}")
+    try:
+        see(page, "Step 1 of")
+        nodes = page.request.get(url.replace("ui", "playground/state")).json()["nodes"]
+        cut = {"sources": ["n1"], "targets": ["n2", "n3"], "both_ways": True}
+        assert page.request.post(url.replace("ui", "playground/cut"), data=cut).ok
+        with Client([node["url"] for node in nodes[1:]]) as client:
+            client.put("missed", "by n1")
+        play(page)
+    finally:
+        click(page, "All stories")
+        see(page, "1 of 1 nodes up")
+
+
+def test_traces(page: Page, url: str, tmp_path: Path, check_access: Callable[[], None]) -> None:
+    page.goto(f"{url}#traces")
+    page.get_by_role("combobox", name="Trace").select_option(index=1)
+    play(page)
+    assert leader_on(page) == "n3"  # the stale hub, with Paxos
+    check_access()
+    page.get_by_label("Open a file").set_input_files(__file__)
+    see(page, "isn't a recorded trace")
+    subprocess.run(
+        [*PROGRAM, "simulate", "--seeds=1", "--from=3", f"--record={tmp_path / 'trace'}"], check=True
+    )
+    page.get_by_label("Open a file").set_input_files(tmp_path / "trace")
+    see(page, "Step 0 of")
+    page.get_by_role("slider").press("End")
+    see(page, "The end.")
+
+
+def test_other_sites(page: Page, url: str) -> None:
+    """They can link to the page, but neither frame it nor use it. For a browser, localhost is another
+    site.
+    """
+    node = page.request.get(url.replace("ui", "playground/state")).json()["nodes"][0]["url"]
+    for headers in (
+        {"Origin": "http://localhost:1"},
+        {"Host": "other.example"},
+        {"Sec-Fetch-Site": "cross-site"},
+    ):
+        assert (
+            page.request.post(url.replace("ui", "playground/repair"), data="{}", headers=headers).status
+            == 403
+        )
+    page.goto(f"{node.replace('127.0.0.1', 'localhost')}/livez")
+    page.set_content(
+        f'<iframe src="{node}/ui"></iframe><iframe src="/ui"></iframe><a href="{node}/ui">link</a>'
+    )
+    assert not any("raftkv" in frame.title() for frame in page.frames[1:])
+    click(page, "link")
+    see(page, "Leader n1")

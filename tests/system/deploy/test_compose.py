@@ -1,0 +1,78 @@
+"""docker-compose.sharded.yml, without containers: each service runs in a network namespace."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+import yaml
+
+from raftkv import Client
+from tools.nemesis.hosts import Host
+from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
+
+ROOT = Path(__file__).parents[3]
+DEADLINE_S = 60.0
+pytestmark = pytest.mark.cluster
+
+
+def image_environment() -> dict[str, str]:
+    """What the Dockerfile sets for raftkv."""
+    return dict(re.findall(r"(RAFTKV_\w+)=(\S+)", (ROOT / "Dockerfile").read_text(encoding="utf-8")))
+
+
+@pytest.mark.deep
+def test_two_groups_become_one_store(tmp_path: Path) -> None:
+    if why := why_no_namespaces():
+        pytest.skip(why)
+    text = (ROOT / "docker-compose.sharded.yml").read_text(encoding="utf-8")
+    names = list(yaml.safe_load(text)["services"])
+    hosts = [Host(name, 8000, 9000, tmp_path) for name in names]
+    network = NamespaceNetwork(f"dc{os.getpid()}", hosts)
+    with ExitStack() as stack:
+        stack.callback(network.remove)
+        network.create()
+        addresses = {host.name: host.ip for host in hosts}
+        resolved = re.sub("|".join(names), lambda match: addresses[match[0]], text)
+        services: dict[str, Any] = yaml.safe_load(resolved)["services"]
+
+        def start(host: Host) -> subprocess.Popen[bytes]:
+            service = services[host.ip]
+            environment = {**image_environment(), "RAFTKV_DATA_DIR": str(tmp_path / host.name)}
+            path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+            process = subprocess.Popen(
+                [
+                    *host.command_prefix,
+                    *service.get("entrypoint", ["raftkv"]),
+                    *service.get("command", ["serve"]),
+                ],
+                env={**os.environ, **environment, **service["environment"], "PATH": path},
+                start_new_session=True,
+            )
+            stack.callback(process.wait)
+            stack.callback(_stop, process)
+            return process
+
+        *nodes, join = hosts
+        for node in nodes:
+            start(node)
+        with Client(f"http://{nodes[0].ip}:8000") as first, Client(f"http://{nodes[-1].ip}:8000") as last:
+            first.ready(timeout=DEADLINE_S)
+            last.ready(timeout=DEADLINE_S)
+            assert start(join).wait(DEADLINE_S) == 0
+            keys = {str(number): b"%d" % number for number in range(8)}
+            for key, value in keys.items():
+                first.put(key, value)
+            assert {key: last.get(key).value for key in keys} == keys
+
+
+def _stop(process: subprocess.Popen[bytes]) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGKILL)

@@ -1,0 +1,204 @@
+"""Who may call each method of etcd's API. The table for the REST API is in ``tests/unit/api/test_access.py``."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import grpc
+import pytest
+
+from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
+from raftkv.etcd.api.calls import JSON_METHODS
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import METHODS, Grpc, fails
+from tests.support.etcd.servers import Server
+
+USERS = {
+    "reader": ("READ", b"k"),
+    "writer": ("WRITE", b"k"),
+    "both": ("READWRITE", b"k"),
+    "other": ("READWRITE", b"x"),
+}
+READ, WRITE, ANYONE = "reader both", "writer both", " ".join(USERS)
+KEY, NAME, LEASE, LEADER = {"key": b"k"}, {"name": b"k"}, {"ID": 1}, {"leader": {"key": b"k"}}
+# All other methods are for administrators, except Authenticate. Lease 1 has the key k.
+ROWS: list[tuple[str, dict[str, Any], str]] = [
+    ("Range", KEY, READ),
+    ("RangeStream", KEY, READ),
+    ("Range", KEY | {"range_end": b"\0", "count_only": True}, ""),
+    ("Watch", {"create_request": KEY}, READ),
+    *[(name, KEY, WRITE) for name in ("Put", "DeleteRange", "Unlock")],
+    *[(name, KEY | {"prev_kv": True}, "both") for name in ("Put", "DeleteRange")],
+    ("Put", {"key": b"x", "lease": 1}, ""),
+    ("Txn", {"compare": [KEY]}, READ),
+    ("Txn", {"failure": [{"request_txn": {"compare": [KEY], "success": [{"request_put": KEY}]}}]}, "both"),
+    ("LeaseGrant", {}, f"{WRITE} other"),
+    ("LeaseLeases", {}, f"{READ} other"),
+    ("LeaseTimeToLive", LEASE, ANYONE),
+    ("LeaseTimeToLive", LEASE | {"keys": True}, READ),
+    *[(name, LEASE, WRITE) for name in ("LeaseRevoke", "LeaseKeepAlive")],
+    *[(name, NAME | {"lease": 1}, "both") for name in ("Lock", "Campaign")],
+    *[(name, NAME, READ) for name in ("Leader", "Observe")],
+    *[(name, LEADER, "both") for name in ("Proclaim", "Resign")],
+    *[(name, {}, ANYONE) for name in ("MemberList", "Status", "Alarm")],
+    ("Alarm", {"action": "ACTIVATE"}, ""),
+    ("UserGet", {"name": "reader"}, "reader"),
+    ("RoleGet", {"role": "reader"}, "reader"),
+]
+
+
+@pytest.fixture(autouse=True)
+def _accounts(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.database.auth.passwords._N", 2)
+    for name, (kind, key) in USERS.items():
+        rpc("RoleAdd", name=name)
+        rpc("RoleGrantPermission", name=name, perm={"permType": kind, "key": key, "range_end": key + b"z"})
+    for name in (*USERS, "root"):
+        rpc("UserAdd", name=name, password="pw")
+        rpc("UserGrantRole", user=name, role=name)
+
+
+def log_in(rpc: Grpc, name: str) -> None:
+    rpc.metadata["token"] = rpc("Authenticate", name=name, password="pw").token
+
+
+def error_of(rpc: Grpc, name: str, request: dict[str, Any]) -> str:
+    try:
+        return getattr(next(rpc.stream(name, request)), "cancel_reason", "")
+    except grpc.RpcError as error:
+        return str(error.details())
+
+
+@pytest.mark.slow
+def test_permissions(rpc: Grpc) -> None:
+    rpc("AuthEnable")
+    others = METHODS.keys() - {row[0] for row in ROWS} - {"Authenticate"}
+    for name, request, allowed in [*ROWS, *((name, {}, "") for name in others)]:
+        for user in USERS:
+            if request:
+                log_in(rpc, "root")
+                error_of(rpc, "LeaseGrant", LEASE)
+                rpc("Put", key=b"k", lease=1)
+            log_in(rpc, user)
+            assert error_of(rpc, name, request).endswith("permission denied") != (user in allowed), (
+                name,
+                user,
+            )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("token", "text"),
+    [("", "user name is empty"), ("login.x", "invalid auth token"), ("x", "invalid auth token")],
+)
+def test_without_valid_credentials(gateway: Server, rpc: Grpc, token: str, text: str) -> None:
+    gateway.token = rpc.metadata["token"] = token
+    rpc("AuthEnable")  # until now, a token is ignored
+    for name in METHODS.keys() - {"Authenticate", "Watch"}:
+        assert error_of(rpc, name, {}).endswith(text), name
+    assert error_of(rpc, "Watch", {"create_request": KEY}).endswith(text)
+    for path in JSON_METHODS:
+        assert (text in str(gateway.call(path, create_request=KEY))) != path.endswith("/authenticate")
+    assert [gateway.send(path, method="GET")[0] for path in ("/version", "/health")] == [200, 200]
+
+
+def test_watches_end_with_their_permission(rpc: Grpc) -> None:
+    anonymous = rpc.stream("Watch", {"create_request": KEY})
+    next(anonymous)
+    rpc("AuthEnable")
+    log_in(rpc, "reader")
+    permitted = rpc.stream("Watch", {"create_request": KEY})
+    next(permitted)
+    log_in(rpc, "root")
+    rpc("UserRevokeRole", name="reader", role="reader")
+    rpc("Put", **KEY)
+    assert "permission denied" in next(permitted).cancel_reason
+    with fails("UNAVAILABLE", "call again"):
+        next(anonymous)
+
+
+def test_tokens_end(node: RestNode, rpc: Grpc) -> None:
+    rpc("AuthEnable")
+    log_in(rpc, "root")
+    for idle_ms, error in (
+        (MAX_IDLE_MS, ""),
+        (MAX_IDLE_MS, ""),
+        (MAX_IDLE_MS + 1, "etcdserver: invalid auth token"),
+    ):
+        node.service.time_ms += idle_ms
+        assert error_of(rpc, "Range", KEY) == error
+    log_in(rpc, "root")
+    rpc("UserChangePassword", name="root", password="another")
+    assert error_of(rpc, "Range", KEY) == "etcdserver: invalid auth token"
+
+
+def test_a_token_of_raftkv_is_a_password(gateway: Server, rpc: Grpc) -> None:
+    token = gateway.call("/v1/tokens", user="reader")["token"]
+    rpc("AuthEnable")
+    assert "authentication failed" in error_of(rpc, "Authenticate", {"name": "root", "password": token})
+    rpc.metadata["token"] = rpc("Authenticate", name="reader", password=token).token
+    assert [error_of(rpc, name, KEY) for name in ("Range", "Put")] == ["", "etcdserver: permission denied"]
+
+
+def begin(node: RestNode, path: str) -> Connection:
+    """A request whose body the node is waiting for."""
+    client = Connection(node)
+    client.send(request_bytes("POST", path, [("Expect", "100-continue")], b"{}")[:-2])
+    assert client.reply("HEAD").status == 100
+    return client
+
+
+@pytest.mark.parametrize(("path", "status"), [("/v3/kv/txn", 400), ("/v1/txn", 401)])
+def test_a_body_that_arrives_later_needs_credentials(
+    node: RestNode, rpc: Grpc, path: str, status: int
+) -> None:
+    with begin(node, path) as client:
+        rpc("AuthEnable")
+        client.send(b"{}")
+        assert client.reply().status == status
+
+
+def test_unfinished_logins_make_room(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.etcd.api.server._MAX_STRANGERS", 1)
+    with begin(node, "/v3/auth/authenticate") as oldest, begin(node, "/v3/auth/authenticate"):
+        assert oldest.reply().status == 429
+
+
+def test_a_lease_is_checked_once(node: RestNode, rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+    rpc("LeaseGrant", **LEASE)
+    rpc("AuthEnable")
+    log_in(rpc, "writer")
+    checked: list[tuple[object, ...]] = []
+    monkeypatch.setattr(node.service.database, "leased_keys", lambda *keys: checked.append(keys) or [])
+    rpc("Txn", success=[{"request_put": {"key": b"k%d" % at, "lease": 1}} for at in range(9)])
+    assert len(checked) == len(set(checked)) > 0
+    assert not [start for _, start, end in checked if start <= b"k1" < (end or b"z")], (
+        "nor its permitted keys"
+    )
+
+
+def test_logins_in_quick_succession_enter_the_log_once(node: RestNode, rpc: Grpc) -> None:
+    rpc("AuthEnable")
+    names = ["reader", "writer"] * 3
+    tokens = {rpc("Authenticate", name=name, password="pw").token for name in names}
+    assert len(tokens) == len(node.service.machine.etcd.logins) == 2
+    log_in(rpc, "root")
+    rpc("UserChangePassword", name="reader", password="new")
+    assert rpc("Authenticate", name="reader", password="new").token not in tokens
+
+
+@pytest.mark.parametrize("node", [{"max_watches": 4}], indirect=True)
+def test_a_user_has_a_share_of_streams_and_leases(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.kv.machine.txn.MAX_LEASES", 4)
+    rpc("AuthEnable")
+    log_in(rpc, "both")
+    leases = [rpc("LeaseGrant", TTL=600).ID for _ in range(2)]
+    streams = [rpc.stream("Watch", {"create_request": KEY}) for _ in range(2)]
+    assert all(next(each).created for each in streams)
+    assert "share of the streams" in error_of(rpc, "Watch", {"create_request": KEY})
+    assert "share of the leases" in error_of(rpc, "LeaseGrant", {"TTL": 600})
+    log_in(rpc, "writer")
+    assert rpc("LeaseGrant", TTL=600).ID not in leases
+    log_in(rpc, "reader")
+    assert not error_of(rpc, "Watch", {"create_request": KEY})

@@ -1,0 +1,97 @@
+"""As in etcd, users and roles may have nearly any name, and changing them takes no revision."""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+from typing import Any
+from urllib.parse import quote
+
+import pytest
+
+from raftkv import Client
+from raftkv.database.auth.accounts import CHANGED
+from raftkv.database.auth.permissions import Action, Permission
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.operations import Put, Txn
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import Grpc, fails
+from tests.support.etcd.servers import Server
+
+NO_PASSWORD = {"options": {"no_password": True}}
+
+
+def test_any_name_works_in_both_apis(gateway: Server, rpc: Grpc) -> None:
+    names = ["ada", "ada~1", "ada@example.com", "system:node:a", "a b/c?%41", "\N{SNOWMAN}" * 256]
+    for name in (*names, "root"):
+        rpc("RoleAdd", name=name)
+        rpc("UserAdd", name=name, **NO_PASSWORD)
+        rpc("UserGrantRole", user=name, role=name)
+    tokens = {name: gateway.call("/v1/tokens", user=name)["token"] for name in (*names, "root")}
+    rpc("AuthEnable")
+    with Client(gateway.url, token=tokens["root"]) as admin:
+        assert {each.user for each in admin.tokens.list()} == set(tokens)
+        for name in names:  # each deletion leaves the tokens of the others
+            rpc.metadata["token"] = tokens[name]
+            assert rpc("UserGet", name=name).roles == [name] == [admin.roles.get(name).name]
+            admin.users.delete(name)
+            with fails("UNAUTHENTICATED", "invalid auth token"):
+                rpc("UserGet", name=name)
+
+
+@pytest.mark.parametrize("name", ["a\n", "\0", "a\x1b", "\x9b", "a" * 257])
+def test_names_that_are_rejected(gateway: Server, rpc: Grpc, name: str) -> None:
+    with fails("INVALID_ARGUMENT", "no control characters"):
+        rpc("UserAdd", name=name, **NO_PASSWORD)
+    with fails("INVALID_ARGUMENT", "no control characters"):
+        rpc("RoleAdd", name=name)
+    assert gateway.send(f"/v1/users/{quote(name)}", {}, "PUT")[0] == 400
+
+
+def test_names_that_http_cannot_send(gateway: Server) -> None:
+    assert gateway.send("/v1/users/%FF", {}, "PUT")[0] == 400
+    with pytest.raises(ValueError, match="use a token"):
+        Client(gateway.url, user="system:node", password="password")
+
+
+def test_an_empty_transaction_needs_no_permission(gateway: Server, rpc: Grpc) -> None:
+    for name in ("ada", "root"):
+        rpc("RoleAdd", name=name)
+        rpc("UserAdd", name=name, **NO_PASSWORD)
+        rpc("UserGrantRole", user=name, role=name)
+    rpc.metadata["token"] = gateway.call("/v1/tokens", user="ada")["token"]
+    rpc("AuthEnable")
+    assert rpc("Txn").succeeded
+    with fails("PERMISSION_DENIED", ""):
+        rpc("Txn", compare=[{"key": b"k"}])
+
+
+def test_changes_take_no_revision(node: RestNode, rpc: Grpc) -> None:
+    rpc("RoleAdd", name="app")
+    rpc("UserAdd", name="ada", **NO_PASSWORD)
+    for _ in range(2):
+        rpc("UserGrantRole", user="ada", role="app")
+    assert (node.store.revision, rpc("AuthStatus").authRevision) == (1, 4)
+    node.run(node.service.propose(encode(Txn([], [Put(CHANGED, b"")], []))))
+    assert node.store.revision == 2, "an older log gives the same revisions as before"
+
+
+@pytest.mark.parametrize("key_bytes", [1, 2_000])
+def test_concurrent_changes_are_all_kept(node: RestNode, rpc: Grpc, key_bytes: int) -> None:
+    rpc("RoleAdd", name="app")
+    accounts, propose = node.service.database.accounts, node.service.propose
+
+    async def later(*arguments: Any) -> Any:
+        await asyncio.sleep(0)  # the others read the role meanwhile
+        return await propose(*arguments)
+
+    async def grant(number: int) -> None:
+        new = Permission(frozenset({Action.READ}), b"%d" % number * key_bytes)
+        await accounts.update_role("app", lambda role: [*role.permissions, new], deadline=inf)
+
+    async def grant_all() -> None:
+        await asyncio.gather(*map(grant, range(4)))
+
+    node.service.propose = later
+    node.run(grant_all())
+    assert len(rpc("RoleGet", role="app").perm) == 4

@@ -1,0 +1,72 @@
+"""Keys that begin with NUL behave as in etcd, also those with the names of reserved rows (decision 70)."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv.etcd.formats.snapshot_file import EtcdSnapshot
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import Grpc, fails
+from tests.support.etcd.servers import Server, etcd, raftkv
+from tests.system.etcd.test_import import ALL, content, revision_of, run_import
+
+KEYS = [b"\0", bytes(8), b"\0auth/changed", b"\0auth/user/ada", b"\0\xff", b"\0\xff\xff", b"\1"]
+
+
+def exercise(server: Server) -> list[object]:
+    requests = [("kv/put", {"key": key, "value": key, "prev_kv": True}) for key in KEYS]
+    for key in KEYS:
+        for end in (b"", *KEYS):
+            span = {"key": key, "range_end": end}
+            exists = span | {"target": "VERSION", "result": "GREATER", "version": 0}
+            requests.append(("kv/txn", {"compare": [exists], "success": [{"request_range": span}]}))
+    requests.append(("kv/deleterange", {"key": b"\0\0", "range_end": b"\0b", "prev_kv": True}))
+    return [server.send(*each) for each in requests]
+
+
+@pytest.mark.cluster
+@pytest.mark.deep
+def test_responses_checksums_and_snapshots_equal_those_of_etcd(tmp_path: Path) -> None:
+    from_etcd, from_raftkv = tmp_path / "etcd.db", tmp_path / "raftkv.db"
+    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+        exercise(old)
+        old.call("kv/compaction", revision=revision_of(old) - 1, physical=True)
+        old.etcdctl("snapshot", "save", str(from_etcd))
+        assert (done := run_import(new, "etcd-snapshot", from_etcd)).returncode == 0, done.stderr
+        assert content(new) == content(old)
+        assert exercise(new) == exercise(old)
+        assert content(new) == content(old)
+        assert new.send("/v1/users/ada", {}, "PUT")[0] == 201
+        old.etcdctl("snapshot", "save", str(from_etcd))
+        new.etcdctl("snapshot", "save", str(from_raftkv))
+    own, expected = (list(EtcdSnapshot(each.read_bytes()).versions()) for each in (from_raftkv, from_etcd))
+    assert own == expected
+
+
+def test_watches_leases_locks_and_elections(node: RestNode, rpc: Grpc) -> None:
+    events = rpc.stream("Watch", {"create_request": ALL})
+    assert next(events).created
+    for lease in (1, 2):
+        rpc("LeaseGrant", ID=lease, TTL=100)
+    key = rpc("Lock", name=b"\0lock", lease=1).key
+    assert [key] == rpc("LeaseTimeToLive", ID=1, keys=True).keys == [b"\0lock/1"]
+    assert next(events).events[0].kv.key == key
+    rpc("Unlock", key=key)
+    assert next(events).events[0].kv.key == key
+    leader = rpc("Campaign", name=b"\0", lease=2).leader
+    rpc("Proclaim", leader=leader, value=b"v")
+    assert rpc("Leader", name=b"\0").kv.key == leader.key == b"\0/2"
+    rpc("Resign", leader=leader)
+    assert not len(node.store)
+
+
+def test_permissions(rpc: Grpc) -> None:
+    rpc("RoleAdd", name="some")
+    spans = [(b"\0", b""), (b"\0\0", b"\0\xff"), (b"\0a", b"\0")]
+    for key, end in spans:
+        rpc("RoleGrantPermission", name="some", perm={"key": key, "range_end": end})
+    assert [(each.key, each.range_end) for each in rpc("RoleGet", role="some").perm] == spans
+    with fails("INVALID_ARGUMENT", "invalid auth management"):  # it must not grant the first key
+        rpc("RoleGrantPermission", name="some", perm={"permType": 1})

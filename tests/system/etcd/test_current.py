@@ -1,0 +1,128 @@
+"""What programs expect of a current etcd besides its store: its version, health checks and compression."""
+
+from __future__ import annotations
+
+import gzip
+import json
+import socket
+import tracemalloc
+from typing import Any
+
+import grpc
+import ngh2
+import pytest
+
+from raftkv.errors import NoQuorum
+from raftkv.kv.commands import steps
+from raftkv.kv.machine.sharding.moves import execute
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import Grpc, fails, message_types
+from tests.support.etcd.servers import DEADLINE_S, Server
+
+
+def test_the_version_and_the_fields_of_3_6(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    versions = json.loads(gateway.send("/version", method="GET")[1])
+    assert versions == {"etcdserver": "3.6.14", "etcdcluster": "3.6.0", "storage": "3.6.0"}
+    status = rpc("Status")
+    assert (status.version, status.storageVersion, status.dbSizeQuota) == ("3.6.14", "3.6.0", 2**63 - 1)
+    assert status.HasField("downgradeInfo")
+    node.service.database.quota.limit_bytes = 5000
+    status = gateway.call("maintenance/status")
+    assert (status["dbSizeQuota"], status["downgradeInfo"]) == ("5000", {})
+    revisions = [rpc("Put", key=b"k").header.revision for _ in range(2)]
+    assert [rpc("HashKV", revision=each).hash_revision for each in (revisions[0], 0)] == revisions
+    assert {each.version for each in rpc.stream("Snapshot", {})} == {"3.6.0"}
+
+
+# -- health checks -----------------------------------------------------------------------------------------
+
+SERVING, NOT_SERVING, SERVICE_UNKNOWN, OTHER_SERVICE = b"\x08\x01", b"\x08\x02", b"\x08\x03", b"\x0a\x01x"
+
+
+def health(rpc: Grpc, name: str, request: bytes = b"") -> Any:
+    return rpc.channel.unary_stream(f"/grpc.health.v1.Health/{name}")(request, timeout=DEADLINE_S)
+
+
+def test_health_needs_no_credentials_no_quorum_and_no_single_group(node: RestNode, rpc: Grpc) -> None:
+    rpc("UserAdd", name="root", options={"no_password": True})
+    rpc("UserGrantRole", user="root", role="root")
+    rpc("AuthEnable")
+    execute(node.service.machine, "its id", steps.Begin("g1", []))
+    node.service.barrier_error = NoQuorum("there is none")
+    assert list(health(rpc, "Check")) == [SERVING]
+    with fails("NOT_FOUND", "unknown service"):
+        next(health(rpc, "Check", OTHER_SERVICE))
+    assert next(health(rpc, "Watch", OTHER_SERVICE)) == SERVICE_UNKNOWN
+    node.service.stopping = True
+    assert list(health(rpc, "Check")) == [NOT_SERVING]
+
+
+@pytest.mark.parametrize("node", [{"max_connections": 10}], indirect=True)
+def test_health_watches_are_limited_and_end_with_the_node(node: RestNode, rpc: Grpc) -> None:
+    first = health(rpc, "Watch")
+    assert next(first) == SERVING
+    with fails("UNIMPLEMENTED", "too many"):
+        next(health(rpc, "Watch"))
+    first.cancel()
+    node.wait(lambda: node.is_idle)
+    second = health(rpc, "Watch")
+    assert next(second) == SERVING
+    draining = node.drain(DEADLINE_S)
+    assert next(second) == NOT_SERVING
+    with fails("UNAVAILABLE", "server stopped"):
+        next(second)
+    draining.result(DEADLINE_S)
+
+
+# -- gzip --------------------------------------------------------------------------------------------------
+
+PUT = gzip.compress(b"\x0a\x01k")
+
+
+def test_compressed_calls_and_streams(node: RestNode, rpc: Grpc) -> None:
+    key, value = b"k" * 60, bytes(1 << 20)
+    with grpc.insecure_channel(f"127.0.0.1:{node.port}", compression=grpc.Compression.Gzip) as rpc.channel:
+        events = rpc.stream("Watch", {"create_request": {"key": key}})
+        assert next(events).created
+        rpc("Put", key=key, value=value)
+        assert next(events).events[0].kv.value == value
+        assert rpc("Range", key=b"x").count == 0  # grpcio doesn't compress so short a message
+        with fails("INVALID_ARGUMENT", "request is too large"):
+            rpc("Put", key=key, value=bytes(1_600_000))
+
+
+def code_of(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -> int:
+    """The status of a call whose message is marked as compressed."""
+    client = ngh2.Connection(ngh2.Role.CLIENT)
+    client.initiate_connection()
+    head = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": message_types(name)[0]}
+    head |= {"content-type": "application/grpc", "grpc-encoding": encoding}
+    stream = client.send_request([(name.encode(), value.encode()) for name, value in head.items()])
+    client.send_data(stream, b"\1" + len(message).to_bytes(4) + message, end_stream=True)
+    with socket.create_connection(("127.0.0.1", node.port), DEADLINE_S) as connection:
+        connection.sendall(client.data_to_send())
+        while data := connection.recv(1 << 16):
+            client.receive_data(data)
+            for event in client.events():
+                if status := dict(getattr(event, "headers", ())).get(b"grpc-status"):
+                    return int(status)
+    raise AssertionError("the call has no status")
+
+
+def test_invalid_compression(node: RestNode) -> None:
+    assert [code_of(node, "Put", each) for each in (PUT, PUT[:-1], PUT + b"x", b"plain")] == [0, 13, 13, 13]
+    assert [code_of(node, "Put", PUT, encoding) for encoding in ("snappy", "identity")] == [12, 12]
+
+
+def test_decompression_is_bounded(node: RestNode) -> None:
+    assert code_of(node, "Authenticate", gzip.compress(bytes(100_000))) == 8  # it needs no credentials
+    large = gzip.compress(bytes(32 << 20))
+    tracemalloc.start()
+    try:
+        assert code_of(node, "Put", large) == 8
+        assert tracemalloc.get_traced_memory()[1] < 16 << 20
+    finally:
+        tracemalloc.stop()
+    node.budget.add(1 << 40)
+    assert [code_of(node, "Put", each) for each in (PUT, gzip.compress(bytes(1 << 20)))] == [0, 14]
+    node.budget.add(-1 << 40)

@@ -1,0 +1,47 @@
+"""etcdctl 3.4 and 3.5 print the same with raftkv as with etcd 3.5. The commands are in etcdctl.sh."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+import subprocess
+from pathlib import Path
+
+import pytest
+
+from tests.support.etcd.servers import etcd, program, raftkv, without_ids
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+
+IGNORED = {
+    r'\{"level":.*\n': "",  # the client's own log
+    r"127\.0\.0\.1:\d+": "ADDRESS",
+    r"\b[0-9a-f]{13,16}\b": "ID",
+    r"took = \S+|remaining\(\d+s\)": "TIME",
+    r"3\.[56]\.\d+, [\d.]+ kB, (\w+, \w+), \d+, \d+, \d+": r"VERSION, SIZE, \1, TERM, INDEXES",
+}
+
+
+@pytest.mark.parametrize("version", ["3.4", "3.5"])
+def test_same_output(tmp_path: Path, version: str) -> None:
+    outputs = []
+    for start in (etcd, raftkv):
+        (directory := tmp_path / start.__name__).mkdir()
+        with start(directory / "data") as server, start(directory / "mirror") as mirror:
+            names = {
+                "ETCDCTL": program("etcdctl", version),
+                "VERSION": version,
+                "URL": server.url,
+                "MIRROR": mirror.url,
+            }
+            command = ["timeout", "200", "bash", str(Path(__file__).with_name("etcdctl.sh"))]
+            text = subprocess.run(
+                command, cwd=directory, env=os.environ | names, capture_output=True, text=True, check=False
+            ).stdout
+        assert text.endswith("the end\n"), text[-2000:]
+        for pattern, replacement in IGNORED.items():
+            text = re.sub(pattern, replacement, text)
+        outputs.append(without_ids(text).splitlines())
+    difference = "\n".join(difflib.unified_diff(*outputs, "etcd", "raftkv", lineterm=""))
+    assert not difference, difference

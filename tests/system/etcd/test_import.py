@@ -1,0 +1,204 @@
+"""``raftkv import``: afterwards, raftkv has the same checksum as etcd. And the way back."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftkv.launcher import PROGRAM, free_ports
+from raftkv.testing import LocalCluster
+from tests.support.certificates import node_files, user_files
+from tests.support.etcd.servers import DEADLINE_S, VERSIONS, Server, etcd, program, raftkv, until
+from tests.support.etcd.workload import LEASES, Workload
+
+pytestmark = pytest.mark.cluster
+
+ALL = {"key": b"\0", "range_end": b"\0"}
+
+
+def revision_of(server: Server) -> int:
+    return int(server.call("maintenance/status")["header"]["revision"])
+
+
+def fill(server: Server, seed: int) -> None:
+    """Also with keys that aren't sorted within their revision, and a revision that is larger than a part."""
+    for prefix in (b"kept", b"gone1", b"gone2"):
+        puts = [{"request_put": {"key": b"x/%b/%d/%d" % (prefix, seed, -at)}} for at in range(2500)]
+        assert server.call("kv/txn", success=puts)["succeeded"]
+    server.call("kv/deleterange", key=b"x/gone", range_end=b"x/h")
+    server.call("kv/put", key=b"x/large", value=bytes(1_570_000))
+    workload = Workload(seed)
+    for _ in range(200):
+        path, body = workload.request(compacts=False)
+        if "xff\\xff" not in str(body):  # a deletion of these keys, too
+            server.call(path, **body)
+
+
+def content(server: Server) -> tuple[object, ...]:
+    leases = sorted(each["ID"] for each in server.call("lease/leases").get("leases", ()))
+    ttls = [server.call("lease/timetolive", ID=each)["grantedTTL"] for each in leases]
+    return server.hash(), leases, ttls, hash(server.send("kv/range", ALL))
+
+
+def run_import(target: Server, *arguments: object) -> subprocess.CompletedProcess[str]:
+    command = [*PROGRAM, "import", *map(str, arguments), "--endpoints", target.url]
+    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+
+
+@contextmanager
+def following(source: Server, endpoints: str, *options: str) -> Iterator[subprocess.Popen[str]]:
+    command = [*PROGRAM, "import", "etcd", source.url, "--endpoints", endpoints, *options]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+        try:
+            assert process.stdout is not None
+            line = next(each for each in process.stdout if not each.startswith("Warning: "))
+            assert "Following etcd" in line, line
+            yield process
+        finally:
+            process.kill()
+
+
+def switch_over(process: subprocess.Popen[str]) -> None:
+    process.send_signal(signal.SIGINT)
+    output, _ = process.communicate(timeout=DEADLINE_S)
+    assert process.returncode == 0, output
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.deep
+def test_snapshot_there_and_back(tmp_path: Path, version: str) -> None:
+    file, back = tmp_path / "etcd.db", tmp_path / "raftkv.db"
+    budget = "--work-budget=64000"  # for the transactions of ``fill``
+    with etcd(tmp_path / "old", version) as old, raftkv(tmp_path / "new", budget) as new:
+        fill(old, 1)
+        old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
+        fill(old, 2)
+        old.etcdctl("snapshot", "save", str(file))
+        assert (done := run_import(new, "etcd-snapshot", file)).returncode == 0, done.stderr
+        assert content(new) == content(old)
+        assert "is in use" in run_import(new, "etcd-snapshot", file).stderr
+        for each in (old, new):
+            fill(each, 3)
+            for lease in LEASES:  # see findings/etcd-restart-loses-leases.sh
+                each.call("lease/revoke", ID=lease)
+            each.call("lease/grant", ID=8, TTL=500)
+        assert content(new) == (expected := content(old))
+        new.etcdctl("snapshot", "save", str(back))
+    with raftkv(tmp_path / "third") as third:
+        assert run_import(third, "etcd-snapshot", back).returncode == 0
+        assert content(third) == expected
+    for arguments in (["status"], ["restore", f"--data-dir={tmp_path / 'restored'}"]):
+        subprocess.run([program("etcdctl", version), "snapshot", *arguments, back], check=True)
+    with etcd(tmp_path / "restored", version) as restored:
+        assert content(restored) == expected
+
+
+@pytest.mark.parametrize("version", VERSIONS)
+@pytest.mark.deep
+def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
+    with etcd(tmp_path / "old", version) as old, LocalCluster(directory=tmp_path / "new") as cluster:
+        fill(old, 1)
+        with following(old, cluster.endpoints) as process:
+            leader = cluster.leader()
+            new = Server(leader.port)
+            assert "read-only" in new.call("kv/put", key=b"k")["message"]
+            assert new.send("/v1/kv/k", method="PUT")[0] == 409
+            assert new.send("/v1/snapshot")[0] == 200
+            leader.kill()
+            fill(old, 2)
+            leader.start()
+            cluster.wait_ready()
+            until(lambda: revision_of(new) == revision_of(old))
+            old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
+            old.call("lease/grant", TTL=500)
+            old.call("kv/put", key=b"last")
+            switch_over(process)
+        assert [content(Server(node.port)) for node in cluster.nodes] == [content(old)] * 3
+        assert new.send("kv/put", {"key": b"k"}) == old.send("kv/put", {"key": b"k"})
+
+
+@pytest.mark.deep
+def test_a_key_that_is_too_long_is_named(tmp_path: Path) -> None:
+    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+        old.call("kv/put", key=b"long/" + b"k" * 5_000)
+        refused = run_import(new, "etcd", old.url)
+        assert refused.returncode == 1
+        assert "5005 bytes, which begins with 'long/kkk" in refused.stderr
+        assert "--max-key-bytes" in refused.stderr
+
+
+@pytest.mark.deep
+def test_interrupted_imports(tmp_path: Path) -> None:
+    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+        for seed in (1, 2):
+            fill(old, seed)
+            with following(old, new.url):
+                pass
+        assert "raftkv import finish" in new.call("kv/put", key=b"k")["message"]
+        assert run_import(new, "finish").returncode == 0
+        assert content(new) == content(old)
+        assert "header" in new.call("kv/put", key=b"k")
+
+
+@pytest.mark.deep
+def test_users_keep_their_passwords_and_permissions(tmp_path: Path) -> None:
+    root = "--user=root:secret"
+    with etcd(tmp_path / "old") as old, raftkv(tmp_path / "new") as new:
+        for line in ("put a 1", "del a", "compaction 3", "user add root:secret", "auth enable"):
+            old.etcdctl(*line.split())
+        assert "--etcd-user" in run_import(new, "etcd", old.url).stderr
+        with following(old, new.url, "--etcd-user", "root:secret") as process:
+            assert revision_of(new) == 3  # no key says so
+            for line in (
+                f"user add ada:{'x' * 80}",
+                "role add app",
+                "role grant-permission app write a",
+                "user grant-role ada app",
+            ):
+                old.etcdctl(root, *line.split())
+            switch_over(process)
+        for line in (f"{root} auth disable", "user delete ada"):  # as if it had been interrupted
+            new.etcdctl(*line.split())
+        assert run_import(new, "etcd", old.url, "--etcd-user=root:secret", "--only-users").returncode == 0
+        assert new.hash(root) == old.hash(root)
+        assert new.call("kv/put", key=b"a")["code"] == 3
+        assert new.call("auth/authenticate", name="ada", password="wrong")["code"] == 3
+        new.token = new.call("auth/authenticate", name="ada", password="x" * 80)["token"]
+        assert [new.call("kv/put", key=key).get("code") for key in (b"a", b"b")] == [None, 7]
+
+
+def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
+    """Its JSON gateway would reject their certificates."""
+    (ca, cert, key), (plain, secure, peer) = node_files(), free_ports(3)
+    old, url = Server(plain), f"https://127.0.0.1:{secure}"
+    options = (
+        f"--listen-client-urls={old.url},{url} --advertise-client-urls={url} --bcrypt-cost=4 "
+        f"--listen-peer-urls=http://127.0.0.1:{peer} --client-cert-auth --unsafe-no-fsync"
+    )
+    files = [f"--trusted-ca-file={ca}", f"--cert-file={cert}", f"--key-file={key}"]
+
+    def as_user(name: str) -> list[str]:
+        return [
+            f"--etcd-{option}={file}"
+            for option, file in zip(("ca", "cert", "key"), user_files(name), strict=True)
+        ]
+
+    with subprocess.Popen([program("etcd"), *options.split(), *files], cwd=tmp_path) as process:
+        try:
+            until(old.is_healthy)
+            for line in ("put a 1", "user add root:secret", "user add ada --no-password", "auth enable"):
+                old.etcdctl(*line.split())
+            with raftkv(tmp_path / "new") as new:
+                assert "with the role root" in run_import(new, "etcd", url, *as_user("ada")).stderr
+                done = run_import(new, "etcd", url, "--no-follow", *as_user("root"))
+                assert done.returncode == 0, done.stderr
+                assert "etcd requires client certificates" in done.stderr
+                assert new.hash("--user=root:secret") == old.hash("--user=root:secret")
+                assert new.etcdctl("--user=root:secret", "user", "list").split() == ["ada", "root"]
+        finally:
+            process.kill()

@@ -1,0 +1,356 @@
+"""The limits of the REST API hold for etcd's API and Terraform, too: work, memory, and those of users."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import socket
+import struct
+import threading
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, contextmanager
+from functools import partial
+from itertools import pairwise
+from typing import Any
+
+import aiohttp
+import ngh2
+import pytest
+
+from raftkv.api.http import logins
+from raftkv.database.large_requests import next_slice
+from raftkv.etcd.api import watch
+from raftkv.etcd.formats.messages import Protobuf, class_of
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import METHODS, Grpc, fails
+from tests.support.etcd.servers import DEADLINE_S, Server
+from tests.support.kv.encoded import encode_put
+
+WATCH = {"create_request": {"key": b"k"}}
+MIB = 1 << 20
+
+
+@contextmanager
+def open_streams(node: RestNode, name: str, count: int, data: bytes) -> Iterator[socket.socket]:
+    """A connection with ``count`` calls, each of which has sent ``data`` and nothing else."""
+    client = ngh2.Connection(ngh2.Role.CLIENT)
+    client.initiate_connection()
+    head = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": METHODS[name].grpc_path}
+    for _ in range(count):
+        fields = (head | {"content-type": "application/grpc"}).items()
+        client.send_data(
+            client.send_request([(name.encode(), value.encode()) for name, value in fields]), data
+        )
+    with socket.create_connection(("127.0.0.1", node.port), DEADLINE_S) as connection:
+        connection.sendall(client.data_to_send())
+        yield connection
+
+
+@contextmanager
+def memory_used_up(node: RestNode) -> Iterator[None]:
+    """By other requests, once the next one was accepted and waits for the cluster."""
+    service, used = node.service, []
+
+    def using_it_up(step: Any) -> Any:
+        async def call(*arguments: Any, **options: Any) -> Any:
+            node.budget.add(1 << 40)
+            used.append(1 << 40)
+            return await step(*arguments, **options)
+
+        return call
+
+    with pytest.MonkeyPatch.context() as patch:
+        for name in ("barrier", "propose"):
+            patch.setattr(service, name, using_it_up(getattr(service, name)))
+        yield
+    node.budget.add(-sum(used))
+
+
+def log_in_with_limits(gateway: Server, rpc: Grpc, roles: list[str], **limits: int) -> None:
+    role = {"permissions": [{"actions": ["read", "write", "watch"], "prefix": ""}]}
+    assert gateway.send("/v1/roles/all", role, "PUT")[0] < 300
+    assert gateway.send("/v1/users/ada", {"roles": roles, "limits": limits}, "PUT")[0] < 300
+    token = gateway.call("/v1/tokens", user="ada")["token"]
+    rpc("UserAdd", name="root", options={"no_password": True})
+    rpc("UserGrantRole", user="root", role="root")
+    rpc("AuthEnable")
+    rpc.metadata["token"] = token
+
+
+# -- work --------------------------------------------------------------------------------------------------
+
+
+async def test_long_computations_take_turns() -> None:
+    loop, passes, served = asyncio.get_running_loop(), [0], []
+
+    def count_passes() -> None:
+        passes[0] += 1
+        if len(served) < 5:
+            loop.call_soon(count_passes)
+
+    async def work(number: int) -> None:
+        await next_slice()
+        served.append((number, passes[0]))
+
+    count_passes()
+    next_slice().cancel()
+    await asyncio.gather(*map(work, range(5)))
+    numbers, in_passes = zip(*served, strict=True)
+    assert (numbers, len(set(in_passes))) == ((0, 1, 2, 3, 4), 5)
+
+
+def test_nested_responses_are_encoded_in_few_steps() -> None:
+    kind, response = METHODS["Txn"].response, {"succeeded": True}
+    for _ in range(6):
+        response = {"responses": [{"response_txn": response}]}
+    pieces = list(Protobuf().pieces(kind, response, lambda encode: encode()))
+    assert class_of(kind).FromString(b"".join(pieces)) == class_of(kind)(**response)
+    assert len(pieces) < 200
+
+
+def test_an_event_is_encoded_once(gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
+    encoded, encode = [], watch._encoded
+    monkeypatch.setattr(watch, "_encoded", lambda *given: encoded.append(given) or encode(*given))
+    rpc("Put", key=b"k", value=b"old")
+    requests = [{"create_request": {"key": b"k", "prev_kv": number < 2}} for number in range(5)]
+    streams = [rpc.stream("Watch", each) for each in requests]
+    assert all(next(each).created for each in streams)
+    with gateway.open("watch", WATCH) as response:
+        response.readline()
+        rpc("Put", key=b"k", value=b"new")
+        assert json.loads(response.readline())["result"]["events"][0]["kv"]["value"] == "bmV3"
+    events = [next(each).events[0] for each in streams]
+    assert [each.prev_kv.value + each.kv.value for each in events] == [b"oldnew"] * 2 + [b"new"] * 3
+    assert len(encoded) == 3, "with the previous value, without it, and as JSON"
+
+
+@pytest.mark.parametrize(
+    ("name", "request_"),
+    [
+        ("Put", {"key": b"k" * 65}),
+        ("Txn", {"failure": [{"request_put": {"key": b"k" * 65}}]}),
+        ("Lock", {"name": b"k" * 60}),  # its key has the lease's id, too
+    ],
+)
+def test_keys_are_limited(rpc: Grpc, name: str, request_: dict[str, Any]) -> None:
+    with fails("INVALID_ARGUMENT", "--max-key-bytes"):
+        rpc(name, **request_)
+
+
+# -- memory ------------------------------------------------------------------------------------------------
+
+
+def test_silent_streams_use_no_byte_budget(node: RestNode, gateway: Server) -> None:
+    begun = node._server.traffic.begun
+    with open_streams(node, "LeaseKeepAlive", 10, b"\0" + (4200).to_bytes(4) + bytes(4100)):
+        node.wait(lambda: node._server.traffic.begun == begun + 10)
+        assert gateway.send("/livez", method="GET")[0] == 200
+        assert node.budget.used_bytes == 0
+
+
+@pytest.mark.parametrize("node", [{"max_watches": 2}], indirect=True)
+def test_streams_are_limited(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    with open_streams(node, "LeaseKeepAlive", 2, b"\0"):
+        node.wait(lambda: len(node._server.extension.gateway.server._waiting) == 2)
+        with fails("UNAVAILABLE", "--max-watches"):
+            rpc("LeaseKeepAlive", ID=1)
+        assert next(rpc.stream("Watch", WATCH)).created, "watches have their own limit"
+
+
+def test_streams_end_in_batches(node: RestNode, gateway: Server) -> None:
+    server, loop = node._server.extension.gateway.server, node._thread.loop
+    passes, done = [], threading.Event()
+    with open_streams(node, "LeaseKeepAlive", 100, b"\0"):
+        node.wait(lambda: len(server._waiting) == 100)
+
+        def note_pass() -> None:
+            passes.append(len(server._waiting))
+            if server._waiting:
+                loop.call_soon(note_pass)
+            else:
+                done.set()
+
+        loop.call_soon_threadsafe(note_pass)
+    assert done.wait(DEADLINE_S)
+    assert max(before - after for before, after in pairwise([100, *passes])) <= 32
+
+
+@pytest.mark.parametrize("ending", ["closed", "reset"])
+@pytest.mark.parametrize("api", ["rest", "grpc"])
+def test_connections_that_end_at_once_are_cleaned_up_in_batches(
+    node: RestNode, gateway: Server, api: str, ending: str
+) -> None:
+    """With 10,000 watches behind a proxy that restarted, the leader sent no heartbeats and was replaced."""
+    traffic, clients = node._server.traffic, ExitStack()
+    for _ in range(100):
+        if api == "grpc":
+            connection = clients.enter_context(open_streams(node, "LeaseKeepAlive", 1, b"\0"))
+        else:
+            connection = clients.enter_context(socket.create_connection(("127.0.0.1", node.port), DEADLINE_S))
+            connection.sendall(request_bytes("GET", "/v1/watch?key=k"))
+        assert connection.recv(1)
+        if ending == "reset":
+            connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        else:
+            clients.callback(connection.shutdown, socket.SHUT_WR)
+    node.wait(lambda: traffic.begun - traffic.ended == 100)
+
+    async def requests_in_each_pass() -> list[int]:
+        clients.close()  # while the node's event loop does nothing else
+        passes = [traffic.begun - traffic.ended]
+        while passes[-1]:
+            await asyncio.sleep(0)
+            passes.append(traffic.begun - traffic.ended)
+        return passes
+
+    passes = node._thread.run(requests_in_each_pass())
+    assert max(before - after for before, after in pairwise(passes)) < 50
+
+
+def test_messages_of_streams_are_small(gateway: Server, rpc: Grpc) -> None:
+    with fails("RESOURCE_EXHAUSTED", "larger than max"):
+        rpc("Watch", create_request={"key": b"k", "filters": [0] * 10_000})
+    with fails("RESOURCE_EXHAUSTED", "larger than max"):  # it may wait for hours
+        rpc("Lock", name=bytes(10_000))
+
+    async def over_websocket() -> int | None:
+        async with aiohttp.ClientSession() as http, http.ws_connect(f"{gateway.url}/v3/watch") as stream:
+            await stream.send_str(" " * 20_000 + '{"progress_request": {}}')
+            await stream.receive(DEADLINE_S)
+            return stream.close_code
+
+    assert asyncio.run(over_websocket()) == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
+
+
+def test_a_large_response_to_a_write_needs_memory(node: RestNode, rpc: Grpc) -> None:
+    node.store.put(b"k", bytes(MIB), None)
+    with memory_used_up(node), fails("RESOURCE_EXHAUSTED", "was executed"):
+        rpc("Put", key=b"k", value=b"new", prev_kv=True)
+    with memory_used_up(node):
+        assert rpc("Put", key=b"k", prev_kv=True).prev_kv.value == b"new", "a small one doesn't"
+
+
+@pytest.mark.parametrize("node", [{"max_buffer_bytes": 3 * MIB}], indirect=True)
+def test_states_count_while_they_are_read(node: RestNode, gateway: Server) -> None:
+    assert gateway.send("/v1/terraform/prod", "1" * 2 * MIB)[0] == 200
+    counted, item = [], node.service.database.item
+    node.service.database.item = lambda *given: counted.append(node.budget.used_bytes) or item(*given)
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/terraform/prod"))
+        assert len(client.reply().body) == 2 * MIB
+    assert counted[-4:] == [2 * MIB] * 4
+
+
+@pytest.mark.parametrize("node", [{"max_connections": 2}], indirect=True)
+def test_idle_connections_are_only_closed_to_make_room(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    events = rpc.stream("Watch", WATCH)
+    assert next(events).created
+    node.wait(lambda: len(node.connections) == 1)
+    with open_streams(node, "Range", 0, b"") as idle, idle.makefile("rb") as file:
+        assert file.read(1)
+        node._thread.skip(3600)
+        rpc("Range", key=b"k")
+        assert len(node.connections) == 2
+        gateway.call("kv/put", key=b"k")
+        file.read()
+    assert next(events).events, "a connection with a call isn't idle"
+
+
+@pytest.mark.parametrize("is_json", [False, True])
+def test_a_campaign_waits_without_its_value(
+    node: RestNode, gateway: Server, rpc: Grpc, is_json: bool
+) -> None:
+    first = rpc("Campaign", name=b"job", value=bytes(MIB))
+    request = {"name": b"job", "value": b"v" * MIB, "lease": rpc("LeaseGrant", TTL=600).ID}
+    call = partial(gateway.call, "election/campaign") if is_json else partial(rpc, "Campaign")
+    with ThreadPoolExecutor() as pool:
+        second = pool.submit(call, **request)
+        node.wait(lambda: second.done() or (len(node.service.hub) == 2 and not node.budget.used_bytes))
+        (waiting,) = node._server.extension.gateway.server._waiting
+        kept, step = [waiting.operation], waiting.task.get_coro()
+        while hasattr(step, "cr_frame"):
+            kept += step.cr_frame.f_locals.values()
+            step = step.cr_await
+        rpc("Resign", leader=first.leader)
+        assert "leader" in str(second.result())
+    assert len(repr(kept)) < MIB
+    assert rpc("Leader", name=b"job").kv.value == request["value"]
+
+
+def test_a_campaign_counts_while_it_arrives(node: RestNode, gateway: Server) -> None:
+    with open_streams(node, "Campaign", 1, b"\0" + MIB.to_bytes(4) + bytes(50_000)):
+        node.wait(lambda: node.budget.used_bytes >= 50_000)
+
+
+# -- users -------------------------------------------------------------------------------------------------
+
+
+def test_a_user_without_a_role_may_do_nothing(gateway: Server, rpc: Grpc) -> None:
+    log_in_with_limits(gateway, rpc, [])
+    for name in METHODS.keys() - {"Authenticate", "Watch"}:
+        is_core = METHODS[name].grpc_path.startswith("/etcdserverpb.")
+        with fails("PERMISSION_DENIED" if is_core else "UNKNOWN", "permission denied"):
+            rpc(name)
+    assert "permission denied" in next(rpc.stream("Watch", WATCH)).cancel_reason
+
+
+def test_the_streams_of_a_user_are_limited(gateway: Server, rpc: Grpc) -> None:
+    log_in_with_limits(gateway, rpc, ["all"], watches=1)
+    streams = [rpc.stream("Watch", {"progress_request": {}}) for _ in range(9)]
+    assert all(next(each).watch_id == -1 for each in streams)
+    with fails("UNAVAILABLE", "the user has too many streams"):  # after this one, clients try again
+        next(rpc.stream("Watch", WATCH))
+    assert rpc("LeaseKeepAlive", ID=1).ID == 1
+
+
+def test_events_arrive_while_requests_wait(node: RestNode, gateway: Server, rpc: Grpc) -> None:
+    log_in_with_limits(gateway, rpc, ["all"], requests_per_s=2)
+    stream = rpc.stream("Watch", WATCH, *[{"progress_request": {}}] * 200)
+    assert next(stream).created
+    node.run(node.service.propose(encode_put(b"k", b"v")))
+    assert any(message.events for message in stream)  # the requests take longer than the deadline
+
+
+@pytest.mark.parametrize(
+    ("name", "message"), [("LeaseKeepAlive", {"ID": 1}), ("Watch", {"progress_request": {}})]
+)
+def test_each_message_counts_as_a_request(
+    gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch, name: str, message: dict[str, Any]
+) -> None:
+    log_in_with_limits(gateway, rpc, ["all"], requests_per_s=100)
+    admitted, count = [], logins.count
+    monkeypatch.setattr("raftkv.etcd.api.calls.count", lambda *given: admitted.append(count(*given)))
+    stream = rpc.stream(name, *[message] * 110)
+    for _ in range(110):  # beyond the limit, they wait instead of failing
+        next(stream)
+    assert len(admitted) == 110
+
+
+@pytest.mark.parametrize("node", [{"work_budget": 8_000}], indirect=True)
+def test_a_transaction_that_cannot_fit_does_not_enter_the_log(node: RestNode, rpc: Grpc) -> None:
+    deletes = [{"request_delete_range": {"key": b"%d" % number}} for number in range(334)]
+    assert rpc("Txn", success=deletes[1:]).succeeded
+    assert not rpc("Txn", compare=[{"key": b"k", "version": 1}], success=deletes).succeeded
+    proposed = node.service.seq
+    with fails("INVALID_ARGUMENT", "8016 steps"):
+        rpc("Txn", success=deletes)
+    assert node.service.seq == proposed
+
+
+def test_the_documented_limits_of_a_transaction(node: RestNode, rpc: Grpc) -> None:
+    deletes = [{"request_delete_range": {"key": b"%d/" % n, "range_end": b"%d0" % n}} for n in range(5_001)]
+    assert rpc("Txn", success=deletes[1:]).succeeded
+    with fails("INVALID_ARGUMENT", "too many operations"):
+        rpc("Txn", success=deletes)
+    for number in range(9):
+        node.store.put(b"k%d" % number, bytes(1 << 20), None)
+    kept = [{"request_put": {"key": b"k%d" % number, "ignore_value": True}} for number in range(9)]
+    assert rpc("Txn", success=kept[1:]).succeeded
+    with fails("INVALID_ARGUMENT", "8388608 bytes"):
+        rpc("Txn", success=kept)
+    keys = {"key": b"k", "range_end": b"l"}
+    both = [{"request_range": keys}, {"request_delete_range": keys | {"prev_kv": True}}]
+    read, deleted = rpc("Txn", success=both).responses
+    assert len(read.response_range.kvs) == len(deleted.response_delete_range.prev_kvs) == 9, "of any size"

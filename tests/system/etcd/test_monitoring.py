@@ -1,0 +1,125 @@
+"""How an operator who comes from etcd monitors a node: alarms, etcd's metrics, and a port for both."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from pathlib import Path
+
+import aiohttp
+import pytest
+from click.testing import CliRunner
+
+from raftkv import Node
+from raftkv.api.app import ROUTES
+from raftkv.cli import main
+from raftkv.config import Address
+from raftkv.errors import NoQuorum, StartError
+from raftkv.etcd.api.calls import JSON_METHODS
+from raftkv.kv.commands import steps
+from raftkv.kv.machine.sharding.moves import execute
+from raftkv.launcher import free_ports
+from tests.support.api.client import Connection
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import Grpc, fails
+from tests.support.etcd.servers import DEADLINE_S, Server, raftkv, until
+from tests.system.server.test_client_certificates import requiring, status_of
+from tests.system.server.test_embedding import configs
+from tests.unit.api.test_metrics import scraped
+
+REMEDY = "etcdctl alarm disarm"
+
+
+@pytest.mark.cluster
+def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
+    monitoring = Server(*free_ports(1))
+    with raftkv(tmp_path, "--quota-bytes=100000", f"--metrics-listen=127.0.0.1:{monitoring.port}") as server:
+
+        def shown() -> tuple[bool, bool]:
+            status = CliRunner().invoke(main, ["status", f"--endpoints={server.url}", "--timeout=60s"])
+            _, metrics = monitoring.send("/metrics", method="GET")
+            return REMEDY in status.stderr, 'raftkv_etcd_alarm{alarm="NOSPACE"} 1' in metrics
+
+        (log,) = tmp_path.glob("*.log")
+        assert server.call("kv/put", key=b"k", value=bytes(200_000))["code"] == 8
+        until(lambda: REMEDY in log.read_text())
+        assert shown() == (True, True)
+        (alarm,) = server.call("maintenance/alarm")["alarms"]
+        server.call("maintenance/alarm", action="DEACTIVATE", **alarm)
+        assert "Alarm disarmed" in log.read_text()
+        assert shown() == (False, False)
+        assert log.read_text().count(REMEDY) == 1
+
+
+def test_sharding_ends_alarms(node: RestNode, gateway: Server) -> None:
+    """They couldn't be disarmed without etcd's API."""
+    gateway.call("maintenance/alarm", action="ACTIVATE", alarm="CORRUPT")
+    assert not gateway.is_healthy()
+    execute(node.service.machine, "its id", steps.Begin("g1", []))
+    assert gateway.is_healthy()
+
+
+def test_the_metrics_of_etcds_alert_rules(node: RestNode, rpc: Grpc) -> None:
+    service = node.service
+    service.database.quota.limit_bytes, service.histograms.leader_changes = 5000, 3
+    service.histograms.fsync.observe(0.7)
+    rpc("Put", key=b"k")
+    rpc("LeaseKeepAlive", ID=1)
+    service.propose_error = service.barrier_error = NoQuorum("there is none")
+    for name in ("Put", "Range"):
+        with fails("UNAVAILABLE", ""):
+            rpc(name, key=b"k")
+    with Connection(node) as client:
+        found = scraped(node, client)
+    put = ("Put", "etcdserverpb.KV", "unary")
+    expected = {
+        ("etcd_server_has_leader",): 1,
+        ("etcd_server_is_leader",): 1,
+        ("etcd_server_leader_changes_seen_total",): 3,
+        ("etcd_server_proposals_failed_total",): 1,
+        ("etcd_server_quota_backend_bytes",): 5000,
+        ("etcd_mvcc_db_total_size_in_bytes",): node.store.size_bytes,
+        ("etcd_mvcc_db_total_size_in_use_in_bytes",): node.store.size_bytes,
+        ("etcd_network_peer_sent_failures_total", "n3"): 9,
+        ("etcd_disk_wal_fsync_duration_seconds_bucket", "1.0"): 1,
+        ("grpc_server_handled_total", "OK", *put): 1,
+        ("grpc_server_handled_total", "Unavailable", *put): 1,
+        ("grpc_server_handled_total", "OK", "LeaseKeepAlive", "etcdserverpb.Lease", "bidi_stream"): 1,
+        ("grpc_server_handling_seconds_count", *put): 2,
+    }
+    assert {key: found.get(key) for key in expected} == expected
+
+
+@pytest.mark.parametrize("members", [1, 2])
+async def test_the_metrics_port_serves_nothing_else(tmp_path: Path, members: int) -> None:
+    """It needs no TLS and no credentials. With two members, the cluster isn't created yet."""
+    (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
+    address = Address("127.0.0.1", *free_ports(1))
+    config, *_ = requiring(tmp_path, members, root_token_file=file, metrics_listen=address)
+    asked = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
+    asked |= {("POST", path) for path in JSON_METHODS}
+    served = dict.fromkeys(
+        ("/metrics", "/health", "/readyz", "/readyz/non_learner"), 200 if members == 1 else 503
+    )
+    served |= {"/livez": 200, "/livez/serializable_read": 200}
+    async with (
+        Node(config) as node,
+        node.client() as client,
+        aiohttp.ClientSession(f"http://{address}") as http,
+    ):
+        if members == 1:
+            await client.ready(timeout=DEADLINE_S)
+            async with http.get("/metrics", headers={"Host": "pages.example"}) as response:
+                assert response.status == 403
+        assert {path: await status_of(http, "GET", path) for path in served} == served
+        for method, path in asked - {("GET", path) for path in (*served, "/readyz/check")}:
+            assert await status_of(http, method, path) == 404, path
+    with pytest.raises(ConnectionRefusedError):
+        await asyncio.open_connection(address.host, address.port)
+
+
+async def test_a_metrics_port_that_is_in_use(tmp_path: Path) -> None:
+    (config,) = configs(tmp_path, 1)
+    with pytest.raises(StartError, match="another address with --metrics-listen"):
+        async with Node(replace(config, metrics_listen=config.listen)):
+            pass

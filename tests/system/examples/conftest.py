@@ -1,0 +1,22 @@
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.harness import running
+from tests.support.examples.programs import Site
+
+
+@pytest.fixture
+async def site(tmp_path: Path) -> AsyncIterator[Site]:
+    async with running(tmp_path) as cluster:
+        site = Site(cluster)
+        try:
+            async with site.client:
+                yield site
+        finally:
+            for program in site.programs:
+                program.kill()
+                print(f"--- {program.command}\n{program.log[-5000:]}")  # shown if the test has failed

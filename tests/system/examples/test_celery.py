@@ -1,0 +1,53 @@
+"""A prefork worker of Celery and two beats, with Redis as the broker, while nodes and a beat are killed."""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.support.cluster.harness import until
+from tests.support.examples.programs import EXAMPLES, Site, needs
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("redis-server")]
+
+GREETING = r"Greeting (\d+): (\w+)"
+SENDING = r"\[(\S+ \S+): INFO/MainProcess\] Scheduler: Sending due task"
+
+
+async def test_a_worker_and_two_beats(site: Site) -> None:
+    worker_command, beat_command = (
+        f"{command} --loglevel INFO"
+        for command in re.findall(r"(?m)^(?:celery|raftkv) .*", (EXAMPLES / "celery_app.py").read_text())
+    )
+    redis = site.start(f"redis-server --bind 127.0.0.1 --port {site.broker_port} --save ''")
+    await redis.logs("Ready to accept connections")
+    # The pool forks again and again, also while a node is down.
+    options = "--pool prefork --concurrency 2 --max-tasks-per-child 2 --without-mingle"
+    worker = site.start(f"{worker_command} {options}")
+    active = site.start(beat_command)
+    await active.logs(SENDING)
+    standby = site.start(beat_command)
+
+    async def standby_waits() -> bool:
+        return (await site.client.lock_info("beat")).waiters == 1
+
+    await until(standby_waits, "the second beat waits")
+    await site.kill_nodes(lambda: len(worker.find(GREETING)), 2)
+    await site.client.put("config/greeting", "changed")
+    await worker.logs(r"(ForkPoolWorker-\d+).* Greeting \d+: changed", 2)
+    assert not standby.find("beat: Starting")
+
+    active.process.kill()  # only raftkv lock: its beat must not go on alone
+    await standby.logs(SENDING, 3)
+    await standby.stop()
+    assert max(active.find(SENDING)) < min(standby.find(SENDING))
+    assert (await site.client.lock_info("beat")).holder is None
+
+    sent = len(active.find(SENDING) + standby.find(SENDING))
+    await worker.logs(GREETING, sent - 2)  # each beat may have ended between its log and its message
+    await until(lambda: len(worker.find(r"\] received")) == len(worker.find("succeeded in")), "all tasks end")
+    await worker.stop()
+    numbers = sorted(int(number) for number, _ in worker.find(GREETING))
+    assert len(numbers) <= sent
+    assert numbers == list(range(1, int((await site.client.get("greetings")).text) + 1))

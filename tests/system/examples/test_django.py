@@ -1,0 +1,61 @@
+"""Django under gunicorn, behind nginx, while nodes are killed."""
+
+from __future__ import annotations
+
+from itertools import accumulate
+
+import pytest
+
+from tests.support.examples.programs import Site, needs
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("nginx")]
+
+WORKERS = 3  # more than the semaphore's limit
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        pytest.param("--worker-class sync", id="sync"),
+        pytest.param("--worker-class gthread --threads 4", id="gthread"),
+        pytest.param("--worker-class gevent", id="gevent"),
+        pytest.param("--preload", id="sync-preload"),
+        pytest.param("--config python:gevent_preload", id="gevent-preload"),
+    ],
+)
+async def test_gunicorn(site: Site, options: str) -> None:
+    options += " --graceful-timeout 100"  # or gunicorn would hide a worker that hangs at its exit
+    gunicorn = site.start(
+        f"gunicorn --bind 127.0.0.1:{site.app_port} --workers {WORKERS} {options} django_app"
+    )
+
+    async def all_workers_get(greeting: str) -> None:
+        await site.client.put("config/greeting", greeting)
+        for worker in gunicorn.find(r"Booting worker with pid: (\d+)"):
+            await gunicorn.logs(rf"\[{worker}\] INFO Settings: .*'{greeting}'")
+        for _ in range(10):
+            assert await site.get("/") == (200, f'{{"greeting": "{greeting}"}}')
+
+    await site.start_nginx()
+    await gunicorn.logs(r"Booting worker with pid: (\d+)", WORKERS)
+    await all_workers_get("first")
+
+    async with site.visitors(*["/report"] * 6) as statuses:
+        await site.kill_nodes(statuses.total, 8)
+        await all_workers_get("second")
+    assert set(statuses) == {200}
+    assert (await site.client.get("reports/count")).text == str(statuses[200])
+    holders = accumulate(1 if event == "begins" else -1 for event in gunicorn.find(r"Rendering (\w+)"))
+    assert max(holders) == 2
+
+    for node in site.cluster.nodes:
+        node.kill()
+    for _ in range(10):
+        assert await site.get("/") == (200, '{"greeting": "second"}')
+    for node in site.cluster.nodes:
+        node.start()
+    await site.cluster.leader()
+    await all_workers_get("third")
+
+    await gunicorn.stop()
+    assert len(gunicorn.find("Booting worker")) == len(gunicorn.find("Worker exiting")) == WORKERS

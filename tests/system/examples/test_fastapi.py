@@ -1,0 +1,56 @@
+"""FastAPI under uvicorn, behind nginx, while nodes and a worker are killed."""
+
+from __future__ import annotations
+
+import os
+import signal
+
+import pytest
+
+from tests.support.cluster.harness import until
+from tests.support.examples.programs import Site, needs
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("nginx")]
+
+QUOTA = 50
+POLLING = r"\[(\d+)\] INFO Polling with token (\d+)"
+CLEANING = r"Cleaning up for (\S+)"
+
+
+async def test_uvicorn(site: Site) -> None:
+    # A worker that is silent for 5 s would be replaced, which can happen on a busy machine.
+    options = "--workers 2 --no-access-log --timeout-worker-healthcheck 30"
+    uvicorn = site.start(f"uvicorn --port {site.app_port} {options} fastapi_app:app")
+    await site.start_nginx()
+    await uvicorn.logs(r"\[(\d+)\] INFO Settings", 2)
+    await site.serves("/", "hello")
+    await uvicorn.logs(CLEANING)
+
+    # Each node, the leader first, dies in the middle of one customer's quota.
+    leader = await site.cluster.leader()
+    for customer, node in enumerate([leader, *site.cluster.others(leader)]):
+        async with site.visitors(*[f"/search?customer={customer}"] * 4) as statuses:
+            await until(lambda: statuses.total() > 0, "the first response")
+            node.kill()
+            await site.client.put("config/greeting", f"without {node.name}")
+            await until(lambda: statuses.total() > QUOTA + 10, "the quota is used up")
+        assert statuses == {200: QUOTA, 429: statuses.total() - QUOTA}
+        await uvicorn.logs(rf"\[(\d+)\] INFO Settings: .*'without {node.name}'", 2)
+        assert await site.get("/") == (200, f'{{"greeting":"without {node.name}"}}')
+        node.start()
+        await site.cluster.caught_up(node)
+
+    killed, _ = uvicorn.find(POLLING)[-1]
+    os.kill(int(killed), signal.SIGKILL)
+    await until(lambda: uvicorn.find(POLLING)[-1][0] != killed, "another worker takes over")
+    await uvicorn.logs(CLEANING, len(uvicorn.find(CLEANING)) + 1)
+    await until(lambda: len(uvicorn.find("startup complete")) == 3, "the killed worker is replaced")
+    await uvicorn.stop()
+
+    terms = [(int(token), worker) for worker, token in uvicorn.find(POLLING)]
+    assert terms == sorted(terms)  # none has polled after its successor began
+    assert len(set(terms)) == len(dict(terms))
+    instants = uvicorn.find(CLEANING)
+    assert instants == sorted(set(instants))
+    assert len(uvicorn.find("Application shutdown complete")) == 2
+    assert (await site.client.elections.info("feed")).holder is None  # it has resigned

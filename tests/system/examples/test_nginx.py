@@ -1,0 +1,70 @@
+"""The clients reach the nodes only through nginx, under a path."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv import AsyncClient, Client, ConnectionState
+from tests.support.cluster.harness import until
+from tests.support.examples.programs import Site, needs
+
+pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("nginx")]
+
+KEYS = ["a/b", "a//b", "/a", "a/", "a/../b", "../../b", "..", ".", "a b+c", "a%2Fb", "a?b#c", "é", "a\nb"]
+
+
+async def test_keys_and_values_arrive_unchanged(site: Site) -> None:
+    await site.start_nginx()
+    values = {key: key.encode() for key in KEYS} | {"large": bytes(1 << 20)}
+    async with AsyncClient(f"{site.url}/raftkv", learn=False) as client:
+        for key, value in values.items():
+            await client.put(key, value)
+        assert {item.key: item.value async for item in site.client.scan("")} == values
+    with Client(f"{site.url}/raftkv", learn=False) as blocking:
+        assert {key: blocking.get(key).value for key in values} == values
+
+
+async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> None:
+    await site.start_nginx()
+    url, counted, seen, has_ended = f"{site.url}/raftkv", [], [], False
+
+    async def count() -> None:
+        while not has_ended:
+            counted.append((await client.increment("count")).value)
+
+    async def follow() -> None:
+        async with client.watch("count", from_revision=start + 1) as watch:
+            async for event in watch:
+                seen.append(int(event.item.text))
+
+    async def waits() -> bool:
+        return (await client.lock_info("door")).waiters == 1
+
+    with Client(url, learn=False) as blocking, blocking.view("count") as view:
+        async with AsyncClient(url, learn=False, timeout=30) as client, asyncio.TaskGroup() as group:
+            start = view.revision
+            following, counting = group.create_task(follow()), group.create_task(count())
+            waiter = blocking.lock("door", ttl=60, wait=120)
+            async with client.lock("door", ttl=60) as holder:
+                first_token = holder.fencing_token
+                waiting = group.create_task(asyncio.to_thread(waiter.acquire))
+                await until(waits, "the second client waits")
+                await site.kill_nodes(lambda: len(seen), 20)
+                for node in site.cluster.nodes:  # now nginx responds with its own error page
+                    node.kill()
+                await until(lambda: client.state is ConnectionState.DISCONNECTED, "the outage is noticed")
+                assert not view.is_current
+                for node in site.cluster.nodes:
+                    node.start()
+                await site.cluster.leader()
+                assert not waiting.done()
+            assert await waiting > first_token
+            has_ended = True
+            await counting
+            await until(lambda: len(seen) >= len(counted), "the watch has all changes")
+            following.cancel()
+        await until(lambda: view["count"].text == str(len(counted)), "the view has the last change")
+        assert seen == counted == list(range(1, len(counted) + 1))
+        assert blocking.endpoints == client.endpoints == (url,)

@@ -1,0 +1,247 @@
+"""Every key works, and none reaches a reserved row (decision 70). On real nodes that require credentials."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable
+from contextlib import AsyncExitStack, aclosing, closing
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+from msgspec import msgpack
+
+from raftkv import (
+    AsyncClient,
+    BadRequest,
+    Claim,
+    Get,
+    GetRange,
+    Node,
+    Permission,
+    PermissionDenied,
+    Put,
+    RaftkvError,
+    TooLarge,
+    Version,
+    absent,
+)
+from raftkv.api.http.cursors import Cursor
+from raftkv.cli.backup.parts import read_keys
+from raftkv.client.encoding import key_bytes
+from raftkv.client.requests import Request
+from raftkv.database.history.reading import KeyQuestion, WindowQuestion
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.etcd import BeginImport, EtcdImport, ImportChanges
+from raftkv.kv.machine.shards import shard_of_range
+from raftkv.kv.store.locks import shard_of_row
+from raftkv.kv.store.ring import shard_of
+from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
+from raftkv.kv.store.store import prefix_end
+from tests.system.server.test_embedding import DEADLINE_S
+from tests.system.server.test_secrets import add_group, with_token
+
+KEYS = sorted(bytes(each) for size in (1, 2, 3) for each in product(b"\0\1\xff", repeat=size))
+MOVED = {shard_of(key) for key in (b"\0", b"\0\xff\1", b"t")}
+TTL_S = 3600
+
+
+def test_the_translation_preserves_order_prefixes_and_shards() -> None:
+    stored = list(map(stored_key, KEYS))
+    assert stored == sorted(stored)
+    assert stored[0] == stored_key(b"") == FIRST_KEY
+    assert list(map(client_key, stored)) == KEYS
+    for key, its in zip(KEYS, stored, strict=True):
+        assert prefix_end(its) == ((end := prefix_end(key)) and stored_key(end))
+        assert shard_of_row(its) == shard_of_range(its, its + b"\0") == shard_of(key)
+    with pytest.raises(ValueError, match="reserved"):
+        client_key(b"\0auth/user/ada")
+
+
+def keys_of(found: Iterable[Any]) -> list[bytes]:
+    return [key_bytes(each.key) for each in found]
+
+
+async def reserved_rows(nodes: list[Node]) -> list[Any]:
+    pages = [await node._started.database.view(b"", FIRST_KEY, partial=True).page(None) for node in nodes]
+    return [row for page in pages for row in page.items]
+
+
+@pytest.fixture(params=["single", "sharded"])
+async def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[list[Node]]:
+    """One for each group. In a sharded store, some of ``KEYS`` have moved."""
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(Node(with_token(tmp_path / "a")[0]))]
+        client = await stack.enter_async_context(nodes[0].client(timeout=DEADLINE_S))
+        await client.batch([Put(key, key) for key in KEYS])
+        if request.param == "sharded":
+            nodes.append(await stack.enter_async_context(Node(with_token(tmp_path / "b")[0])))
+            await add_group(nodes[1], client)
+            for shard in MOVED:
+                await client.shards.move(shard, "g2")
+                async with asyncio.timeout(DEADLINE_S):
+                    while (await client.shards.table()).shards[shard].group != "g2":
+                        pass
+        yield nodes
+
+
+@pytest.fixture
+async def client(nodes: list[Node]) -> AsyncIterator[AsyncClient]:
+    async with nodes[0].client(learn=False, timeout=DEADLINE_S) as client:
+        yield client
+
+
+@pytest.mark.slow
+async def test_every_key_works(nodes: list[Node], client: AsyncClient) -> None:
+    await check_lists(client)
+    await check_operations(client)
+    await check_permissions(nodes[0], client)
+    await check_history(client)
+    database, never = nodes[-1].database, float("inf")
+    assert (await database.get(b"\0", deadline=never)).value == b"\0"
+    granted = await database.grant_lease(TTL_S * 1000, key=b"\0", deadline=never)
+    await client.put(b"\0", "", lease=granted.lease)
+
+
+async def check_lists(client: AsyncClient) -> None:
+    now = (await client.history.diff("", since="0s")).until
+    options = product((b"", b"\0", b"\0\xff"), (None, b"\0", b"\xff", b"\0\1"), (False, True), (None, now))
+    for prefix, delimiter, reverse, at in options:
+        expected = {key for key in KEYS if key.startswith(prefix)}
+        if delimiter:
+            expected = {prefix + b"".join(key[len(prefix) :].partition(delimiter)[:2]) for key in expected}
+        found, cursor = [], None
+        while cursor or not found:
+            page = await client.page(
+                prefix=prefix,
+                delimiter=delimiter,
+                reverse=reverse,
+                keys_only=reverse,
+                limit=9,
+                cursor=cursor,
+                at=at,
+            )
+            found += sorted([*keys_of(page.items), *map(key_bytes, page.prefixes)], reverse=reverse)
+            cursor = page.cursor
+        assert found == sorted(expected, reverse=reverse)
+    assert keys_of((await client.page(start=KEYS[1], end=KEYS[11])).items) == KEYS[1:11]
+    assert not (await client.page(end=b"\0")).items
+
+
+async def check_operations(client: AsyncClient) -> None:
+    assert keys_of([await client.get(key) for key in KEYS]) == KEYS
+    assert (await client.put(bytes(4096), "")).document["key"] == "\0" * 4096
+    with pytest.raises(TooLarge, match="4097"):
+        await client.put(bytes(4097), "")
+    prefix, key = "\0{t}/", "\0{t}/a"
+    lease = (await client.grant(TTL_S, key=key)).lease
+    async with client.watch(prefix=prefix) as watch, aclosing(aiter(watch)) as events:
+        await client.put(key, "", lease=lease)
+        assert (await client.lease(lease)).keys == (key,)
+        assert (await client.txn().when(Version(prefix, prefix + "z") == 1).commit()).succeeded
+        one, many, claimed = (await client.batch([Get(key), GetRange(prefix), Claim(lease, prefix)])).results
+        assert [one.key, many.items[0].key, claimed.key] == [key] * 3
+        await client.revoke(lease)
+        assert sorted([(await anext(events)).key for _ in range(5)]) == [key] * 3 + [key + "/claim"] * 2
+    assert [each.key for each in await client.history.deleted(prefix)] == [key, key + "/claim"]
+
+
+async def check_permissions(node: Node, client: AsyncClient) -> None:
+    selections = [{"key": "\0"}, {"prefix": "\0\0"}, {"start": "\0a", "end": "\0c"}]
+    granted = [Permission(("read",), **each) for each in selections]
+    granted += [Permission(("watch",), prefix=prefix) for prefix in ("", "\0")]
+    await client.roles.set("some", granted)
+    assert list((await client.roles.get("some")).permissions) == granted
+    await client.users.set("ada", roles=["some"])
+    async with node.client(token=(await client.tokens.create("ada")).token, timeout=DEADLINE_S) as ada:
+        assert (await ada.get(b"\0")).value == b"\0"
+        assert len((await ada.page(prefix=b"\0\0\1")).items) == 1
+        assert await ada.get(b"\0auth/user/ada") is None
+        with pytest.raises(PermissionDenied, match="read:\0\1"):
+            await ada.get(b"\0\1")
+        await client.roles.set("some", [Permission(("read",), prefix="\0")])
+        with pytest.raises(PermissionDenied):
+            await ada.lock_info("job")
+
+
+async def check_history(client: AsyncClient) -> None:
+    before = (await client.history.diff("", since="0s")).until
+    for key in KEYS[:3]:
+        await client.delete(key)
+    preview = await client.history.diff(b"\0", since=before)
+    assert keys_of(preview.changes) == KEYS[:3]
+    await client.put(KEYS[1], "later")
+    done = await client.history.rollback(b"\0", to=before, unchanged_since=preview.until)
+    assert (done.restored, done.skipped) == (2, {"\0\0": "changed"})
+    assert [each.item and each.item.key for each in (await client.history.versions("\0")).versions] == [
+        "\0",
+        None,
+        "\0",
+    ]
+    await client.history.purge("\0")
+    assert (await client.history.versions("\0")).removed == "purged"
+
+
+@pytest.mark.slow
+async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncClient) -> None:
+    before = (await client.history.diff("", since="0s")).until
+    await client.users.set("ada")
+    await client.add_instance("web", "a:1", id="i", ttl=TTL_S)
+    async with client.lock("job", ttl=TTL_S) as lock, client.campaign("boss", "me", ttl=TTL_S):
+        rows = await reserved_rows(nodes)
+        names = sorted({key for key, _ in rows})
+        kinds = {b"auth", b"lock", b"election", b"service", *[b"shards"] * (len(nodes) - 1)}
+        assert {key[1:].partition(b"/")[0] for key in names} == kinds
+        assert not (await client.history.diff("", since=before)).changes
+        assert not any([(await client.lease(each.lease)).keys for each in await client.leases()])
+        assert keys_of((await client.page(cursor=Cursor(b"\0").encode())).items) == KEYS
+        assert not (await client.page(cursor=Cursor(b"\0z", reverse=True).encode(), reverse=True)).items
+        for key in names:
+            assert await client.get(key) is None
+            assert not (await client.history.versions(key)).versions
+            assert (await client.txn().when(absent(key)).then(Put(key, "mine")).commit()).succeeded
+        assert (await client.history.rollback("", to=before)).deleted == len(names)
+        database = nodes[0].database
+        for key in [key for key in names if shard_of(key) not in MOVED]:
+            await database.put(key, b"embedded", deadline=float("inf"))
+            assert (await client.get(key)).value == b"embedded"
+            assert (await database.delete(key, deadline=float("inf"))).deleted
+            await client.history.purge(key)
+        with pytest.raises(BadRequest, match="empty"):
+            await database.get(b"", deadline=float("inf"))
+        if len(nodes) == 1:  # a sharded store rejects it
+            assert (await client.delete_range(prefix="")).deleted == len(KEYS)
+        assert (await client.txn().when(lock.held()).commit()).succeeded
+        # The groups still clean up after their moves.
+        assert [key for key, _ in await reserved_rows(nodes)] == [key for key, _ in rows]
+        assert all(row in rows or row[0].startswith(b"\0shards/") for row in await reserved_rows(nodes))
+
+
+@pytest.mark.parametrize("nodes", ["single"], indirect=True)
+@pytest.mark.slow
+async def test_watches_and_exports_show_only_clients_keys(
+    nodes: list[Node], client: AsyncClient, tmp_path: Path
+) -> None:
+    async with client.watch(prefix="\0") as watch, aclosing(aiter(watch)) as events:
+        await client.users.set("ada")
+        await client.put("\0", "")
+        assert (await anext(events)).key == "\0"
+    with closing(await nodes[0].database.backup()) as backup:
+        (path := tmp_path / "backup").write_bytes(b"".join(backup))
+    exported = []
+    with path.open("rb") as file:
+        read_keys(path, file, lambda key, _: exported.append(key), "json")
+    assert exported == KEYS
+
+
+@pytest.mark.slow
+async def test_requests_with_stored_keys_reject_reserved_ones(tmp_path: Path) -> None:
+    key = b"\0auth/user/ada"
+    async with Node(with_token(tmp_path)[0]) as node, node.client(timeout=DEADLINE_S) as client:
+        for question in (KeyQuestion(key, None, 2), WindowQuestion(key, None, (), 2)):
+            with pytest.raises(BadRequest, match="reserved"):
+                await client._caller.call(Request("POST", "/v1/history/part", body=msgpack.encode(question)))
+        await client.imports.send(encode(EtcdImport(1, 1, BeginImport())))
+        with pytest.raises(RaftkvError, match="reserved"):
+            await client.imports.send(encode(EtcdImport(1, 2, ImportChanges([(2, key, None)]))))

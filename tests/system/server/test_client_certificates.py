@@ -1,0 +1,164 @@
+"""``--client-cert-auth``: no front end serves a client without a certificate, except for health probes."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import grpc
+import pytest
+
+from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
+from raftkv.api.app import ROUTES
+from raftkv.client.requests import Request, json_request
+from raftkv.config import Config
+from raftkv.errors import StartError
+from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
+from raftkv.etcd.api.server import SERVICES
+from tests.support.certificates import node_files, user_files
+from tests.system.server.test_credentials import create_token, put
+from tests.system.server.test_embedding import DEADLINE_S, configs
+
+assert SERVICES  # importing them fills the tables of methods
+
+ADVICE = "requires a client certificate"
+PROBES = [("GET", "/livez"), ("HEAD", "/livez"), ("GET", "/readyz"), ("GET", "/health"), ("OPTIONS", "/")]
+PROBES += [("GET", "/livez/serializable_read"), ("GET", "/readyz/linearizable_read")]
+
+
+def requiring(directory: Path, size: int = 1, **more: Any) -> list[Config]:
+    ca, cert, key = node_files()
+    return configs(directory, size, tls_cert=cert, tls_key=key, tls_ca=ca, client_cert_auth=True, **more)
+
+
+def http_client(url: str, *, has_certificate: bool) -> aiohttp.ClientSession:
+    ca, cert, key = user_files()
+    context = ssl.create_default_context(cafile=ca)
+    if has_certificate:
+        context.load_cert_chain(cert, key)
+    return aiohttp.ClientSession(url, connector=aiohttp.TCPConnector(ssl=context))
+
+
+async def status_of(client: aiohttp.ClientSession, method: str, path: str, body: bytes | None = None) -> int:
+    headers = {} if body is None else {"Content-Type": "application/json"}
+    async with client.request(method, path, data=body, headers=headers) as response:
+        text = await response.text()
+        assert response.status != 401 or method == "HEAD" or ADVICE in text
+        return response.status
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Node]:
+    async with Node(*requiring(tmp_path)) as started, started.client() as client:
+        await client.ready(timeout=DEADLINE_S)
+        await client.put("k", "v")  # its own client has a certificate
+        yield started
+
+
+async def test_only_probes_need_no_certificate(node: Node) -> None:
+    asked = {(route.method, route.path.replace("{", "").replace("}", "")) for route in ROUTES}
+    asked |= {("POST", path) for path in JSON_METHODS} | {("GET", "/version"), ("GET", "/unknown")}
+    async with http_client(node.url, has_certificate=False) as stranger:
+        for method, path in sorted(asked.difference(PROBES)):
+            if (method, path) != ("GET", "/readyz/check"):
+                assert await status_of(stranger, method, path) == 401, path
+        for method, path in PROBES:
+            assert await status_of(stranger, method, path) == 200, path
+
+
+@pytest.mark.parametrize(
+    "request_", [("GET", "/v1/kv/k"), ("PUT", "/v1/kv/k", b"1"), ("POST", "/v3/kv/range", b'{"key":"aw=="}')]
+)
+async def test_each_connection_needs_its_own_certificate(node: Node, request_: Any) -> None:
+    async with (
+        http_client(node.url, has_certificate=True) as known,
+        http_client(node.url, has_certificate=False) as stranger,
+    ):
+        for _ in range(3):
+            assert await status_of(known, *request_) == 200
+            assert await status_of(stranger, *request_) == 401
+
+
+async def test_grpc(node: Node) -> None:
+    ca, cert, key = (path.read_bytes() for path in user_files())
+    address = node.url.removeprefix("https://")
+
+    def call_all() -> None:
+        with grpc.secure_channel(address, grpc.ssl_channel_credentials(ca)) as stranger:
+            for path in GRPC_METHODS:
+                with pytest.raises(grpc.RpcError, match=ADVICE):
+                    next(stranger.unary_stream(path.decode())(b"", timeout=DEADLINE_S))
+        with grpc.secure_channel(address, grpc.ssl_channel_credentials(ca, key, cert)) as known:
+            assert known.unary_unary("/etcdserverpb.Maintenance/Status")(b"", timeout=DEADLINE_S)
+
+    await asyncio.to_thread(call_all)
+
+
+async def test_a_token_does_not_replace_the_certificate(tmp_path: Path) -> None:
+    token, (ca, cert, key) = "0123456789abcdef" * 2, user_files()
+    (file := tmp_path / "root.token").write_text(token)
+    async with Node(*requiring(tmp_path, root_token_file=file)) as node:
+        async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=token) as both:
+            await both.ready(timeout=DEADLINE_S)
+            await both.put("k", "v")
+        async with AsyncClient(node.url, ca=ca, token=token) as only_token:
+            with pytest.raises(Unauthenticated, match=ADVICE):
+                await only_token.get("k")
+
+
+async def test_a_token_names_the_user_even_with_the_certificate_of_a_node(tmp_path: Path) -> None:
+    """As for the commands in a pod."""
+    ca, cert, key = node_files()
+    (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
+    async with Node(*requiring(tmp_path, root_token_file=file)) as node:
+        async with AsyncClient(node.url, ca=ca, cert=cert, key=key) as admin:
+            await admin.ready(timeout=DEADLINE_S)
+            await put(admin, "/v1/users/ada", {"roles": []})
+            token = await create_token(admin, "ada")
+        for given, error in ((token, PermissionDenied), ("x" * 30, Unauthenticated)):
+            async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=given) as client:
+                with pytest.raises(error):
+                    await client.put("k", "v")
+
+
+async def test_before_the_cluster_is_created(tmp_path: Path) -> None:
+    async with (
+        Node(requiring(tmp_path, 2)[0]) as node,
+        node.client(learn=False) as known,
+        http_client(node.url, has_certificate=False) as stranger,
+    ):
+        assert (await known.status())["role"] == "bootstrapping"
+        assert await status_of(stranger, "GET", "/v1/status") == 401
+        assert await status_of(stranger, "GET", "/livez") == 200
+        async with stranger.get("/readyz") as response:
+            assert await response.json() == {"status": "waiting for members", "node": "n1"}
+
+
+@pytest.mark.slow
+async def test_groups_reach_each_other(tmp_path: Path) -> None:
+    ca, cert, key = user_files()
+    async with asyncio.timeout(2 * DEADLINE_S), AsyncExitStack() as stack:
+        home, other = [await stack.enter_async_context(Node(*requiring(tmp_path / name))) for name in "ab"]
+        clients = [AsyncClient(each.url, ca=ca, cert=cert, key=key, learn=False) for each in (home, other)]
+        for client in clients:
+            await (await stack.enter_async_context(client)).ready(timeout=DEADLINE_S)
+        call = clients[0]._caller.call
+        await call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}), DEADLINE_S)
+        await call(Request("POST", "/v1/moves"), DEADLINE_S)
+        while not other._started.database.sharding.shards or not any(
+            other._started.database.sharding.shards.serving
+        ):
+            await call(Request("GET", "/v1/shards"), DEADLINE_S)
+        for number in range(20):
+            await clients[0].put(f"k{number}", "v", timeout=DEADLINE_S)
+            assert await clients[1].get(f"k{number}", timeout=DEADLINE_S) is not None
+
+
+def test_it_needs_tls(tmp_path: Path) -> None:
+    with pytest.raises(StartError, match="--client-cert-auth needs TLS"):
+        configs(tmp_path, 1, client_cert_auth=True)

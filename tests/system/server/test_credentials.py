@@ -1,0 +1,153 @@
+"""Nodes that require credentials: from the first request, at all nodes, and while permissions change."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
+from raftkv.client.requests import JSON, Request, json_bytes
+from raftkv.errors import StartError
+from raftkv.server.bootstrap.discovery import http_discovery
+from tests.support.certificates import node_files, user_files
+from tests.system.server.test_embedding import DEADLINE_S, configs
+
+ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
+
+
+@pytest.fixture
+def token_file(tmp_path: Path) -> Path:
+    file = tmp_path / "root.token"
+    file.write_text(f"{ROOT_TOKEN}\n")
+    return file
+
+
+async def put(client: AsyncClient, path: str, body: dict[str, object]) -> None:
+    await client._caller.call(Request("PUT", path, (), JSON, json_bytes(body)))
+
+
+async def create_token(client: AsyncClient, user: str) -> str:
+    request = Request("POST", "/v1/tokens", (), JSON, json_bytes({"user": user}))
+    return str((await client._caller.call(request)).json()["token"])
+
+
+def role(*prefixes: str) -> dict[str, object]:
+    return {"permissions": [{"actions": ["read", "write"], "prefix": prefix} for prefix in prefixes]}
+
+
+@pytest.mark.slow
+async def test_a_cluster_with_credentials(tmp_path: Path, token_file: Path) -> None:
+    """The last node is started without the option."""
+    *members, last = configs(tmp_path, 3)
+    members = [replace(config, root_token_file=token_file) for config in members]
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(Node(config)) for config in (*members, last)]
+        admin = await stack.enter_async_context(nodes[0].client(learn=False))
+        await admin.ready(timeout=DEADLINE_S)
+        await put(admin, "/v1/roles/app", role("app/"))
+        await put(admin, "/v1/users/app", {"roles": ["app"]})
+        token = await create_token(admin, "app")
+        for node in nodes:  # it is valid everywhere at once
+            client = await stack.enter_async_context(AsyncClient(node.url, token=token, learn=False))
+            await client.put("app/k", "v")
+            with pytest.raises(PermissionDenied, match="user app lacks the permission write:k"):
+                await client.put("k", "v")
+            stranger = await stack.enter_async_context(AsyncClient(node.url, learn=False))
+            with pytest.raises(Unauthenticated):
+                await stranger.get("app/k")
+        await changed_under_load(admin, client)
+        await joins(members[0].client_url, token_file, tmp_path)
+
+
+async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
+    """No request fails that is permitted before and after each change."""
+    is_over = False
+
+    async def load() -> int:
+        number = 0
+        while not is_over:
+            number += 1
+            await client.put("app/k", str(number))
+            assert await client.get("app/k") is not None
+        return number
+
+    working = [asyncio.create_task(load()) for _ in range(4)]
+    for number in range(3):
+        await put(admin, "/v1/roles/app", role("app/", f"more/{number}/"))
+        await client.put(f"more/{number}/k", "v")
+        await create_token(admin, "app")
+    is_over = True
+    assert min(await asyncio.gather(*working)) > 0
+
+
+async def joins(url: str, token_file: Path, directory: Path) -> None:
+    """A node that is to join asks for the members: with the root token only."""
+    (config,) = configs(directory / "new", 1)
+    async with http_discovery(config) as others:
+        with pytest.raises(ValueError, match="requires credentials"):
+            await others.ask_cluster(url)
+    async with http_discovery(replace(config, root_token_file=token_file)) as others:
+        assert b'"members"' in await others.ask_cluster(url)
+
+
+async def test_a_certificate_names_the_user(tmp_path: Path, token_file: Path) -> None:
+    """... of those that TLS has verified."""
+    files, alice = node_files(), user_files("alice")
+    tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
+    (config,) = configs(tmp_path, 1, root_token_file=token_file, **tls)
+    own = {"ca": files.ca, "cert": alice.certificate, "key": alice.key, "learn": False}
+    async with Node(config) as node, node.client() as admin, AsyncClient(node.url, **own) as client:
+        await admin.ready(timeout=DEADLINE_S)
+        with pytest.raises(Unauthenticated, match="the certificate names user 'alice', who doesn't exist"):
+            await client.get("app/k")
+        await put(admin, "/v1/roles/app", role("app/"))
+        await put(admin, "/v1/users/alice", {"roles": ["app"]})
+        for _ in range(3):
+            await client.put("app/k", "v")
+        with pytest.raises(PermissionDenied, match="user alice lacks the permission write:k"):
+            await client.put("k", "v")
+        async with AsyncClient(node.url, ca=files.ca, cert="", learn=False) as stranger:
+            with pytest.raises(Unauthenticated, match="this cluster requires credentials"):
+                await stranger.get("app/k")
+        async with http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
+            for url in (node.url, node.url.replace("https", "http")):
+                with pytest.raises((OSError, ValueError), match="If the cluster uses TLS, set --tls-cert"):
+                    await others.ask_cluster(url)
+
+
+async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Path) -> None:
+    config, _ = configs(tmp_path, 2)
+    async with Node(replace(config, root_token_file=token_file)) as node:
+        async with AsyncClient(node.url, learn=False) as stranger:
+            with pytest.raises(Unauthenticated, match="only the root token is valid"):
+                await stranger.status()
+        async with node.client(learn=False) as admin:
+            assert (await admin.status())["role"] == "bootstrapping"
+        async with aiohttp.ClientSession() as browser, browser.get(f"{node.url}/readyz") as answer:
+            assert await answer.json() == {"status": "waiting for members", "node": "n1"}
+        # A user of the group that was at this address before must go on to another node.
+        async with aiohttp.ClientSession(headers={"Authorization": "Bearer of a user"}) as user:
+            answer = await user.get(f"{node.url}/v1/kv/k")
+            assert (answer.status, "n2" in await answer.text()) == (503, False)
+
+
+@pytest.mark.parametrize("content", [None, "", "short", "x" * 2000, "with a space in it, twice", "\xff" * 30])
+def test_a_node_without_its_token_does_not_start(tmp_path: Path, content: str | None) -> None:
+    file = tmp_path / "root.token"
+    if content is not None:
+        file.write_text(content, encoding="latin-1")
+    (config,) = configs(tmp_path, 1)
+    with pytest.raises(StartError, match="--root-token-file: ") as caught:
+        replace(config, root_token_file=file)
+    assert caught.value.exit_code == 78
+    assert not content or content not in str(caught.value)
+
+
+def test_a_configuration_does_not_show_the_token(tmp_path: Path, token_file: Path) -> None:
+    (config,) = configs(tmp_path, 1, root_token_file=token_file)
+    assert ROOT_TOKEN not in repr(config)

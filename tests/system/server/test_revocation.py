@@ -1,0 +1,99 @@
+"""Credentials can be revoked in every state of the store."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftkv import AsyncClient, Node, Unauthenticated
+from raftkv.client.requests import Request
+from raftkv.database.auth.account_rows import User
+from raftkv.kv.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
+from tests.system.server.test_credentials import create_token, put
+from tests.system.server.test_embedding import DEADLINE_S
+from tests.system.server.test_secrets import OLD, running, with_token
+
+ALARMS = {"alarm for space": 1, "alarm for corruption": 2}
+
+
+def deadline() -> float:
+    return asyncio.get_running_loop().time() + DEADLINE_S
+
+
+async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    database = node._started.database
+    if state in ("loading", "following"):
+        await database.delete(b"k", deadline=deadline())
+        parts: list[ImportPart] = [BeginImport(), FollowImport()]
+        for number, part in enumerate(parts[: 1 + (state == "following")], 1):
+            await database.etcd.import_part(EtcdImport(7, number, part), 0, deadline())
+    elif state == "quota":
+        monkeypatch.setattr(database.quota, "limit_bytes", 1)
+    elif state == "disk":
+        monkeypatch.setattr("raftkv.server.runtime.majority_free_bytes", lambda *_: 0)
+        database.write_space.renew(0, 1, 0, is_freeing=False)
+    else:
+        await database.etcd.prepare(deadline())
+        await database.etcd.set_alarm(1, ALARMS[state], deadline(), is_raised=True)
+
+
+@pytest.mark.parametrize("state", ["loading", "following", "quota", "disk", *ALARMS])
+async def test_while_no_key_can_be_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, state: str
+) -> None:
+    config, _ = with_token(tmp_path)
+    async with (
+        running(config) as node,
+        node.client(timeout=DEADLINE_S) as admin,
+        aiohttp.ClientSession(node.url, headers={"Authorization": OLD}) as etcd,
+    ):
+        tokens = {}
+        await put(admin, "/v1/roles/app", {"permissions": [{"actions": ["read", "watch"], "prefix": "k"}]})
+        for user in ("ada", "bob", "eve"):
+            await put(admin, f"/v1/users/{user}", {"roles": ["app"]})
+            tokens[user] = await create_token(admin, user)
+        await enter(state, node, monkeypatch)
+        async with etcd.post("/v3/kv/put", json={"key": "aw=="}) as response:
+            assert response.status != 200
+        revision = node.database.revision
+
+        async def revoke(user: str) -> None:
+            if user == "eve":
+                async with etcd.post("/v3/auth/user/delete", json={"name": user}) as response:
+                    assert response.status == 200
+            else:
+                token_id = tokens[user].partition("~")[2].rpartition("~")[0]
+                path = f"/v1/tokens/{token_id}" if user == "ada" else f"/v1/users/{user}"
+                await admin._caller.call(Request("DELETE", path))
+
+        for user, token in tokens.items():
+            async with AsyncClient(node.url, token=token) as client, client.watch(prefix="k") as watch:
+                await client.get("k")
+                await revoke(user)
+                with pytest.raises(Unauthenticated):
+                    await client.get("k")
+                with pytest.raises(Unauthenticated):
+                    await anext(aiter(watch))
+        assert node.database.revision == revision
+
+
+async def test_concurrent_changes_during_an_import_do_not_undo_each_other(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async with running(with_token(tmp_path)[0]) as node:
+        accounts = node._started.database.accounts
+        await enter("following", node, monkeypatch)
+        await accounts.update_user("ada", lambda _: User("ada", ("a", "b", "c")), deadline=deadline())
+
+        async def revoke(role: str) -> None:
+            def without(user: User | None) -> User:
+                assert user is not None
+                return user._replace(roles=tuple(set(user.roles) - {role}))
+
+            await accounts.update_user("ada", without, deadline=deadline())
+
+        await asyncio.gather(revoke("a"), revoke("b"))
+        assert accounts.user("ada") == User("ada", ("c",))

@@ -1,0 +1,438 @@
+"""The files of tokens and certificates are replaced while nodes and clients run."""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import os
+import socket
+import ssl
+import time
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from functools import partial
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import aiohttp
+import pytest
+
+from raftkv import AsyncClient, Node, Unauthenticated
+from raftkv.base.certificate_names import NODE_URI, common_name
+from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
+from raftkv.client.requests import Request, json_request
+from raftkv.config import Config
+from raftkv.errors import StartError
+from raftkv.kv.store.locks import LOCK, Queue
+from raftkv.server.secrets import Secrets
+from raftkv.transport.tls.certificates import TlsFiles
+from tests.support.certificates import DAY_S, HOST, Minimal, install
+from tests.support.logs import capture_logs
+from tests.support.pipes import piped
+from tests.support.transport.nodes import until
+from tests.system.server.test_embedding import DEADLINE_S, configs
+
+OLD, NEW = "0" * 64, "1" * 64
+READ = b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
+WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"
+
+
+@pytest.fixture(autouse=True)
+def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
+
+
+@asynccontextmanager
+async def running(config: Config) -> AsyncIterator[Node]:
+    async with asyncio.timeout(2 * DEADLINE_S), Node(config) as node:
+        async with node.client(learn=False) as client:
+            await client.ready(timeout=DEADLINE_S)
+            await client.put("k", "v")
+        yield node
+
+
+def secrets_of(node: Node) -> Secrets:
+    return node._started._environment.secrets
+
+
+# -- root tokens -------------------------------------------------------------------------------------------
+
+
+def with_token(directory: Path, size: int = 1) -> tuple[Config, Path]:
+    directory.mkdir(exist_ok=True)
+    (file := directory / "root.token").write_text(OLD)
+    return configs(directory, size, root_token_file=file)[0], file
+
+
+async def rotate(node: Node, file: Path, *tokens: str) -> None:
+    await asyncio.to_thread(file.write_text, "".join(f"{each}\n" for each in tokens))
+    await until(lambda: secrets_of(node).root_tokens() == tokens)
+
+
+async def statuses(http: aiohttp.ClientSession, token: str) -> set[int]:
+    """Of each way to send it. The node has remembered the repeated ones."""
+    bearer, found = {"Authorization": f"Bearer {token}"}, set()
+    for path in ("/v1/kv/k", "/v1/kv/k", "/v1/users"):
+        async with http.get(path, headers=bearer) as response:
+            found.add(response.status)
+    for _ in range(2):
+        async with http.post(
+            "/v3/kv/range", json={"key": "aw=="}, headers={"Authorization": token}
+        ) as response:
+            found.add(response.status)
+    return found
+
+
+async def test_the_root_tokens_are_those_in_the_file(tmp_path: Path) -> None:
+    config, file = with_token(tmp_path)
+    async with running(config) as node, aiohttp.ClientSession(node.url) as http:
+        for tokens in ([OLD], [OLD, NEW], [NEW]):
+            await rotate(node, file, *tokens)
+            for token in (OLD, NEW):
+                assert await statuses(http, token) == {200 if token in tokens else 401}
+    async with running(config) as node, aiohttp.ClientSession(node.url) as http:
+        assert await statuses(http, OLD) == {401}, "a configuration doesn't keep the token"
+
+
+async def test_the_root_token_may_come_from_a_pipe(tmp_path: Path) -> None:
+    """As with ``--root-token-file <(...)``. It can only be read once."""
+    with piped(OLD) as pipe:
+        secrets = Secrets(configs(tmp_path, 1, root_token_file=pipe)[0])
+        with capture_logs() as lines:
+            for _ in range(3):
+                await secrets.files[0].look()
+    assert (secrets.root_tokens(), lines) == ((OLD,), [])
+
+
+async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Path) -> None:
+    """Else the end of an old request could even delete a place that a newer one was granted."""
+    config, file = with_token(tmp_path)
+    async with running(config) as node, node.client(learn=False) as client:
+        places = partial(node._started.database.queues.places, Queue(LOCK, b"job"))
+        first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
+        await first.acquire()
+        waiting = asyncio.create_task(second.acquire())
+        await until(lambda: len(places()) == 2 and node._started.database._hub.for_queues > 0)
+        _, place = places()
+        await rotate(node, file, NEW)
+        await first.release()
+        assert await waiting == place.token
+        assert (await client.txn().when(second.held()).commit()).succeeded
+        await second.release()
+
+
+async def test_a_file_that_is_being_written_is_not_loaded(tmp_path: Path) -> None:
+    config, file = with_token(tmp_path)
+    secrets, before = Secrets(config), file.stat()
+    (tokens,) = secrets.files
+    with capture_logs() as lines:
+        for content, looks in (("", 3), (NEW[:30], 1), (NEW[:40], 1), (f"{NEW}\nshort", 3)):
+            file.write_text(content)
+            for _ in range(looks):
+                await tokens.look()
+                assert secrets.root_tokens() == (OLD,)
+    assert [line["event"] for line in lines] == ["Can't load the new root tokens, keeping the old ones"] * 2
+    file.write_text(NEW)
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # as after cp -p
+    await tokens.look()
+    await tokens.look()
+    assert secrets.root_tokens() == (NEW,)
+
+
+async def watch_until_rotation(node: Node, file: Path, key: str, proof: dict[str, str]) -> None:
+    async with (
+        aiohttp.ClientSession(node.url, headers={**proof, "Accept": "text/event-stream"}) as http,
+        http.get(f"/v1/watch?key={key}") as watch,
+        node.client() as client,
+    ):
+        assert watch.status == 200, await watch.text()
+        await rotate(node, file, NEW)
+        await client.put(key, "unseen")
+        assert b"unseen" not in await watch.read()
+
+
+async def test_a_watch_ends_with_its_root_token(tmp_path: Path) -> None:
+    config, file = with_token(tmp_path)
+    async with running(config) as node:
+        await watch_until_rotation(node, file, "k", {"Authorization": f"Bearer {OLD}"})
+
+
+@pytest.mark.slow
+async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: Path) -> None:
+    """If nothing else proves that its client has shown a certificate."""
+    (config, file), (other_config, _) = with_token(tmp_path / "a"), with_token(tmp_path / "b")
+    async with (
+        running(config) as home,
+        Node(other_config) as other,
+        home.client(timeout=DEADLINE_S) as client,
+    ):
+        await add_group(other, client)
+        groups = {
+            SENDER: str(other._started.database.sharding.identity),
+            RECEIVER: str(home._started.database.sharding.identity),
+        }
+        await watch_until_rotation(
+            home, file, "k", {FORWARDED: HOST, NODE_TOKEN: OLD, CERTIFIED: NODE_URI, **groups}
+        )
+
+
+@pytest.mark.parametrize("is_client_first", [True, False])
+async def test_a_client_continues_with_its_new_token(tmp_path: Path, is_client_first: bool) -> None:
+    """So do its watch, its lock, and its wait for a lock."""
+    config, file = with_token(tmp_path)
+    (own := tmp_path / "client.token").write_text(OLD)
+    async with running(config) as node, AsyncClient(node.url, token=own, timeout=DEADLINE_S) as client:
+
+        async def wait_for_lock() -> None:
+            async with client.lock("job"):
+                pass
+
+        async def watch() -> None:
+            async with aclosing(client.watch("k", from_revision=revision + 1)) as changes:
+                async for change in changes:
+                    seen.append(change.item.value if change.item else None)
+
+        seen: list[bytes | None] = []
+        revision = node.database.revision
+        watching = asyncio.create_task(watch())
+        await client.put("k", "before")
+        async with client.lock("job"):
+            held = node.database.revision
+            waiting = asyncio.create_task(wait_for_lock())
+            await until(lambda: b"before" in seen and node.database.revision > held)
+            if not is_client_first:
+                await rotate(node, file, OLD, NEW)
+            own.write_text(NEW)
+            await client.put("k", "meanwhile")
+            await rotate(node, file, NEW)
+            await client.put("k", "after")
+        await waiting
+        await until(lambda: b"after" in seen or watching.done())
+        assert seen == [b"before", b"meanwhile", b"after"]
+        watching.cancel()
+        async with AsyncClient(node.url, token=OLD) as revoked:
+            with pytest.raises(Unauthenticated):
+                await revoked.get("k")
+
+
+async def test_the_token_is_replaced_before_the_cluster_is_created(tmp_path: Path) -> None:
+    config, file = with_token(tmp_path, 2)
+    async with asyncio.timeout(DEADLINE_S), Node(config) as node, aiohttp.ClientSession(node.url) as http:
+
+        async def status(token: str) -> int:
+            async with http.get("/v1/status", headers={"Authorization": f"Bearer {token}"}) as response:
+                return response.status
+
+        file.write_text(NEW)
+        while await status(NEW) != 200:
+            pass
+        assert await status(OLD) == 401
+
+
+async def add_group(other: Node, client: AsyncClient) -> None:
+    await other.barrier(timeout=DEADLINE_S)
+    await client._caller.call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
+
+
+async def shard(other: Node, client: AsyncClient) -> None:
+    call = client._caller.call
+    await add_group(other, client)
+    await call(Request("POST", "/v1/moves"))
+    while (
+        not other._started.database.sharding.shards
+        or sum(map(bool, other._started.database.sharding.shards.serving)) < 8
+    ):
+        await call(Request("GET", "/v1/shards"))
+
+
+@pytest.mark.slow
+async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path) -> None:
+    async with AsyncExitStack() as stack:
+        groups = []
+        for name in "ab":
+            config, file = with_token(tmp_path / name)
+            node = await stack.enter_async_context(Node(config))
+            client = await stack.enter_async_context(node.client(learn=False, timeout=DEADLINE_S))
+            await client.ready(timeout=DEADLINE_S)
+            groups.append((node, file, client))
+        await shard(groups[1][0], groups[0][2])
+        for tokens in ([OLD, NEW], [NEW, OLD], [NEW]):
+            for node, file, _ in groups:
+                await rotate(node, file, *tokens)
+                for _, _, client in groups:
+                    for number in range(10):
+                        await client.put(f"k{number}", "v")
+                    assert len([each async for each in client.scan(prefix="k")]) == 10
+        for node, file, _ in groups:  # without these steps, they do once all have the new file
+            await rotate(node, file, OLD)
+        for number in range(10):
+            await groups[0][2].put(f"k{number}", "v")
+
+
+# -- certificates ------------------------------------------------------------------------------------------
+
+
+def with_tls(directory: Path, files: TlsFiles, size: int = 1, **more: Any) -> list[Config]:
+    tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
+    return configs(directory, size, client_cert_auth=True, **tls, **more)
+
+
+def context_of(files: TlsFiles) -> ssl.SSLContext:
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.load_verify_locations(files.ca)
+    context.load_cert_chain(files.certificate, files.key)
+    return context
+
+
+@asynccontextmanager
+async def served(port: int, files: TlsFiles, request: bytes) -> AsyncIterator[asyncio.StreamReader]:
+    """A connection that stays open after its request was answered."""
+    reader, writer = await asyncio.open_connection(HOST, port, ssl=context_of(files))
+    try:
+        writer.write(request)
+        assert (await reader.readline()).startswith(b"HTTP/1.1 200")
+        yield reader
+    finally:
+        writer.transport.abort()
+
+
+async def replace(node: Node, directory: Path, chain: list[Minimal], cas: list[Minimal]) -> None:
+    certificates = secrets_of(node).certificates
+    assert certificates is not None
+    before = certificates.current
+    install(directory, chain, cas)
+    await until(lambda: certificates.current is not before)
+
+
+@pytest.mark.parametrize("reason", ["it expires", "its CA expires", "its CA is removed"])
+async def test_connections_end_with_their_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str
+) -> None:
+    short, long = (-DAY_S, DAY_S), (-DAY_S, 90 * DAY_S)
+    ca, users_ca = Minimal("ca"), Minimal("users ca", None, short if reason == "its CA expires" else long)
+    own = Minimal("node", ca)
+    user = install(tmp_path / "u", [Minimal("u", users_ca, short if reason == "it expires" else long)], [ca])
+    (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca, users_ca]), keep_alive_s=3600)
+    async with (
+        running(config) as node,
+        served(config.listen.port, user, READ) as idle,
+        served(config.listen.port, user, WATCH) as watch,
+    ):
+        with capture_logs() as lines:
+            await replace(node, tmp_path / "node", [Minimal("node", ca)], [Minimal("a ca"), users_ca, ca])
+        assert [line["event"] for line in lines if "Closed" in line["event"]] == [], "nothing was removed"
+        if reason == "its CA is removed":
+            await replace(node, tmp_path / "node", [own], [ca])
+        else:
+            later = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S)
+            monkeypatch.setattr("raftkv.transport.tls.reloading.time", later)
+        await idle.read()  # until it is closed
+        await watch.read()
+
+
+@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
+async def test_a_session_is_not_resumed_with_an_expired_certificate(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: ssl.TLSVersion
+) -> None:
+    ca = Minimal("ca")
+    context = context_of(install(tmp_path / "u", [Minimal("u", ca, (-DAY_S, DAY_S))], [ca]))
+    context.maximum_version = version
+    (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca)], [ca]))
+
+    def read(session: ssl.SSLSession | None) -> tuple[bytes, ssl.SSLSession | None]:
+        with (
+            socket.create_connection((HOST, config.listen.port), DEADLINE_S) as plain,
+            context.wrap_socket(plain, server_hostname=HOST, session=session) as connection,
+        ):
+            connection.sendall(READ)
+            return connection.recv(12), connection.session
+
+    async with running(config):
+        answer, session = await asyncio.to_thread(read, None)
+        assert answer == b"HTTP/1.1 200"
+        assert session is not None
+        assert not session.has_ticket
+        later = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S)
+        monkeypatch.setattr("raftkv.transport.tls.verified.time", later)
+        with suppress(OSError):
+            assert (await asyncio.to_thread(read, session))[0] == b""
+
+
+@pytest.mark.deep
+async def test_a_cluster_gets_a_new_ca_and_drops_the_node_that_does_not(tmp_path: Path) -> None:
+    old_ca, new_ca = Minimal("old ca"), Minimal("new ca")
+    old, new = Minimal("node", old_ca), Minimal("node", new_ca)
+    shared, lost = (
+        install(tmp_path / "shared", [old], [old_ca]),
+        install(tmp_path / "lost", [old], [old_ca, new_ca]),
+    )
+    *members, last = with_tls(tmp_path, shared, 3)
+    last = dataclasses.replace(last, tls_cert=lost.certificate, tls_key=lost.key, tls_ca=lost.ca)
+    async with asyncio.timeout(2 * DEADLINE_S), AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(Node(each)) for each in (*members, last)]
+        client = await stack.enter_async_context(nodes[0].client(learn=False, timeout=DEADLINE_S))
+        await client.ready(timeout=DEADLINE_S)
+
+        def links(node: Node) -> list[bool]:
+            return [each["connected"] for each in node.status().get("links", {}).values()]
+
+        await until(lambda: all(links(node) == [True, True] for node in nodes))
+        for chain, cas in (([old], [old_ca, new_ca]), ([new], [old_ca, new_ca]), ([new], [new_ca])):
+            await replace(nodes[0], tmp_path / "shared", chain, cas)
+            await client.put("k", "v")
+        await until(lambda: links(nodes[2]) == [False, False])
+        await client.put("k", "v")
+
+
+async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Although its connection is never idle for long."""
+    monkeypatch.setattr("raftkv.client.http.exchanges._REJECTED_S", 0)
+    ca, new_ca = Minimal("ca"), Minimal("new ca")
+    own, user = Minimal("node", ca), install(tmp_path / "u", [Minimal("old", ca)], [ca])
+    (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca]))
+    tls = {"ca": user.ca, "cert": user.certificate, "key": user.key}
+    async with running(config) as node, AsyncClient(node.url, learn=False, **tls) as client:
+
+        async def names() -> list[str]:
+            await client.put("k", "v")
+            certificates = secrets_of(node).certificates
+            assert certificates is not None
+            newest = list(certificates.current.clients.connections._open)[-1:]
+            return [common_name(each.get_extra_info("peercert")) for each in newest]
+
+        assert await names() == ["old"]
+        for early in (Minimal("early", ca, (DAY_S, 2 * DAY_S)), Minimal("foreign", new_ca)):
+            install(tmp_path / "u", [early], [ca])
+            assert await names() == ["old"]
+        install(tmp_path / "u", [Minimal("new", ca)], [ca])
+        assert await names() == ["new"]
+
+
+async def test_a_node_shows_other_groups_only_a_certificate_that_it_has_loaded(tmp_path: Path) -> None:
+    ca = Minimal("ca")
+    (config,) = with_tls(tmp_path / "a", install(tmp_path / "first", [Minimal("node", ca)], [ca]))
+    (other,) = with_tls(tmp_path / "b", install(tmp_path / "second", [Minimal("node", ca)], [ca]))
+    async with (
+        Node(config) as home,
+        Node(other) as node,
+        home.client(learn=False, timeout=DEADLINE_S) as client,
+    ):
+        await client.ready(timeout=DEADLINE_S)
+        install(tmp_path / "first", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
+        await shard(node, client)
+
+
+@pytest.mark.slow
+async def test_a_node_waits_for_its_certificate_to_become_valid(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ca = Minimal("ca")
+    (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca, (2, DAY_S))], [ca]))
+    assert (await Secrets.load(config)).certificates is not None
+    install(tmp_path / "node", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
+    monkeypatch.setattr("raftkv.server.secrets._RETRY_S", 0)
+    with pytest.raises(StartError, match=r"not yet valid.*\. Check this machine's clock"):
+        await Secrets.load(config)

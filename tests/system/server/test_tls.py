@@ -1,0 +1,87 @@
+"""Whole nodes with TLS: a cluster is created, replicates and grows, while its certificates are replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+import pytest
+
+from raftkv import AsyncClient, Node, node_config
+from raftkv.cli.admin.certificates import TrialCa
+from raftkv.errors import StartError
+from raftkv.launcher import free_ports
+from tests.support.certificates import HOST, ca
+from tests.support.logs import capture_logs
+from tests.support.transport.nodes import until
+from tests.system.server.test_embedding import DEADLINE_S, configs
+
+CLIENTS = 2
+LOADED, REJECTED = "Loaded the new certificates", "Rejected a connection: TLS failed"
+
+
+@pytest.mark.deep
+async def test_a_cluster_whose_certificates_are_replaced_under_load(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.02)
+    authority = TrialCa(tmp_path / "tls")
+    files = authority.issue_node([HOST])
+    tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
+    written, is_over = 0, asyncio.Event()
+
+    async def write(node: Node, name: int) -> None:
+        """Each write needs a new connection."""
+        nonlocal written
+        while not is_over.is_set():
+            async with node.client(learn=False) as client:
+                await client.put(f"{name}/{written}", "v")
+            written += 1
+
+    async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
+        members = configs(tmp_path, 3, **tls)
+        nodes = [await stack.enter_async_context(Node(config)) for config in members]
+        assert all(node.url.startswith("https://") for node in nodes)
+        async with AsyncClient([node.url for node in nodes], ca=files.ca) as client:
+            await client.ready(timeout=DEADLINE_S)
+            writers = [asyncio.create_task(write(nodes[i % 3], i)) for i in range(CLIENTS)]
+            with capture_logs() as lines:
+                for round_ in range(1, 4):
+                    new = authority.issue_node(["new", HOST])
+                    shutil.copy(new.certificate, files.certificate)
+                    shutil.copy(new.key, files.key)
+                    before = written
+                    await until(lambda: written >= before + 10 and _count(lines, LOADED) >= 3 * round_)  # noqa: B023
+            assert not _count(lines, REJECTED)
+            ports = free_ports(2)
+            joining = node_config(
+                "n4",
+                tmp_path / "n4",
+                listen=f"{HOST}:{ports[0]}",
+                peer_listen=f"{HOST}:{ports[1]}",
+                cluster="",
+                join=(nodes[0].url,),
+                **tls,
+            )
+            async with Node(joining) as fourth:
+                await client.add_member("n4", f"{HOST}:{ports[1]}")
+                async with fourth.client(learn=False) as own:
+                    await own.ready(timeout=DEADLINE_S)
+                    assert await own.get("0/0") is not None
+            is_over.set()
+            await asyncio.gather(*writers)
+
+
+def _count(lines: Sequence[Mapping[str, object]], event: str) -> int:
+    return sum(line["event"] == event for line in lines)
+
+
+async def test_a_node_does_not_start_with_files_that_others_would_reject(tmp_path: Path) -> None:
+    user = ca().issue_user("bob")
+    (config,) = configs(tmp_path, 1, tls_cert=user.certificate, tls_key=user.key, tls_ca=user.ca)
+    with pytest.raises(StartError, match=r"tls\.crt can't be used") as error:
+        await Node(config).start()
+    assert error.value.exit_code == 78

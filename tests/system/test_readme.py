@@ -1,0 +1,73 @@
+"""Run the examples of the README and of the getting-started guide as written, with other ports."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.harness import Cluster, running
+
+ROOT = Path(__file__).parents[2]
+pytestmark = [
+    pytest.mark.cluster,
+    pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed"),
+]
+
+
+def examples(page: str, language: str) -> str:
+    text = (ROOT / page).read_text(encoding="utf-8")
+    return "".join(re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL))
+
+
+async def output_of(*command: str) -> str:
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
+    assert done.returncode == 0, (command, done.stderr)
+    return done.stdout
+
+
+async def follow(page: str, cluster: Cluster) -> list[str]:
+    """The outputs of the page's curl commands, and then of its Python program. Processes stand in for the
+    containers.
+    """
+    await cluster.leader()
+    urls = [f"http://127.0.0.1:{node.port}" for node in cluster.nodes]
+    outputs = []
+    for line in examples(page, "sh").splitlines():
+        if line.startswith("curl "):
+            command = re.sub(r"http://127.0.0.1:800([123])", lambda match: urls[int(match[1]) - 1], line)
+            outputs.append(await output_of("sh", "-c", command))
+        elif line == "docker compose kill n1":
+            cluster.nodes[0].kill()
+            await cluster.nodes[0].exit_code()
+    program = examples(page, "python").replace("Client()", f"Client({','.join(urls)!r})")
+    return [*outputs, await output_of(sys.executable, "-c", program)]
+
+
+async def test_the_readme(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        put, get, second_put, second_get, printed = await follow("README.md", cluster)
+        assert cluster.nodes[0].process.returncode is not None
+    assert json.loads(put) == {"key": "hello", "revision": 1, "version": 1, "created": True}
+    assert get == "world"
+    assert json.loads(second_put)["version"] == 2
+    assert second_get == "still here"
+    assert re.fullmatch(r"world \d+\n", printed)
+
+
+async def test_getting_started(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        put, get, page, conflict, members, printed = await follow("docs/guide/getting-started.md", cluster)
+    assert json.loads(put) == {"key": "hello", "revision": 1, "version": 1, "created": True}
+    assert get == "world"
+    assert [item["value"] for item in json.loads(page)["items"]] == ["world"]
+    assert conflict.startswith("HTTP/1.1 412")
+    assert '"mod_revision":1' in conflict
+    assert [member["node"] for member in json.loads(members)["members"]] == ["n1", "n2", "n3"]
+    assert re.fullmatch(r"world \d+\n", printed)

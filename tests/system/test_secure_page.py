@@ -1,0 +1,87 @@
+"""Follow docs/operations/secure-cluster.md on three hosts, which are network namespaces here."""
+
+from __future__ import annotations
+
+import os
+import re
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+import pytest
+
+from raftkv import Client
+from tools.nemesis.hosts import Host
+from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
+
+PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "secure-cluster.md").read_text(encoding="utf-8")
+DEADLINE_S = 60.0
+# Copies to the directory of the other host.
+SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${to#*:}"; }\n'
+pytestmark = pytest.mark.cluster
+
+
+@pytest.fixture
+def hosts(tmp_path: Path) -> Iterator[list[Host]]:
+    """Each has an empty directory named after its address."""
+    if why := why_no_namespaces():
+        pytest.skip(why)
+    hosts = [Host(f"h{number}", 8001, 9001, tmp_path) for number in (1, 2, 3)]
+    network = NamespaceNetwork(f"sp{os.getpid()}", hosts)
+    try:
+        network.create()
+        for host in hosts:
+            host.disk = tmp_path / host.ip
+            host.disk.mkdir()
+        yield hosts
+    finally:
+        network.remove()
+
+
+def start(host: Host, commands: str) -> subprocess.Popen[str]:
+    """Run them on ``host``, where raftkv is installed."""
+    path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
+    return subprocess.Popen(
+        [*host.command_prefix, "bash", "-c", commands],
+        cwd=host.disk,
+        env={**os.environ, "PATH": path},
+        stdout=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+    )
+
+
+def run(host: Host, commands: str) -> str:
+    output, _ = start(host, commands).communicate(timeout=DEADLINE_S)
+    return output
+
+
+@pytest.mark.deep
+def test_the_page_leads_to_a_secured_cluster(hosts: list[Host]) -> None:
+    text = re.sub(r"10\.0\.0\.([123])", lambda match: hosts[int(match[1]) - 1].ip, PAGE)
+    blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+    install, create, copy, names, serve, use = blocks
+    activate = install.splitlines()[1]
+    with ExitStack() as stack:
+        run(hosts[0], create)
+        run(hosts[0], SCP + copy)
+        for number, host in enumerate(hosts, 1):
+            own = names.replace("n1", f"n{number}").replace(hosts[0].ip, host.ip)
+            node = start(host, own + serve)
+            stack.callback(node.communicate)
+            stack.callback(_stop, node)
+        urls = [f"https://{host.ip}:8001" for host in hosts]
+        with Client(urls, ca=hosts[0].disk / "secrets" / "ca.crt") as client:
+            client.ready(timeout=DEADLINE_S)
+        output = run(hosts[0], "set -e\n" + use.replace(activate, ""))
+    roles = re.findall(r"^n[123] +(leader|follower) ", output, re.MULTILINE)
+    assert sorted(roles) == ["follower", "follower", "leader"], output
+    assert output.endswith("world"), output
+
+
+def _stop(process: subprocess.Popen[str]) -> None:
+    with suppress(ProcessLookupError):
+        os.killpg(process.pid, signal.SIGTERM)

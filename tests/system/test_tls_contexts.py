@@ -1,0 +1,70 @@
+"""The same CAs work on every Python, for nodes, peers, clients, the command line and imports."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import ssl
+from contextlib import AsyncExitStack
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+
+import raftkv
+from raftkv import Node
+from raftkv.cli import main
+from raftkv.client.http.tls import Tls, TlsSettings
+from raftkv.etcd.importing.source import Source
+from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.transport.tls.certificates import load
+from tests.support.certificates import Minimal, files_of, install, node_files
+from tests.system.server.test_embedding import DEADLINE_S, configs
+
+
+def test_no_context_has_the_defaults_of_this_python() -> None:
+    """They differ between versions, so the test below alone would only fail on some."""
+    contexts = load(files_of(node_files()))
+    of_clients = [Tls(TlsSettings(ca)).context() for ca in ("", str(node_files().ca))]
+    for context in (contexts.clients, contexts.peers, contexts.outgoing, *of_clients):
+        assert context.verify_flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
+        assert context.minimum_version == ssl.TLSVersion.TLSv1_2
+    creating = re.compile(r"create_default_context\(|SSLContext\(|ssl\.PROTOCOL_TLS")
+    files = Path(raftkv.__file__).parent.rglob("*.py")
+    assert [each.name for each in files if creating.search(each.read_text("utf-8"))] == ["tls_contexts.py"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_intermediate", [False, True])
+async def test_a_ca_without_key_usage(tmp_path: Path, is_intermediate: bool) -> None:
+    """If it is an intermediate one, its root isn't in any file."""
+    ca = Minimal("ca", Minimal("root ca") if is_intermediate else None)
+    own, user = (install(tmp_path / name, [Minimal(name, ca)], [ca]) for name in ("node", "alice"))
+    tls = {"tls_cert": own.certificate, "tls_key": own.key, "tls_ca": own.ca, "client_cert_auth": True}
+    settings = TlsSettings(str(user.ca), str(user.certificate), str(user.key))
+    async with AsyncExitStack() as stack:
+        first, second = [await stack.enter_async_context(Node(each)) for each in configs(tmp_path, 2, **tls)]
+        async with first.client() as client:
+            await client.ready(timeout=DEADLINE_S)
+        options = [
+            f"--{name}={path}" for name, path in zip(("ca", "cert", "cert-key"), settings, strict=True)
+        ]
+        put = ["put", "k", "v", f"--endpoints={second.url}", f"--timeout={DEADLINE_S}s", *options]
+        result = await asyncio.to_thread(CliRunner().invoke, main, put)
+        assert result.exit_code == 0, result.output
+        assert await asyncio.to_thread(Source([first.url], settings, "", "").revision) >= 1
+
+
+async def test_a_node_without_certificates_joins_by_the_same_rules(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Through a proxy with TLS, for example. It trusts the system's CAs: here an intermediate one."""
+    ca = Minimal("ca", Minimal("root ca"))
+    own = install(tmp_path / "node", [Minimal("node", ca)], [ca])
+    monkeypatch.setenv("SSL_CERT_FILE", str(own.ca))
+    (config,) = configs(tmp_path, 1, tls_cert=own.certificate, tls_key=own.key, tls_ca=own.ca)
+    async with Node(config) as node, node.client() as client:
+        await client.ready(timeout=DEADLINE_S)
+        async with http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
+            assert b'"members"' in await others.ask_cluster(node.url)

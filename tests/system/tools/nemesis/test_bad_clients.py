@@ -1,0 +1,49 @@
+"""Costly commands must be rejected. Slow relays limit the bandwidth."""
+
+from __future__ import annotations
+
+import math
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.playground.relays import Relay
+from tests.support.cluster.harness import Node
+from tests.system.tools.nemesis.test_http_client import respond, server
+from tools.nemesis.bad_clients import send_costly_commands
+from tools.nemesis.hosts import make_hosts
+
+TOO_COSTLY = {"code": "too_costly", "outcome": "not_applied"}
+
+
+async def send(status: int, body: dict[str, Any], directory: Path) -> None:
+    async with server(respond(status, body)) as connection:
+        await send_costly_commands(Node("n1", connection.port, 0, directory, host=connection.host), 0.01)
+
+
+async def test_a_costly_command_may_be_rejected(tmp_path: Path) -> None:
+    await send(413, TOO_COSTLY, tmp_path)
+    await send(503, {"outcome": "not_applied"}, tmp_path)
+
+
+@pytest.mark.parametrize(
+    ("status", "body"),
+    [(200, {"revision": 7}), (413, TOO_COSTLY | {"outcome": "unknown"}), (413, {"code": "too_large"})],
+)
+async def test_any_other_response_is_a_bug(status: int, body: dict[str, Any], tmp_path: Path) -> None:
+    with pytest.raises(AssertionError):
+        await send(status, body, tmp_path)
+
+
+def test_connections_share_the_bandwidth_of_a_relay(tmp_path: Path) -> None:
+    source, target = make_hosts(tmp_path, 2)
+    relay = Relay(source, target)
+    assert relay.transfer_s(1 << 20, target, now_s=5.0) == 0.0
+    relay.bytes_per_s = 1000.0
+    assert relay.transfer_s(500, target, now_s=5.0) == 0.5
+    assert relay.transfer_s(500, target, now_s=5.25) == 0.75
+    assert relay.transfer_s(500, source, now_s=5.25) == 0.5
+    assert relay.transfer_s(500, target, now_s=9.0) == 0.5
+    relay.bytes_per_s = math.inf
+    assert relay.transfer_s(500, target, now_s=10.0) == 0.0

@@ -1,0 +1,269 @@
+"""What clients record for every response of a node, and for missing ones."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+from aiohttp import web
+
+from raftkv.launcher import free_ports
+from raftkv.verify.history import (
+    Action,
+    Condition,
+    ConditionKind,
+    ConditionNotMet,
+    Delete,
+    Deleted,
+    Get,
+    Item,
+    List,
+    Listed,
+    Outcome,
+    Put,
+    Read,
+    Result,
+    Written,
+)
+from tests.support.cluster.connection import Connection
+from tools.nemesis.client import WorkloadClient, flatten
+from tools.nemesis.http_client import UNAVAILABLE, UnexpectedResponse, perform
+from tools.nemesis.request_log import Request, read_requests, to_json
+
+TIMEOUT_MS = 2_000
+ITEM = {"key": "a", "value": "v", "create_revision": 1, "mod_revision": 3, "version": 2, "content_type": None}
+REVISIONS = {
+    "Raftkv-Revision": "7",
+    "Raftkv-Create-Revision": "1",
+    "Raftkv-Mod-Revision": "3",
+    "Raftkv-Version": "2",
+}
+Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+
+
+@asynccontextmanager
+async def server(handler: Handler) -> AsyncIterator[Connection]:
+    """A server in place of a node. Yields a connection to it."""
+    (port,) = free_ports(1)
+    runner = web.ServerRunner(web.Server(handler))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", port).start()
+    connection = Connection("127.0.0.1", port)
+    try:
+        yield connection
+    finally:
+        connection.close()
+        await runner.cleanup()
+
+
+def respond(status: int, body: Any, headers: dict[str, str] | None = None) -> Handler:
+    async def handler(request: web.BaseRequest) -> web.Response:
+        raw = body if isinstance(body, bytes) else json.dumps(body).encode()
+        return web.Response(status=status, body=raw, headers=headers)
+
+    return handler
+
+
+@pytest.mark.parametrize(
+    ("action", "handler", "result"),
+    [
+        (Put(b"a", b"v"), respond(201, {"revision": 7, "version": 1, "created": True}), Written(7, 1)),
+        (Put(b"a", b"v"), respond(200, {"revision": 7, "version": 2, "created": False}), Written(7, 2)),
+        (Put(b"a", b"v"), respond(412, {"mod_revision": 3, "revision": 7}), ConditionNotMet(3, 7)),
+        (Delete(b"a"), respond(200, {"deleted": 1, "revision": 7}), Deleted(1, 7)),
+        (Delete(b"a"), respond(200, {"deleted": 0, "revision": 7}), Deleted(0, 7)),
+        (Delete(b"a"), respond(412, {"mod_revision": 0, "revision": 7}), ConditionNotMet(0, 7)),
+        (Get(b"a"), respond(200, b"v", REVISIONS), Read(Item(b"v", 1, 3, 2), 7)),
+        (Get(b"a", stale=True), respond(404, {"revision": 7}), Read(None, 7)),
+        (
+            List(),
+            respond(200, {"items": [ITEM], "cursor": "c", "revision": 7}),
+            Listed(((b"a", Item(b"v", 1, 3, 2)),), True, 7),
+        ),
+    ],
+)
+async def test_responses(action: Action, handler: Handler, result: Result) -> None:
+    async with server(handler) as connection:
+        operation = await perform(connection, "c", action, TIMEOUT_MS)
+    assert (operation.client, operation.action, operation.outcome) == ("c", action, Outcome.OK)
+    assert operation.result == result
+    assert operation.call <= operation.end < math.inf
+
+
+@pytest.mark.parametrize("status", UNAVAILABLE)
+@pytest.mark.parametrize(("result", "outcome"), [("not_applied", Outcome.FAIL), ("unknown", Outcome.UNKNOWN)])
+async def test_errors(status: int, result: str, outcome: Outcome) -> None:
+    async with server(respond(status, {"outcome": result})) as connection:
+        operation = await perform(connection, "c", Put(b"a", b"v"), TIMEOUT_MS)
+    assert (operation.outcome, operation.result) == (outcome, None)
+    assert math.isinf(operation.end) == (outcome is Outcome.UNKNOWN)
+
+
+@pytest.mark.parametrize(
+    ("action", "handler"),
+    [
+        (Put(b"a", b"v"), respond(500, {})),
+        (Put(b"a", b"v"), respond(400, {})),
+        (Put(b"a", b"v"), respond(404, {})),
+        (Put(b"a", b"v"), respond(201, {"revision": 7, "version": 2, "created": True})),
+        (Get(b"a"), respond(304, b"", REVISIONS)),
+    ],
+)
+async def test_unexpected_responses(action: Action, handler: Handler) -> None:
+    async with server(handler) as connection:
+        with pytest.raises(UnexpectedResponse):
+            await perform(connection, "c", action, TIMEOUT_MS)
+
+
+async def test_a_refused_connection_is_a_failure() -> None:
+    (port,) = free_ports(1)
+    operation = await perform(Connection("127.0.0.1", port), "c", Put(b"a", b"v"), TIMEOUT_MS)
+    assert operation.outcome is Outcome.FAIL
+
+
+async def test_after_a_broken_connection_the_outcome_is_unknown() -> None:
+    """The request isn't retried, even on a reused connection, where HTTP clients often do that."""
+    methods: list[str] = []
+
+    async def break_second(request: web.BaseRequest) -> web.Response:
+        methods.append(request.method)
+        if len(methods) == 2:
+            assert request.transport is not None
+            request.transport.abort()
+        return web.json_response({"deleted": 0, "revision": len(methods)})
+
+    async with server(break_second) as connection:
+        outcomes = [(await perform(connection, "c", Delete(b"a"), TIMEOUT_MS)).outcome for _ in range(3)]
+    assert outcomes == [Outcome.OK, Outcome.UNKNOWN, Outcome.OK]
+    assert len(methods) == 3
+
+
+async def test_after_a_timeout_the_outcome_is_unknown() -> None:
+    hanging = asyncio.Event()
+
+    async def hang(request: web.BaseRequest) -> web.Response:
+        await hanging.wait()
+        return web.Response()
+
+    async with server(hang) as connection:
+        operation = await perform(
+            connection, "c", Put(b"a", b"v"), -900
+        )  # 100 ms, with the client's extra time
+        assert (operation.outcome, operation.end) == (Outcome.UNKNOWN, math.inf)
+        hanging.set()
+
+
+@pytest.mark.parametrize(
+    ("condition", "header"),
+    [
+        (Condition(ConditionKind.EXISTS), ("If-Match", "*")),
+        (Condition(ConditionKind.ABSENT), ("If-None-Match", "*")),
+        (Condition(ConditionKind.REVISION_IN, (3, 4)), ("If-Match", '"3", "4"')),
+        (Condition(ConditionKind.REVISION_NOT_IN, (3,)), ("If-None-Match", '"3"')),
+    ],
+)
+async def test_condition_headers(condition: Condition, header: tuple[str, str]) -> None:
+    requests: list[web.BaseRequest] = []
+
+    async def record(request: web.BaseRequest) -> web.Response:
+        requests.append(request)
+        return web.json_response({"mod_revision": 1, "revision": 1}, status=412)
+
+    async with server(record) as connection:
+        await perform(connection, "c", Put(b"x/1", b"v", condition), TIMEOUT_MS)
+    assert requests[0].headers[header[0]] == header[1]
+    assert requests[0].rel_url.raw_path == "/v1/kv/x%2F1"
+
+
+async def test_stale_reads() -> None:
+    levels: list[str] = []
+
+    async def record(request: web.BaseRequest) -> web.Response:
+        levels.append(request.rel_url.query.get("consistency", ""))
+        return web.json_response({"revision": 1}, status=404)
+
+    async with server(record) as connection:
+        for stale in (True, False):
+            await perform(connection, "c", Get(b"a", stale=stale), TIMEOUT_MS)
+    assert levels == ["stale", ""]
+
+
+async def test_consistency_parameters() -> None:
+    """The connection counts how often it was opened."""
+    queries: list[str] = []
+
+    async def record(request: web.BaseRequest) -> web.Response:
+        queries.append(request.rel_url.query_string)
+        return web.json_response({"revision": 7}, status=404)
+
+    async with server(record) as connection:
+        for _ in range(2):
+            await perform(connection, "c", Get(b"a", stale=True), TIMEOUT_MS, {"max_staleness": "200ms"})
+        assert connection.opened == 1
+        connection.close()
+        await perform(connection, "c", Get(b"a"), TIMEOUT_MS, {"consistency": "lease"})
+        assert connection.opened == 2
+    assert queries[1] == f"consistency=stale&max_staleness=200ms&timeout={TIMEOUT_MS}ms"
+    assert queries[2] == f"consistency=lease&timeout={TIMEOUT_MS}ms"
+
+
+class LockClient(WorkloadClient):
+    errors = (409,)
+
+
+@pytest.mark.parametrize(
+    ("handler", "outcome", "status"),
+    [
+        (respond(201, {"lease": 7, "revision": 3}), Outcome.OK, 201),
+        (respond(409, {"code": "lock_held"}), Outcome.OK, 409),
+        (respond(503, {"outcome": "not_applied"}), Outcome.FAIL, 503),
+        (respond(504, {"outcome": "unknown"}), Outcome.UNKNOWN, 504),
+    ],
+)
+async def test_workload_clients_record_requests(handler: Handler, outcome: Outcome, status: int) -> None:
+    requests: list[Request] = []
+    async with server(handler) as connection:
+        client = LockClient("w.1", [f"{connection.host}:{connection.port}"], Random(1), requests.append)
+        request = await client.send("grant", "POST", "/v1/leases", {"ttl": "1s"}, params={"n": 1})
+        client.close()
+    assert requests == [request]
+    assert (request.outcome, request.status, request.ok) == (outcome, status, status == 201)
+    assert request.params == {"n": 1}
+    assert math.isfinite(request.end) == (outcome is not Outcome.UNKNOWN)
+    assert json.loads(to_json(request))["client"] == "w.1"
+
+
+@pytest.mark.parametrize("status", [404, 500])
+async def test_workload_clients_reject_unexpected_responses(status: int) -> None:
+    async with server(respond(status, {})) as connection:
+        client = LockClient("w.1", [f"{connection.host}:{connection.port}"], Random(1), lambda request: None)
+        with pytest.raises(UnexpectedResponse, match=str(status)):
+            await client.send("grant", "POST", "/v1/leases", {})
+        client.close()
+
+
+async def test_a_workload_client_without_a_server() -> None:
+    (port,) = free_ports(1)
+    requests: list[Request] = []
+    client = WorkloadClient("w.1", [f"127.0.0.1:{port}"], Random(1), requests.append)
+    request = await client.send("grant", "POST", "/v1/leases", {})
+    assert (request.outcome, request.ok, request.revision) == (Outcome.FAIL, False, None)
+
+
+def test_requests_are_written_and_read(tmp_path: Path) -> None:
+    unknown = Request("w.1", "txn", 1.5, math.inf, Outcome.UNKNOWN, params={"id": "w.1-1"})
+    done = Request("w.1", "txn", 1.5, 2.5, Outcome.OK, 200, {"id": "w.1-1"}, {"revision": 4})
+    (tmp_path / "requests").write_text(to_json(unknown) + to_json(done))
+    assert read_requests(tmp_path / "requests") == [unknown, done]
+
+
+def test_flatten_exception_groups() -> None:
+    one, other = UnexpectedResponse("a 400"), UnexpectedResponse("a 500")
+    assert list(flatten(ExceptionGroup("", [ExceptionGroup("", [one]), other]))) == [one, other]

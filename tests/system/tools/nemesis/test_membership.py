@@ -1,0 +1,180 @@
+"""Membership changes: requests are repeated and counted, and hosts are reused."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any, cast
+
+import aiohttp
+import pytest
+
+from tests.support.cluster.harness import Cluster, Node, Reply
+from tools.nemesis import membership as module
+from tools.nemesis.final_state import check_members
+from tools.nemesis.hosts import make_hosts
+from tools.nemesis.membership import Membership, voters
+from tools.nemesis.nemesis import select_nodes
+
+Result = Reply | Exception
+
+
+def reply(status: int, **body: Any) -> Reply:
+    return Reply(status, {}, b"", body)
+
+
+def listing(*names: str, role: str = "voter", joint: bool = False, committed: bool = True) -> Reply:
+    """The response for these members. The last one has ``role``."""
+    members = [{"id": name, "role": "voter"} for name in names[:-1]] + [{"id": names[-1], "role": role}]
+    return reply(200, members=members, joint=joint, committed=committed)
+
+
+class FakeCluster:
+    """Returns or raises ``results`` one after the other, and records the requests."""
+
+    def __init__(self, results: Sequence[Result], nodes: Sequence[Node] = ()) -> None:
+        self.nodes = list(nodes)
+        self.requests: list[tuple[str, str, str]] = []  # method, node, path
+        self.bodies: list[Any] = []
+        self._results = list(results)
+
+    async def request(self, method: str, node: Node, path: str, **arguments: Any) -> Reply:
+        self.requests.append((method, node.name, path.partition("?")[0]))
+        self.bodies.append(arguments.get("json"))
+        result = self._results.pop(0)
+        if isinstance(result, Exception):
+            raise result
+        return result
+
+    @property
+    def cluster(self) -> Cluster:
+        return cast(Cluster, self)
+
+
+@pytest.fixture
+def membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Membership:
+    """n1, n2 and n3, on four hosts."""
+    monkeypatch.setattr(module, "POLL_S", 0.0)
+    hosts = make_hosts(tmp_path, 4)
+    for host in hosts:
+        host.peer_address = f"relay:{host.name}"
+    membership = Membership(tmp_path, hosts, ("--segment-bytes", "4096"))
+    membership.create_cluster(3, ("raftkv",))
+    return membership
+
+
+def names(nodes: Sequence[Node]) -> list[str]:
+    return [node.name for node in nodes]
+
+
+def test_initial_and_new_nodes(membership: Membership) -> None:
+    n1, _, _ = membership.members
+    assert n1.cluster == "n1=relay:h1,n2=relay:h2,n3=relay:h3"
+    assert n1.options == ("--advertise-peer", "relay:h1", "--segment-bytes", "4096")
+    n4 = membership.new_node()
+    assert (n4.cluster, n4.join) == ("", ",".join(node.url for node in membership.members[:3]))
+    assert membership.host_of(n4).peer_address == "relay:h4"
+    with pytest.raises(StopIteration):
+        membership.new_node()
+
+
+def test_hosts_are_reused_and_ids_are_not(membership: Membership) -> None:
+    changes: list[list[str]] = []
+    membership.on_change = lambda: changes.append(names(membership.members))
+    _, n2, _ = membership.members
+    n2.data_dir.mkdir()
+    membership.new_node()
+    membership.discard(n2)
+    assert not n2.data_dir.exists()
+    n5 = membership.new_node()
+    assert membership.host_of(n5) is membership.host_of(n2)
+    assert n5.data_dir != n2.data_dir
+    assert changes == [["n1", "n2", "n3", "n4"], ["n1", "n3", "n4"], ["n1", "n3", "n4", "n5"]]
+    assert names(membership.all_nodes) == ["n1", "n2", "n3", "n4", "n5"]
+
+
+async def test_rejected_changes_are_repeated_and_counted(membership: Membership) -> None:
+    _, n2, _ = membership.members
+    results: list[Result] = [
+        reply(503, outcome="not_applied"),
+        aiohttp.ClientConnectionError(),
+        reply(409, outcome="not_applied"),
+        TimeoutError(),
+        reply(504, outcome="unknown"),
+        reply(200),
+        listing("n1", "n3"),
+    ]
+    fake = FakeCluster(results)
+    await membership.remove(fake.cluster, n2)
+    assert membership.responses == {"not_applied": 2, "no response": 2, "unknown": 1, "done": 1}
+    assert {(method, path) for method, _, path in fake.requests[:6]} == {("DELETE", "/v1/cluster/members/n2")}
+    assert {name for _, name, _ in fake.requests[:3]} == {"n1", "n2", "n3"}  # in turn
+
+
+@pytest.mark.parametrize("status", [400, 404, 500])
+async def test_unexpected_responses_fail(membership: Membership, status: int) -> None:
+    with pytest.raises(AssertionError, match=str(status)):
+        await membership.remove(
+            FakeCluster([reply(status, outcome="not_applied")]).cluster, membership.members[0]
+        )
+
+
+async def test_changes_have_a_deadline(membership: Membership, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "CHANGE_DEADLINE_S", 0.0)
+    rejections: list[Result] = [reply(503, outcome="not_applied")] * 1_000
+    with pytest.raises(AssertionError, match="DELETE"):
+        await membership.remove(FakeCluster(rejections).cluster, membership.members[0])
+
+
+async def test_a_replacement_is_complete_when_the_node_is_a_voter(membership: Membership) -> None:
+    dead = membership.members[0]
+    n4 = membership.new_node()
+    listings: list[Result] = [
+        listing("n1", "n2", "n3", "n4", role="learner"),
+        listing("n2", "n3", "n4", joint=True),
+        listing("n2", "n3", "n4", committed=False),
+        listing("n2", "n3", "n4", role="leader"),
+    ]
+    fake = FakeCluster([reply(200), *listings])
+    await membership.add(fake.cluster, n4, replaces=dead)
+    assert len(fake.requests) == 1 + len(listings)
+    assert fake.bodies[0] == {"id": "n4", "address": "relay:h4", "replaces": "n1"}
+
+
+@pytest.mark.parametrize(
+    ("result", "expected"),
+    [
+        (listing("n2", "n1"), ["n1", "n2"]),
+        (listing("n1", "n2", role="learner"), None),
+        (listing("n1", "n2", joint=True), None),
+        (listing("n1", "n2", committed=False), None),
+        (reply(503, outcome="not_applied"), None),
+        (aiohttp.ClientConnectionError(), None),
+    ],
+    ids=["voters", "learner", "joint", "not committed", "rejected", "no response"],
+)
+async def test_voters(membership: Membership, result: Result, expected: list[str] | None) -> None:
+    assert await voters(FakeCluster([result]).cluster, membership.members[0]) == expected
+
+
+async def test_all_nodes_must_agree_on_the_members(membership: Membership) -> None:
+    right, wrong = listing("n1", "n2", "n3"), listing("n1", "n2", "n4")
+    assert await check_members(FakeCluster([right] * 3, membership.members).cluster) == []
+    (violation,) = await check_members(FakeCluster([right, wrong, right], membership.members).cluster)
+    assert violation.startswith("n2 has the members ['n1', 'n2', 'n4']")
+
+
+@pytest.mark.parametrize(
+    ("ranks", "count", "expected"),
+    [
+        ((0, 2), None, ["n1", "n3"]),
+        ((1,), 3, ["n2", "n3", "n1"]),
+        ((0, 2), 3, ["n1", "n3", "n2"]),
+        ((4, 1), None, ["n2", "n3"]),  # fewer nodes than planned
+        ((3, 0), None, ["n1", "n2"]),
+    ],
+)
+def test_select_nodes(
+    membership: Membership, ranks: tuple[int, ...], count: int | None, expected: list[str]
+) -> None:
+    assert names(select_nodes(membership.members, ranks, count)) == expected

@@ -1,0 +1,126 @@
+"""Accepting connections: what the system is short of, and who has connected before the port closes."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import socket
+import ssl
+from collections.abc import Callable, Coroutine
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from raftkv.transport.acceptor import TcpAcceptor
+from tests.support.certificates import HOST, certificates
+
+DEADLINE_S = 60.0
+CLIENTS = 50
+
+
+class Echo(asyncio.Protocol):
+    transport: Any  # uvloop's are no subclasses of asyncio's
+
+    def connection_made(self, transport: Any) -> None:
+        self.transport = transport
+
+    def data_received(self, data: bytes) -> None:
+        self.transport.write(data)
+
+
+def _runners() -> list[Callable[[Coroutine[Any, Any, None]], None]]:
+    try:
+        import uvloop  # noqa: PLC0415 (the server uses it where there is one)
+    except ImportError:
+        return [asyncio.run]
+    return [asyncio.run, uvloop.run]
+
+
+@pytest.mark.parametrize("run", _runners(), ids=lambda run: str(run.__module__))
+def test_closing_serves_who_has_connected(run: Callable[[Coroutine[Any, Any, None]], None]) -> None:
+    """Connected by the kernel, its request sent, and not accepted by us: the loop had no turn in between."""
+
+    async def scene() -> None:
+        acceptor = TcpAcceptor(Echo)
+        await acceptor.open("127.0.0.1", 0)
+        at = "127.0.0.1", acceptor.port
+        clients = [socket.create_connection(at, DEADLINE_S) for _ in range(CLIENTS)]
+        for number, client in enumerate(clients):
+            client.sendall(b"request %02d" % number)
+        await acceptor.close()
+        with pytest.raises(ConnectionRefusedError):
+            socket.create_connection(at, DEADLINE_S)
+        for number, client in enumerate(clients):
+            client.settimeout(DEADLINE_S)
+            answer = await asyncio.to_thread(client.recv, 100)
+            assert answer == b"request %02d" % number
+            client.close()
+        await acceptor.close()  # again: nothing
+
+    run(scene())
+
+
+def test_a_taken_port_is_an_error() -> None:
+    async def scene() -> None:
+        with socket.socket() as taken:
+            taken.bind(("127.0.0.1", 0))
+            taken.listen()
+            with pytest.raises(OSError, match="in use"):
+                await TcpAcceptor(Echo).open("127.0.0.1", taken.getsockname()[1])
+
+    asyncio.run(scene())
+
+
+async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.MonkeyPatch) -> None:
+    """``accept`` fails, is tried again after a moment (not in a loop), and then serves who waited."""
+    accept, failed = socket.socket.accept, []
+
+    def failing(self: socket.socket) -> Any:
+        if len(failed) < 3:
+            failed.append(errno.EMFILE)
+            raise OSError(errno.EMFILE, "Too many open files")
+        return accept(self)
+
+    monkeypatch.setattr("raftkv.transport.acceptor._RETRY_S", 0.01)
+    monkeypatch.setattr(socket.socket, "accept", failing)
+    shortages: list[int] = []
+    acceptor = TcpAcceptor(Echo, on_shortage=lambda: shortages.append(len(failed)))
+    await acceptor.open("127.0.0.1", 0)
+    reader, writer = await asyncio.open_connection("127.0.0.1", acceptor.port)
+    writer.write(b"still there?")
+    async with asyncio.timeout(DEADLINE_S):
+        assert await reader.read(100) == b"still there?"
+    assert shortages == [1, 2, 3]
+    writer.close()
+    await acceptor.close()
+
+
+async def test_closing_waits_for_handshakes() -> None:
+    """A client that has connected is served, although the node is stopping."""
+    made: list[Echo] = []
+
+    def protocol() -> Echo:
+        made.append(Echo())
+        return made[0]
+
+    current = certificates().current
+    acceptor = TcpAcceptor(protocol, tls=lambda: current.clients)
+    await acceptor.open(HOST, 0)
+    reader, writer = await asyncio.open_connection(HOST, acceptor.port)
+    incoming, outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+    client = current.outgoing.wrap_bio(incoming, outgoing, server_hostname=HOST)
+    closing = None
+    while not made:
+        with suppress(ssl.SSLWantReadError):
+            client.do_handshake()
+        writer.write(outgoing.read())
+        if closing is None:
+            incoming.write(await reader.read(65_536))
+            closing = asyncio.create_task(acceptor.close())
+            await asyncio.sleep(0)
+            assert not closing.done()
+        await asyncio.sleep(0)
+    assert closing is not None
+    await closing
+    writer.close()

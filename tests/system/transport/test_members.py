@@ -1,0 +1,342 @@
+"""Peers that come and go, guests, names that lead elsewhere the next time, and nodes that have moved."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any
+
+import aiohttp
+import pytest
+
+from raftkv.consensus.types import NodeId, Run
+from raftkv.transport.hello import CloseCode
+from raftkv.transport.link import OutgoingLink
+from raftkv.transport.peers import MAX_GUESTS
+from raftkv.transport.wire.reports import encode_hello
+from tests.support.logs import capture_logs
+from tests.support.transport.nodes import (
+    DEADLINE_S,
+    NOWHERE,
+    Node,
+    close_of,
+    envelope,
+    free_port,
+    greeted,
+    hello,
+    raw_link,
+    running,
+    until,
+)
+
+N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
+
+
+def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -> Node:
+    """A node that says where it listens."""
+    port = free_port()
+    return Node(name, peers or {}, port=port, peer_address=f"127.0.0.1:{port}", **settings)
+
+
+def names(node: Node) -> list[str]:
+    return [view.node for view in node.network.views()]
+
+
+async def test_a_new_peer_is_linked_with_and_told_the_status() -> None:
+    one, two = Node("n1", {}), Node("n2", {})
+    async with running(one, two):
+        one.network.publish({"of": "n1"})
+        one.set_peers(two)
+        two.set_peers(one)
+        await until(lambda: one.connected() and two.connected())
+        assert (names(one), names(two)) == ([N2], [N1])
+        one.network.send([envelope("n1", "n2", 7)])
+        await until(lambda: two.rounds == [7])
+        await until(lambda: two.network.views()[0].status == {"of": "n1"})
+
+
+async def test_peers_may_be_set_before_the_start() -> None:
+    one, two = Node("n1", {}), listening("n2", {"n1": NOWHERE})
+    one.network.set_peers({N2: two.network._register.own.peer_address})
+    async with running(two), running(one):
+        await until(lambda: ("n2", "out", True) in one.changes)
+
+
+async def test_a_removed_peer_s_links_end_and_its_messages_are_dropped() -> None:
+    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE})
+    async with running(two), running(one):
+        one.set_peers(two)
+        await until(lambda: ("n2", "out", True) in one.changes and two.changes)
+        one.set_peers()
+        await until(lambda: ("n1", "in", False) in two.changes)
+        assert one.changes == [("n2", "out", True), ("n2", "out", False)]
+        assert (names(one), one.network.dropped_messages(), one.lost) == ([], {}, [])
+        one.network.send([envelope("n1", "n2", 1)])  # the core may still send to it
+        one.set_peers(two)
+        await until(lambda: one.changes[2:] == [("n2", "out", True)])
+
+
+async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
+    """Though it was just about to try again, or its hello has just been answered: all in one turn."""
+    mistakes: list[dict[str, Any]] = []
+    asyncio.get_running_loop().set_exception_handler(lambda loop, context: mistakes.append(context))
+    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE})
+    async with running(two), running(one):
+        one.network.set_peers({N2: NOWHERE})
+        link = one.network._links[N2]
+        await until(lambda: link._failures)
+        link.reconnect_now()
+        one.set_peers()
+        assert link._task is not None
+        await until(link._task.done)
+        assert mistakes == []
+        greet = OutgoingLink._greet
+
+        async def answered_too_late(self: OutgoingLink, *arguments: Any) -> Any:
+            found = await greet(self, *arguments)
+            asyncio.get_running_loop().call_soon(one.set_peers)
+            await asyncio.sleep(0)
+            return found
+
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(OutgoingLink, "_greet", answered_too_late)
+            one.set_peers(two)
+            link = one.network._links[N2]
+            assert link._task is not None
+            await until(link._task.done)
+        assert (one.changes, mistakes) == ([], [])
+        assert N2 not in one.network._register
+
+
+async def test_one_that_is_no_peer_any_more_is_answered_while_it_has_a_link() -> None:
+    """A leader that was removed leads until that is committed; its followers don't list it by then."""
+    one, two = Node("n1", {}), Node("n2", {})
+    async with running(one, two):
+        one.set_peers(two)
+        two.set_peers(one)
+        await until(lambda: one.connected() and two.connected())
+        one.set_peers()
+        assert names(one) == []
+        two.network.send([envelope("n2", "n1", 1)])
+        await until(lambda: one.rounds == [1])
+        one.network.send([envelope("n1", "n2", 2)])
+        await until(lambda: two.rounds == [2])
+        assert one.network.client_url(N2) == "http://n2:8001"
+        assert (one.lost, two.lost) == ([], [])
+        await two.network.close()
+        await until(lambda: ("n2", "out", False) in one.changes)
+        assert one.network.client_url(N2) is None
+        assert one.lost == [N2]
+
+
+async def test_a_stranger_of_our_cluster_is_heard_and_answered() -> None:
+    """A leader that this node's older list doesn't have yet (thesis 4.1)."""
+    one, two = listening("n1"), listening("n2")
+    async with running(one, two):
+        two.set_peers(one)
+        await until(two.connected)
+        two.network.send([envelope("n2", "n1", 1)])
+        await until(lambda: one.rounds == [1])
+        one.network.send([envelope("n1", "n2", 2)])
+        await until(lambda: two.rounds == [2])
+        assert names(one) == []
+        one.set_peers(two)
+        assert names(one) == [N2]
+        assert one.connected()
+        assert one.lost == []
+
+
+async def test_strangers_are_so_many_at_most_and_must_say_where_they_are() -> None:
+    one = Node("n1", {"n2": NOWHERE})
+    async with running(one):
+        async with raw_link(one) as socket:
+            await socket.send_bytes(encode_hello(hello("n99")))
+            assert (await close_of(socket))[0] == CloseCode.UNKNOWN_NODE
+        links = [raw_link(one) for _ in range(MAX_GUESTS + 1)]
+        sockets = [await link.__aenter__() for link in links]
+        for number, each in enumerate(sockets[:-1]):
+            await greeted(each, node=f"x{number}", peer_address=NOWHERE)
+        await until(lambda: len(one.network._links) == 1 + MAX_GUESTS)
+        await sockets[-1].send_bytes(encode_hello(hello("x99", peer_address=NOWHERE)))
+        assert (await close_of(sockets[-1]))[0] == CloseCode.UNKNOWN_NODE
+        async with raw_link(one) as peer:  # for a peer there is always room
+            await greeted(peer)
+        for link in links:
+            await link.__aexit__(None, None, None)
+        await until(lambda: len(one.network._links) == 1)
+
+
+async def test_a_peer_is_looked_for_where_its_name_leads_now(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A restarted container has another address under the same name."""
+    one, two = Node("n1", {}), listening("n2")
+    leads_to = ["127.0.0.2"]  # nobody listens there
+    asked = []
+
+    async def look_up(host: str, port: int, **_: Any) -> list[Any]:
+        asked.append(host)
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (leads_to[0], port))]
+
+    async with running(one, two):
+        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+        two.set_peers(one)
+        one.network.set_peers({N2: f"n2.example:{two.port}"})
+        await until(lambda: asked.count("n2.example") >= 2)
+        assert ("n2", "out", True) not in one.changes
+        leads_to[0] = "127.0.0.1"
+        await until(lambda: ("n2", "out", True) in one.changes)
+
+
+async def test_a_peer_whose_address_changed_is_found_there() -> None:
+    one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {})
+    async with running(one, two):
+        one.network.set_peers({N2: NOWHERE})
+        one.set_peers(two)
+        two.set_peers(one)
+        await until(lambda: one.connected() and two.connected())
+        assert one.network.views()[0].address == two.address
+        one.network.set_peers({N2: NOWHERE})
+        assert one.connected()  # a link that is up stays
+        assert one.network.views()[0].address == NOWHERE
+
+
+async def test_a_peer_that_has_moved_is_found_where_it_says() -> None:
+    """Both restarted elsewhere: n1 knows n2's old address only, n2 has been told n1's new one."""
+    one, two = Node("n1", {"n2": NOWHERE}), listening("n2", {"n1": NOWHERE}, hints={})
+    async with running(one, two):
+        two.network.set_peers({N1: one.address}, own_address=NOWHERE)
+        one.network.set_peers({N2: NOWHERE})
+        await until(lambda: one.connected() and two.connected())
+        assert one.network.views()[0].address == NOWHERE  # the list is the list until it is changed
+
+
+async def test_a_peer_that_has_not_moved_is_looked_for_where_the_list_has_it() -> None:
+    """The list is each node's own view: a relay may stand in between."""
+    one, two = Node("n1", {"n2": NOWHERE}), listening("n2", {"n1": NOWHERE})
+    async with running(one, two):
+        one.network.set_peers({N2: NOWHERE})
+        two.network.set_peers({N1: one.address}, own_address=two.address)
+        await until(lambda: ("n2", "in", True) in one.changes)
+        assert one.network._register.addresses(N2) == (NOWHERE,)
+
+
+async def test_it_looks_first_where_it_was_told_to() -> None:
+    two = listening("n2", {"n1": NOWHERE})
+    one = Node("n1", {"n2": NOWHERE}, hints={"n2": two.network._register.own.peer_address})
+    async with running(two), running(one):
+        await until(lambda: ("n2", "out", True) in one.changes)
+
+
+def test_no_node_is_its_own_peer() -> None:
+    one = Node("n1", {})
+    with pytest.raises(ValueError, match="its own peer"):
+        one.network.set_peers({N1: NOWHERE})
+
+
+# -- whose data directory it is ----------------------------------------------------------------------------
+
+DISK = {"directory": "d1", "incarnation": 7, "runs": {6: "f", 7: "g"}}
+REGISTERED = Run("d1", 7, "g")
+
+
+async def says(node: Node, **fields: Any) -> CloseCode | None:
+    """What a hello of n2's gets: None, or the code that it is rejected with."""
+    async with raw_link(node) as socket:
+        await socket.send_bytes(encode_hello(hello(**fields)))
+        async with asyncio.timeout(DEADLINE_S):
+            answer = await socket.receive()
+        return CloseCode(answer.data) if answer.type is aiohttp.WSMsgType.CLOSE else None
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_rejected"),
+    [
+        (DISK, False),
+        ({**DISK, "incarnation": 8, "runs": {7: "g", 8: "h"}}, False),
+        ({**DISK, "directory": "d2"}, True),
+        ({**DISK, "incarnation": 6, "runs": {6: "f"}}, True),
+        ({**DISK, "runs": {6: "f", 7: "x"}}, True),
+        ({**DISK, "incarnation": 8, "runs": {7: "x", 8: "h"}}, True),
+    ],
+)
+async def test_only_the_registered_data_directory_is_let_in(
+    fields: dict[str, Any], is_rejected: bool
+) -> None:
+    """Also where the process that knew it has ended: it is in the log."""
+    one = Node("n1", {"n2": NOWHERE})
+    one.network.set_peers({N2: NOWHERE}, runs={N2: REGISTERED})
+    async with running(one):
+        assert await says(one, **fields) == (CloseCode.WRONG_DATA if is_rejected else None)
+
+
+async def test_a_later_start_is_known_from_its_link_before_it_is_registered() -> None:
+    one = Node("n1", {"n2": NOWHERE})
+    one.network.set_peers({N2: NOWHERE}, runs={N2: Run("d1", 5, "e")})
+    async with running(one):
+        assert await says(one, **DISK) is None
+        await until(lambda: one.lost == [N2])
+        assert await says(one, directory="d1", incarnation=6, runs={6: "f"}) is CloseCode.WRONG_DATA
+        assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is CloseCode.WRONG_DATA
+        # The log says that the other of two copies is the member.
+        one.network.set_peers({N2: NOWHERE}, runs={N2: Run("d1", 7, "other")})
+        assert await says(one, **{**DISK, "runs": {6: "f", 7: "other"}}) is None
+
+
+async def test_a_copy_that_was_started_beside_the_member_does_not_take_its_place() -> None:
+    """A copy that was taken while the member ran counts one start more, and may be gone again soon."""
+    one = Node("n1", {"n2": NOWHERE})
+    one.network.set_peers({N2: NOWHERE}, runs={N2: REGISTERED})
+    copy = {"directory": "d1", "incarnation": 8, "runs": {7: "g", 8: "copy"}}
+    async with running(one):
+        assert await says(one, **DISK) is None
+        assert await says(one, **copy) is None, "as after a restart"
+        await until(lambda: one.network._register.known(N2).heard == Run("d1", 8, "copy"))
+        assert await says(one, **DISK) is None, "it lives"
+        await until(lambda: one.network._register.known(N2).heard == REGISTERED)
+        assert await says(one, **copy) is CloseCode.WRONG_DATA
+        again = {"directory": "d1", "incarnation": 9, "runs": {7: "g", 8: "copy", 9: "i"}}
+        assert await says(one, **again) is CloseCode.WRONG_DATA
+        assert await says(one, directory="d1", incarnation=8, runs={7: "g", 8: "h"}) is None
+        one.network.set_peers({N2: NOWHERE}, runs={N2: Run("d1", 8, "copy")})
+        assert await says(one, **copy) is None, "the log decides"
+
+
+async def test_one_whose_log_lacks_what_it_acknowledged_is_rejected() -> None:
+    """A copy that was taken while the node ran has all of its starts."""
+    one = Node("n1", {"n2": NOWHERE})
+    async with running(one):
+        assert await says(one, **DISK, last_index=120) is None
+        await until(lambda: one.lost == [N2])
+        one.acknowledged = 110
+        later = {"directory": "d1", "incarnation": 8, "runs": {7: "g", 8: "h"}}
+        assert await says(one, **later, last_index=109) is CloseCode.WRONG_DATA
+        assert await says(one, **later, last_index=110) is None
+
+
+async def test_a_link_from_a_copy_ends_when_the_log_says_so() -> None:
+    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE}, directory="d1", incarnation=7, runs={7: "x"})
+    async with running(two), running(one):
+        one.set_peers(two)
+        two.set_peers(one)
+        await until(lambda: one.connected() and two.connected())
+        one.network.set_peers({N2: two.address}, runs={N2: REGISTERED})
+        await until(lambda: N1 in two.network.rejections())
+        code, reason = two.network.rejections()[N1]
+        assert code is CloseCode.WRONG_DATA
+        assert "started from a copy" in reason
+        one.network.set_peers({N2: two.address}, runs={N2: Run("d1", 7, "x")})
+        await until(lambda: not two.network.rejections())
+
+
+async def test_links_that_a_peer_begins_and_rejects_are_not_logged_each_time() -> None:
+    """A rejected node goes on for days, and its peers try again every second."""
+    one, two = Node("n1", {}), Node("n2", {"n1": NOWHERE}, directory="d1", incarnation=7, runs={7: "x"})
+    async with running(two), running(one):
+        one.network.set_peers({N2: two.address}, runs={N2: REGISTERED})
+        two.set_peers(one)
+        await until(lambda: N1 in two.network.rejections())
+        told = len(two.changes)
+        with capture_logs() as lines:
+            await until(lambda: len(two.changes) >= told + 10)
+        assert [
+            line for line in lines if line.get("peer") == "n1" and line["event"].startswith("Peer ")
+        ] == []

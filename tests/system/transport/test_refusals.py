@@ -1,0 +1,364 @@
+"""Who is let in, and what happens to garbage: the peer port serves on, whatever arrives."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import aiohttp
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.consensus.types import NodeId
+from raftkv.transport.hello import LINK_PATH, CloseCode, check_hello
+from raftkv.transport.limits import LinkLimits
+from raftkv.transport.wire.codec import encode_envelopes
+from raftkv.transport.wire.frames import WireError
+from raftkv.transport.wire.reports import encode_hello, encode_status
+from tests.support.logs import capture_logs
+from tests.support.scale import examples
+from tests.support.transport.nodes import (
+    DEADLINE_S,
+    NOWHERE,
+    QUICK,
+    Node,
+    close_of,
+    envelope,
+    greeted,
+    hello,
+    identity,
+    raw_link,
+    running,
+    until,
+)
+
+REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
+    (
+        {"version": 7, "max_version": 8},
+        CloseCode.VERSION,
+        "n1 supports protocol 6, n2 7-8: upgrade n1, one release at a time",
+    ),
+    ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
+    (
+        {"node": "n1"},
+        CloseCode.OWN_ID,
+        "n1 is this node's own id: two nodes have it, or it connected to itself",
+    ),
+    ({"receiver": "n3"}, CloseCode.WRONG_NODE, "this is n1, not n3"),
+    ({"node": "n9"}, CloseCode.UNKNOWN_NODE, "n1 doesn't accept n9"),
+]
+
+
+@pytest.mark.parametrize(
+    ("fields", "code", "reason"), REFUSALS, ids=lambda value: getattr(value, "name", None)
+)
+async def test_refused_hello(fields: dict[str, Any], code: CloseCode, reason: str) -> None:
+    one = Node("n1", {"n2": NOWHERE})
+    with capture_logs() as lines:
+        async with running(one), raw_link(one) as socket:
+            await socket.send_bytes(encode_hello(hello(**fields)))
+            assert await close_of(socket) == (code, reason)
+    refused = [line for line in lines if line["event"] == "Rejected connection"]
+    assert [(line["code"], line["reason"]) for line in refused] == [(code, reason)]
+    assert one.changes == []
+    assert one.lost == []
+
+
+async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
+    """With the bytes that version 4 sent, whose messages had another format."""
+    older = (
+        b"\x92\x00\x8d\xa7version\x04\xa7cluster\xa2c1\xa4node\xa2n2\xa8receiver\xa2n1\xabincarnation\x07"
+        b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x04\xacpeer_address\xa6a:9001"
+        b"\xa5moved\xc2\xa9directory\xa2d1\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
+    )
+    reason = "n1 supports protocol 6, n2 4: upgrade n2, one release at a time"
+    one = Node("n1", {"n2": NOWHERE})
+    with capture_logs() as lines:
+        async with running(one), raw_link(one) as socket:
+            await socket.send_bytes(older)
+            assert await close_of(socket) == (CloseCode.VERSION, reason)
+    assert [line["reason"] for line in lines if line["event"] == "Rejected connection"] == [reason]
+
+
+def test_a_sound_hello_is_welcome() -> None:
+    assert check_hello(hello(), identity("n1"), (NodeId("n2"),)) is None
+
+
+def test_a_long_reason_fits_in_a_close_frame() -> None:
+    no = check_hello(hello(cluster_id="x" * 64), identity("n1" * 32, cluster="c" * 64), (NodeId("n2"),))
+    assert no is not None
+    assert len(no.message) == 123
+
+
+@pytest.mark.parametrize(
+    ("settings", "reason"),
+    [
+        ({"cluster": "c2"}, "n2 belongs to cluster c2, not c1"),
+        ({"peers": {"n3": NOWHERE}}, "n2 doesn't accept n1"),
+        ({"name": "n3"}, "this is n3, not n2"),
+    ],
+    ids=["wrong cluster", "unknown node", "another node's address"],
+)
+async def test_the_refused_side_says_why_once(settings: dict[str, Any], reason: str) -> None:
+    one = Node("n1", {"n2": NOWHERE})
+    other = Node(**{"name": "n2", "peers": {"n1": NOWHERE}, **settings})
+    with capture_logs() as lines:
+        async with running(one, other):
+            one.move_peer(NodeId("n2"), other.address)
+            attempts = count_attempts(one)
+            await until(lambda: len(attempts) >= 5)
+            assert [view.rejected for view in one.network.views()] == [reason]
+    refused = [
+        line for line in lines if line["event"] == "Rejected by peer, retrying" and line["peer"] == "n2"
+    ]
+    assert [(line["reason"], line["log_level"]) for line in refused] == [(reason, "error")]
+    warned = [line for line in lines if line["event"] == "Rejected connection" and line["reason"] == reason]
+    assert len(warned) == 1
+    assert one.lost == []
+
+
+async def test_a_node_that_calls_itself() -> None:
+    one = Node("n1", {"n2": NOWHERE})
+    with capture_logs() as lines:
+        async with running(one):
+            one.move_peer(NodeId("n2"), one.address)
+            attempts = count_attempts(one)
+            await until(lambda: len(attempts) >= 3)
+    assert [line["code"] for line in lines if line["event"] == "Rejected by peer, retrying"] == [
+        CloseCode.OWN_ID
+    ]
+    assert one.changes == []
+
+
+def count_attempts(node: Node) -> list[float]:
+    attempts: list[float] = []
+    link = node.network._links[NodeId("n2")]
+    next_s = link._backoff.next_s
+
+    def counted() -> float:
+        attempts.append(next_s())
+        return attempts[-1] / 100
+
+    link._backoff.next_s = counted  # type: ignore[method-assign]
+    return attempts
+
+
+@pytest.mark.parametrize(
+    ("answer", "says"),
+    [
+        (encode_hello(hello("n3")), "n1 doesn't accept n3"),
+        (encode_hello(hello(cluster_id="c2")), "n1 belongs to cluster c1, not c2"),
+        (b"garbage", "invalid hello"),
+        (encode_status({}), "invalid hello"),
+        ("text", "the peer sent a text frame"),
+        (None, "closed by the peer"),
+    ],
+    ids=["another node", "another cluster", "garbage", "status", "text", "close"],
+)
+async def test_the_connector_checks_the_answer(answer: bytes | str | None, says: str) -> None:
+    """The other side may be anything that speaks WebSocket."""
+
+    async def impostor(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:
+        socket = aiohttp.web.WebSocketResponse()
+        await socket.prepare(request)
+        await socket.receive()
+        if isinstance(answer, bytes):
+            await socket.send_bytes(answer)
+        elif isinstance(answer, str):
+            await socket.send_str(answer)
+        else:
+            await socket.close(code=1000, message=b"closed by the peer")
+        await socket.receive()
+        return socket
+
+    server = aiohttp.web.ServerRunner(aiohttp.web.Server(impostor))
+    await server.setup()
+    await aiohttp.web.TCPSite(server, "127.0.0.1", 0).start()
+    one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"})
+    with capture_logs() as lines:
+        async with running(one):
+            await until(lambda: any(says in line.get("reason", "") for line in lines))
+    await server.cleanup()
+    assert one.changes == []
+    assert one.lost == []
+
+
+BAD_FRAMES = {
+    "garbage": (b"\xc1garbage", CloseCode.MALFORMED),
+    "empty": (b"", CloseCode.MALFORMED),
+    "second hello": (encode_hello(hello()), CloseCode.MALFORMED),
+    "malformed envelope": (msgpack.packb([1, [[0, "n2", "n1", -1, [8, 1]]]]), CloseCode.MALFORMED),
+    "malformed status": (msgpack.packb([2, 5]), CloseCode.MALFORMED),
+    "foreign sender": (encode_envelopes([envelope("n3", "n1")]), CloseCode.FOREIGN_ENVELOPE),
+    "foreign receiver": (encode_envelopes([envelope("n2", "n3")]), CloseCode.FOREIGN_ENVELOPE),
+    "one foreign of two": (
+        encode_envelopes([envelope("n2", "n1"), envelope("n3", "n1")]),
+        CloseCode.FOREIGN_ENVELOPE,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", BAD_FRAMES)
+async def test_a_bad_frame_closes_the_link_with_one_line(name: str) -> None:
+    frame, code = BAD_FRAMES[name]
+    one = Node("n1", {"n2": NOWHERE})
+    with capture_logs() as lines:
+        async with running(one), raw_link(one) as socket:
+            await greeted(socket)
+            await socket.send_bytes(frame)
+            assert (await close_of(socket))[0] == code
+            await until(lambda: one.lost == ["n2"])
+            assert one.frames == []
+            downs = [line for line in lines if line["event"] == "Peer disconnected"]
+            assert len(downs) == 1
+            assert "\n" not in downs[0]["reason"]
+            async with raw_link(one) as again:
+                await greeted(again)
+
+
+async def test_a_text_frame_closes_the_link() -> None:
+    one = Node("n1", {"n2": NOWHERE})
+    async with running(one), raw_link(one) as socket:
+        await greeted(socket)
+        await socket.send_str("hello?")
+        await close_of(socket)
+        assert one.lost == ["n2"]
+
+
+async def test_a_frame_over_the_limit_closes_the_link() -> None:
+    limits = LinkLimits(target_frame_bytes=1000, max_frame_bytes=1000)
+    one = Node("n1", {"n2": NOWHERE}, limits=limits)
+    async with running(one), raw_link(one) as socket:
+        await greeted(socket)
+        await socket.send_bytes(b"x" * 1100)
+        code, _ = await close_of(socket)
+        assert code == aiohttp.WSCloseCode.MESSAGE_TOO_BIG
+
+
+async def test_no_hello_in_time() -> None:
+    one = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=50))
+    async with running(one), raw_link(one) as socket:
+        assert (await close_of(socket))[0] == CloseCode.NO_HELLO
+
+
+async def test_pings_are_no_hello() -> None:
+    one = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=50))
+    async with running(one), raw_link(one) as socket:
+        closed = asyncio.create_task(close_of(socket))
+        async with asyncio.timeout(DEADLINE_S):
+            while not closed.done():
+                await socket.ping()
+                await asyncio.sleep(0)
+        assert closed.result()[0] == CloseCode.NO_HELLO
+
+
+@pytest.mark.parametrize("first", [b"\x00\x01garbage", encode_status({}), encode_envelopes([])])
+async def test_something_else_than_a_hello(first: bytes) -> None:
+    one = Node("n1", {"n2": NOWHERE})
+    async with running(one), raw_link(one) as socket:
+        await socket.send_bytes(first)
+        assert (await close_of(socket))[0] == CloseCode.MALFORMED
+
+
+async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
+    """Send ``data`` to the peer port as it is, and read the head of the answer, or what there is of it."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    try:
+        writer.write(data)
+        if eof:
+            writer.write_eof()
+        async with asyncio.timeout(DEADLINE_S):
+            return await reader.readuntil(b"\r\n\r\n")
+    except asyncio.IncompleteReadError as exc:
+        return exc.partial
+    except ConnectionResetError:
+        return b""
+    finally:
+        writer.close()
+
+
+UPGRADE = (
+    f"GET {LINK_PATH} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n\r\n"
+).encode()
+HOST = "Host: x\r\n\r\n"
+GARBAGE = {
+    "random bytes": (bytes(range(256)) * 4, b"HTTP/1.0 400"),
+    "tls hello": (b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03" + b"\x8f" * 300, b"HTTP/1.0 400"),
+    "plain get": (f"GET {LINK_PATH} HTTP/1.1\r\n{HOST}".encode(), b"HTTP/1.1 400"),
+    "wrong path": (f"GET /v1/kv/a HTTP/1.1\r\n{HOST}".encode(), b"HTTP/1.1 404"),
+    "wrong method": (f"PUT {LINK_PATH} HTTP/1.1\r\n{HOST}".encode(), b"HTTP/1.1 405"),
+    "truncated upgrade": (UPGRADE[:60], b""),
+    "nothing": (b"", b""),
+    "bad websocket key": (
+        UPGRADE.replace(b"AAAA==", b"!"),
+        b"HTTP/1.1 400",
+    ),
+    "broken frame after the upgrade": (UPGRADE + b"\xff" * 100, b"HTTP/1.1 101"),
+    "truncated frame after the upgrade": (UPGRADE + b"\x82\xfe\x01", b""),
+}
+
+
+@pytest.mark.parametrize("name", GARBAGE)
+async def test_garbage_on_the_peer_port(name: str, caplog: pytest.LogCaptureFixture) -> None:
+    data, expected = GARBAGE[name]
+    one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {"n1": NOWHERE})
+    with capture_logs() as lines:
+        async with running(one, two):
+            await until(lambda: one.connected() and two.connected())
+            one.lost.clear()  # on a busy machine, the first attempt to connect may have been given up
+            answer = await talk(one, data, eof=not expected)
+            assert answer.startswith(expected), answer
+            two.network.send([envelope("n2", "n1", 1)])
+            await until(lambda: one.rounds == [1])
+            assert one.lost == []
+            about_garbage = [line for line in lines if not line["event"].startswith("Peer ")]
+            about_garbage = [
+                line for line in about_garbage if "Connection to peer failed" not in line["event"]
+            ]
+            assert len(about_garbage) <= 1
+    assert all("exc_info" not in line for line in lines)
+    assert [record for record in caplog.records if record.name.startswith("aiohttp")] == []
+
+
+@examples(15)
+@given(st.lists(st.binary(max_size=300), min_size=1, max_size=10), st.booleans())
+def test_random_bytes_never_stop_the_node(pieces: list[bytes], upgraded: bool) -> None:
+    async def scenario() -> None:
+        # NB: a short time to connect in would also end the sound link below on a busy machine.
+        one = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=20_000, close_timeout_ms=20))
+        async with running(one):
+            for piece in pieces:
+                await talk(one, (UPGRADE if upgraded else b"") + piece, eof=not upgraded)
+            async with raw_link(one) as socket:
+                await greeted(socket)
+                await socket.send_bytes(encode_envelopes([envelope("n2", "n1", 5)]))
+                await until(lambda: one.rounds == [5])
+
+    asyncio.run(scenario())
+
+
+async def test_an_identity_that_could_not_be_sent_is_refused_at_once() -> None:
+    with pytest.raises(WireError, match=r"invalid hello: .*\.node"):
+        Node("n 1", {})
+    with pytest.raises(WireError, match=r"invalid hello: .*\.incarnation"):
+        Node("n1", {}, incarnation=2**63)
+
+
+@pytest.mark.parametrize(
+    "limits",
+    [
+        {"max_queue_bytes": 0},
+        {"target_frame_bytes": 2 << 20, "max_frame_bytes": 1 << 20},
+        {"max_frame_bytes": 128 << 20, "max_queue_bytes": 256 << 20},
+        {"max_queue_bytes": 1 << 20},
+        {"backoff_min_ms": 2_000},
+    ],
+)
+def test_limits_that_make_no_sense(limits: dict[str, int]) -> None:
+    with pytest.raises(ValueError, match=r"must|required|exceeds"):
+        LinkLimits(**limits)
+    assert LinkLimits()
+    assert QUICK

@@ -1,0 +1,293 @@
+"""Snapshots between peers on loopback: taken, refused, broken off; and strangers at the port."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import aiohttp
+import pytest
+
+from raftkv.consensus.types import GroupId, Index, NodeId, SnapshotMeta, Term
+from raftkv.transport.events import PeerEvents
+from raftkv.transport.network import PeerNetwork
+from raftkv.transport.snapshot_transfer import (
+    SNAPSHOT_PATH,
+    IncomingSnapshot,
+    SnapshotNotAccepted,
+    SnapshotRejected,
+)
+from raftkv.transport.wire.reports import Hello
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamEncoder
+from tests.support.transport.nodes import DEADLINE_S, hello, identity, moved, until
+from tests.support.virtual_time import in_connected_time
+
+N1, N2 = NodeId("n1"), NodeId("n2")
+OFFER = SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")
+CHUNKS = [b"one", b"two" * 50_000, b"three"]
+
+
+@dataclass
+class Receiver:
+    """n1's side: takes what comes, or does what the test says."""
+
+    refuses: SnapshotRejected | None = None
+    refuses_chunk: SnapshotRejected | None = None
+    needs: bool = True
+    hangs: bool = False  # at the end
+    offers: list[tuple[NodeId, SnapshotOffer]] = field(default_factory=list)
+    chunks: list[bytes] = field(default_factory=list)
+    ends: list[str] = field(default_factory=list)
+
+    def offered(self, sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
+        self.offers.append((sender, offer))
+        if self.refuses is not None:
+            raise self.refuses
+        return self if self.needs else None
+
+    async def chunk(self, chunk: bytes) -> None:
+        if self.refuses_chunk is not None:
+            raise self.refuses_chunk
+        self.chunks.append(chunk)
+
+    async def finish(self) -> None:
+        if self.hangs:
+            await asyncio.Event().wait()
+        self.ends.append("finished")
+
+    def abort(self) -> None:
+        self.ends.append("given up")
+
+
+@asynccontextmanager
+async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tuple[PeerNetwork, str]]:
+    """n2's network, and n1's address, whose snapshots go to ``receiving``. NB: n2 is never started: no
+    link.
+    """
+    receiver = PeerNetwork(
+        identity("n1"),
+        PeerEvents(lambda _: None, lambda _: None, receiving.offered),
+        listen=("127.0.0.1", 0),
+    )
+    receiver.set_peers({N2: "127.0.0.1:1"})
+    await receiver.start()
+    host, port = receiver.listening
+    address = f"{host}:{port}"
+    sender = PeerNetwork(
+        identity("n2", cluster=cluster),
+        PeerEvents(lambda _: None, lambda _: None),
+        listen=("127.0.0.1", 0),
+    )
+    sender.set_peers({N1: address})
+    try:
+        yield sender, address
+    finally:
+        await sender.close()
+        await receiver.close()
+
+
+async def given(chunks: Sequence[bytes] = CHUNKS) -> AsyncIterator[Sequence[bytes]]:
+    for chunk in chunks:
+        yield [chunk]
+
+
+async def endless() -> AsyncIterator[Sequence[bytes]]:
+    while True:
+        yield [bytes(10_000)]
+        await asyncio.sleep(0)
+
+
+async def test_a_snapshot_arrives_as_it_was_sent() -> None:
+    receiving = Receiver()
+    async with pair(receiving) as (sender, _):
+        assert await sender.send_snapshot(N1, OFFER, given()) == "taken"
+    assert receiving.offers == [(N2, OFFER)]
+    assert receiving.chunks == CHUNKS
+    assert receiving.ends[0] == "finished"
+
+
+async def test_one_that_is_not_needed_is_sent_no_further() -> None:
+    receiving = Receiver(needs=False)
+    async with pair(receiving) as (sender, _):
+        assert await sender.send_snapshot(N1, OFFER, endless()) == "not needed"
+
+
+@pytest.mark.parametrize("when", ["at the offer", "at a chunk"])
+async def test_a_refusal_is_heard_before_all_is_sent(when: str) -> None:
+    no = SnapshotRejected(409, "term 7 is over")
+    receiving = Receiver(refuses=no) if when == "at the offer" else Receiver(refuses_chunk=no)
+    async with pair(receiving) as (sender, _):
+        with pytest.raises(SnapshotNotAccepted, match=r"rejected by n1 \(409\): term 7 is over"):
+            await sender.send_snapshot(N1, OFFER, endless())
+    assert receiving.ends == ([] if when == "at the offer" else ["given up"])
+
+
+async def test_a_node_of_another_cluster_is_refused() -> None:
+    receiving = Receiver()
+    async with pair(receiving, cluster="c2") as (sender, _):
+        with pytest.raises(SnapshotNotAccepted, match=r"403.*n1 belongs to cluster c1, not c2"):
+            await sender.send_snapshot(N1, OFFER, given())
+    assert receiving.offers == []
+
+
+@pytest.mark.parametrize(
+    ("said", "reason"),
+    [
+        (hello(node="n1"), "own id"),
+        (hello(receiver="n3"), "this is n1, not n3"),
+        (hello(node="n9"), "doesn't accept n9"),
+    ],
+)
+async def test_strangers_are_refused(said: Hello, reason: str) -> None:
+    receiving = Receiver()
+    async with pair(receiving) as (_, address):
+        status, text = await post(address, StreamEncoder().head(said, OFFER))
+    assert status == 403
+    assert reason in text
+    assert receiving.offers == []
+
+
+async def post(address: str, body: bytes | AsyncIterator[bytes]) -> tuple[int, str]:
+    async with (
+        aiohttp.ClientSession() as session,
+        session.post(f"http://{address}{SNAPSHOT_PATH}", data=body) as response,
+    ):
+        return response.status, await response.text()
+
+
+@pytest.mark.parametrize("body", [b"", b"GET / HTTP/1.1\r\n\r\n", bytes(100), b"\xff" * 100])
+async def test_garbage_is_refused(body: bytes) -> None:
+    receiving = Receiver()
+    async with pair(receiving) as (_, address):
+        assert (await post(address, body))[0] == 400
+    assert receiving.offers == []
+
+
+async def test_one_without_its_end_is_not_finished() -> None:
+    receiving = Receiver()
+    encoder = StreamEncoder()
+    body = encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS)
+    async with pair(receiving) as (_, address):
+        status, text = await post(address, body)
+    assert (status, text) == (400, "the stream ended before the snapshot did\n")
+    assert receiving.ends == ["given up"]
+
+
+async def test_a_damaged_one_is_not_finished() -> None:
+    async def body() -> AsyncIterator[bytes]:
+        encoder = StreamEncoder()
+        yield encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS)
+        await until(lambda: receiving.chunks == CHUNKS)
+        damaged = bytearray(encoder.end())
+        damaged[-1] ^= 1
+        yield bytes(damaged)
+
+    receiving = Receiver()
+    async with pair(receiving) as (_, address):
+        status, text = await post(address, body())
+    assert status == 400
+    assert "damaged in transit" in text
+    assert receiving.ends == ["given up"]
+
+
+class Broken(Exception):
+    pass
+
+
+async def test_what_the_sender_meets_ends_it_on_both_sides() -> None:
+    async def failing() -> AsyncIterator[Sequence[bytes]]:
+        yield [b"one"]
+        await until(lambda: receiving.chunks)
+        raise Broken
+
+    receiving = Receiver()
+    async with pair(receiving) as (sender, _):
+        with pytest.raises(Broken):
+            await sender.send_snapshot(N1, OFFER, failing())
+        await until(lambda: receiving.ends)
+    assert receiving.ends == ["given up"]
+
+
+@in_connected_time
+async def test_one_that_stops_coming_is_given_up() -> None:
+    async def stuck() -> AsyncIterator[bytes]:
+        encoder = StreamEncoder()
+        yield encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS)
+        await asyncio.Event().wait()
+
+    receiving = Receiver()
+    async with pair(receiving) as (_, address), asyncio.timeout(DEADLINE_S):
+        status, text = await post(address, stuck())
+    assert (status, text) == (408, "no data for 10 s\n")
+    assert receiving.ends == ["given up"]
+
+
+@in_connected_time
+async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
+    async def nothing() -> AsyncIterator[Sequence[bytes]]:
+        await asyncio.Event().wait()
+        yield []
+
+    async def deaf(reader: object, writer: asyncio.StreamWriter) -> None:
+        await gone.wait()
+        writer.close()
+
+    gone = asyncio.Event()
+    server = await asyncio.start_server(deaf, "127.0.0.1", 0)
+    port = server.sockets[0].getsockname()[1]
+    async with pair(Receiver()) as (sender, _), asyncio.timeout(DEADLINE_S):
+        moved(sender, N1, f"127.0.0.1:{port}")
+        for chunks in (nothing(), endless()):
+            with pytest.raises(SnapshotNotAccepted, match="no progress"):
+                await sender.send_snapshot(N1, OFFER, chunks)
+    gone.set()
+    server.close()
+    await server.wait_closed()
+
+
+@in_connected_time
+async def test_a_receiver_that_never_answers_is_given_up() -> None:
+    receiving = Receiver(hangs=True)
+    async with pair(receiving) as (sender, _):
+        with pytest.raises(SnapshotNotAccepted, match="no progress"):
+            await sender.send_snapshot(N1, OFFER, given())
+
+
+async def test_nobody_there() -> None:
+    receiving = Receiver()
+    async with pair(receiving) as (sender, _):
+        moved(sender, N1, "127.0.0.1:1")
+        with pytest.raises(SnapshotNotAccepted, match=r"127\.0\.0\.1:1"):
+            await sender.send_snapshot(N1, OFFER, given())
+
+
+async def test_what_was_received_is_freed_when_the_connection_breaks() -> None:
+    """It may be most of a large store, and nodes seldom collect garbage."""
+    receiving, parts = Receiver(), weakref.WeakSet[Any]()
+
+    class Part:
+        chunk, finish, abort = receiving.chunk, receiving.finish, receiving.abort
+
+    def offered(sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
+        parts.add(part := Part())
+        return part
+
+    receiving.offered = offered  # type: ignore[method-assign]
+    encoder = StreamEncoder()
+    head = f"POST {SNAPSHOT_PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
+    async with pair(receiving) as (_, address):
+        _, writer = await asyncio.open_connection(*address.split(":"))
+        writer.write(head.encode() + encoder.head(hello(), OFFER) + encoder.chunks(CHUNKS))
+        await until(lambda: receiving.chunks == CHUNKS)
+        gc.disable()
+        try:
+            writer.transport.abort()
+            await until(lambda: receiving.ends)
+            assert not parts
+        finally:
+            gc.enable()

@@ -1,0 +1,30 @@
+"""Connections at the peer port that never say who they are."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+
+from raftkv.transport.port import MAX_UNIDENTIFIED
+from tests.support.transport.nodes import NOWHERE, Node, until
+
+
+async def test_strangers_keep_no_peer_out_and_are_few() -> None:
+    one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {"n1": NOWHERE})
+    await one.network.start()
+    strangers = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(MAX_UNIDENTIFIED + 10)]
+    async with asyncio.timeout(20):
+        for reader, _ in strangers[:10]:
+            with suppress(ConnectionResetError):
+                assert await reader.read() == b""
+    assert not strangers[-1][0].at_eof()
+    await two.network.start()
+    one.set_peers(two)
+    two.set_peers(one)
+    await until(lambda: one.connected() and two.connected())
+    more = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(2 * MAX_UNIDENTIFIED)]
+    assert one.connected()
+    assert one.lost == []
+    for _, writer in (*strangers, *more):
+        writer.close()
+    await asyncio.gather(one.network.close(), two.network.close())

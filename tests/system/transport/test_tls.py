@@ -1,0 +1,220 @@
+"""Nodes connect with TLS, and accept only each other. Whatever is wrong is said at both ends."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections.abc import Iterator, MutableMapping
+from contextlib import suppress
+from itertools import groupby
+from math import inf
+from typing import Any
+
+import aiohttp
+import pytest
+import uvloop
+
+from raftkv.cli.admin.certificates import Issued
+from raftkv.consensus.messages import Propose
+from raftkv.transport.hello import BULK_PATH, LINK_PATH
+from raftkv.transport.port import BOOTSTRAP_PATH
+from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
+from raftkv.transport.socket import new_session, target
+from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
+from raftkv.transport.tls.reloading import Certificates
+from raftkv.transport.tls.verified import Authorities
+from tests.support.certificates import HOST, ca, certificates, user_files
+from tests.support.logs import capture_logs
+from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running, silent_server, until
+
+Lines = list[MutableMapping[str, Any]]
+FAILED = "Connection to peer failed, retrying"
+
+
+@pytest.fixture
+def log_lines() -> Iterator[Lines]:
+    with capture_logs() as lines:
+        yield lines
+
+
+def unchecked(issued: Issued, monkeypatch: pytest.MonkeyPatch) -> Certificates:
+    """Certificates that a node wouldn't load."""
+    sound = {"notBefore": "Jan  1 00:00:00 2020 GMT", "notAfter": "Jan  1 00:00:00 2099 GMT"}
+    sound |= {"issuer": "", "subject": ""}
+    with monkeypatch.context() as patch:
+        patch.setattr("raftkv.transport.tls.certificates._try", lambda *_: sound)
+        return certificates(issued)
+
+
+async def test_messages_arrive_in_order() -> None:
+    one, two = (
+        Node("n1", {"n2": NOWHERE}, certificates=certificates()),
+        Node("n2", {"n1": NOWHERE}, certificates=certificates()),
+    )
+    async with running(one, two):
+        await until(lambda: one.connected() and two.connected() and one.bulk_up and two.bulk_up)
+        one.network.send([envelope("n1", "n2", number) for number in range(3000)])
+        await until(lambda: len(two.rounds) == 3000)
+        assert two.rounds == list(range(3000))
+
+
+@pytest.mark.parametrize("path", [LINK_PATH, BULK_PATH, SNAPSHOT_PATH, BOOTSTRAP_PATH, "/"])
+async def test_a_user_is_rejected_at_the_peer_port(log_lines: Lines, path: str) -> None:
+    """Although the same CA signs its certificate."""
+    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
+    tls = certificates().current.outgoing
+    tls.load_cert_chain(user_files().certificate, user_files().key)
+    method = "POST" if path in (SNAPSHOT_PATH, BOOTSTRAP_PATH) else "GET"
+    async with running(one), aiohttp.ClientSession() as session:
+        response = await session.request(method, f"https://{one.address}{path}", ssl=tls)
+        assert response.status == 403
+        assert "The certificate of 'alice' isn't a node's" in await response.text()
+    assert [line["name"] for line in log_lines if line["log_level"] == "warning"] == ["alice"]
+
+
+CASES = {  # what is wrong with the second node: what a node that connects logs, and what one at the port
+    "another CA": (
+        "its certificate is rejected: self-signed certificate",
+        "doesn't trust our CA",
+    ),
+    "expired": ("its certificate is rejected: certificate has expired", "certificate has expired"),
+    "another host": ("its certificate is rejected: IP address mismatch", ""),
+    "not a node's": ("its certificate is rejected: the certificate of 'wrong' isn't a node's", ""),
+    "no TLS": ("no TLS connection: wrong version number", "it doesn't use TLS"),
+}
+
+
+def wrong(case: str, monkeypatch: pytest.MonkeyPatch) -> Certificates | None:
+    """The certificates of a node that others must reject."""
+    if case == "no TLS":
+        return None
+    if case == "another CA":
+        return certificates(ca("another").issue_node([HOST]))
+    if case == "another host":
+        monkeypatch.setattr("raftkv.cli.admin.certificates.LOOPBACK", ())
+        return unchecked(ca().issue_node(["10.1.2.3"]), monkeypatch)
+    if case == "not a node's":
+        monkeypatch.setattr("raftkv.cli.admin.certificates.NODE_URI", "urn:another")
+    return unchecked(ca().issue_node(["wrong"], -0.01 if case == "expired" else 1), monkeypatch)
+
+
+@pytest.mark.parametrize("case", CASES)
+async def test_both_logs_say_what_is_wrong(
+    log_lines: Lines, case: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
+    two = Node("n2", {"n1": NOWHERE}, certificates=wrong(case, monkeypatch))
+    why, rejected = CASES[case]
+
+    def is_said() -> bool:
+        told = [str(line.get("reason")) for line in log_lines if line["event"] == FAILED]
+        logged = [f"{line['event']}: {line.get('reason')}" for line in log_lines if "remote" in line]
+        return any(each.startswith(why) for each in told) and any(rejected in each for each in ["", *logged])
+
+    async with running(one, two):
+        await until(is_said)
+        assert not one.connected()
+        assert not two.connected()
+
+
+async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Clients that all connect at once must not delay heartbeats."""
+    monkeypatch.setattr("raftkv.transport.tls.listener._SHARE_S", 0.0)
+    done: list[str] = []
+
+    class Handshake:
+        def shake_hands(self) -> None:
+            done.append("handshake")
+
+    listener = TlsListener(asyncio.Protocol, lambda: certificates().current.clients)
+    for _ in range(3):
+        listener.arrived(Handshake())  # type: ignore[arg-type]
+    while done.count("handshake") < 3:
+        done.append("other")
+        await asyncio.sleep(0)
+    assert [what for what, _ in groupby(done)] == ["other", "handshake"] * 3
+
+
+async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Either after a while, or when there are too many. Nodes can connect all the time."""
+    one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
+    two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
+    async with running(one):
+        idle = [await asyncio.open_connection(HOST, one.port) for _ in range(MAX_HANDSHAKES + 10)]
+        with suppress(ConnectionResetError):
+            assert await idle[0][0].read() == b""
+        assert not idle[-1][0].at_eof()
+        async with running(two):
+            one.set_peers(two)
+            two.set_peers(one)
+            await until(lambda: one.connected() and two.connected())
+        monkeypatch.setattr("raftkv.transport.tls.listener._DEADLINE_S", 0.01)
+        reader, writer = await asyncio.open_connection(HOST, one.port)
+        with suppress(ConnectionResetError):
+            assert await reader.read() == b""
+        for _, each in (*idle, (reader, writer)):
+            each.close()
+
+
+async def test_an_attempt_that_is_cancelled_at_any_step_logs_no_error() -> None:
+    errors: list[str] = []
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+    own = certificates()
+    async with silent_server() as address, new_session() as session:
+        for passes in range(12):
+            attempt = asyncio.ensure_future(session.get(**target(address, "/", own)))
+            for _ in range(passes):
+                await asyncio.sleep(0)
+            attempt.cancel()
+            await asyncio.gather(attempt, return_exceptions=True)
+        for _ in range(8):
+            await asyncio.sleep(0)
+    gc.collect()
+    assert errors == []
+
+
+@pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
+@pytest.mark.parametrize("reason", ["it expires", "its CA is removed"])
+def test_an_outgoing_link_ends_with_the_certificate_of_its_peer(run: Any, reason: str) -> None:
+    """The peer itself has no reason to close it. Nothing is sent to the peer any more."""
+
+    async def check() -> None:
+        errors: list[str] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+        own = certificates()
+        one = Node("n1", {"n2": NOWHERE}, certificates=own)
+        two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
+        async with running(one, two):
+            await until(lambda: one.bulk_up and one.connected())
+            trust = own.current.outgoing.connections
+            trust.discard(one.network._listener._links[two.name].request.transport)  # type: ignore[arg-type]
+            if reason == "it expires":
+                trust.close_expired(inf)
+            else:
+                trust.trust_only(Authorities(frozenset(), ()))
+            one.network.send([envelope("n1", "n2")])
+            await until(lambda: ("n2", "out", False) in one.changes)
+            assert two.rounds == []
+        assert errors == []
+
+    run(check())
+
+
+@pytest.mark.parametrize("passes", range(6))
+def test_sending_on_a_link_that_was_just_reset_logs_no_error(passes: int) -> None:
+    async def check() -> None:
+        errors: list[str] = []
+        asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context["message"]))
+        one, two = pair(certificates=certificates())
+        async with running(one, two):
+            await until(lambda: one.connected() and two.connected())
+            two.network._listener.disconnect(one.name)
+            for _ in range(passes):
+                await asyncio.sleep(0)
+            for _ in range(10):
+                one.network.send([envelope("n1", "n2", message=Propose((bytes(200_000),)))] * 3)
+                await asyncio.sleep(0)
+            await until(lambda: ("n2", "out", False) in one.changes)
+        assert errors == []
+
+    uvloop.run(check())

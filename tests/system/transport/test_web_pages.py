@@ -1,0 +1,41 @@
+"""A web page that a browser has open can't use the peer port, whatever it sends there."""
+
+from __future__ import annotations
+
+import aiohttp
+import pytest
+
+from raftkv.transport.hello import LINK_PATH
+from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
+from tests.system.transport.test_snapshots import Receiver, pair
+
+PAGES = [
+    {"Origin": "https://pages.example"},
+    {"origin": "null"},
+    {"Sec-Fetch-Site": "same-origin"},
+    {"sec-fetch-mode": "no-cors"},
+]
+
+
+@pytest.mark.parametrize("headers", PAGES, ids=str)
+async def test_every_request_of_a_page_is_rejected(headers: dict[str, str]) -> None:
+    receiver = Receiver()
+    async with pair(receiver) as (_, address), aiohttp.ClientSession(f"http://{address}") as session:
+        for method, path in (("POST", SNAPSHOT_PATH), ("GET", LINK_PATH), ("GET", "/"), ("OPTIONS", "/x")):
+            async with session.request(method, path, data=b"x", headers=headers) as reply:
+                assert reply.status == 403, (method, path)
+                assert "raftkv nodes" in await reply.text()
+                assert not [name for name in reply.headers if name.startswith("Access-Control")]
+        with pytest.raises(aiohttp.WSServerHandshakeError, match="403"):
+            await session.ws_connect(LINK_PATH, headers=headers)
+    assert receiver.offers == []
+
+
+async def test_a_client_on_the_wrong_port_is_told_so() -> None:
+    async with (
+        pair(Receiver()) as (_, address),
+        aiohttp.ClientSession(f"http://{address}") as session,
+        session.get("/v1/kv/hello") as reply,
+    ):
+        assert reply.status == 404
+        assert "Clients use the port in --listen" in await reply.text()

@@ -1,0 +1,148 @@
+"""The ``Accept`` header: clients get the raw value, unless they prefer another format."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.api.http.accept import MediaRange, best_of, favourites, media_ranges
+from tests.support.api.client import Connection, Headers
+
+RAW = {
+    "curl, requests, aiohttp": "*/*",
+    "axios": "application/json, text/plain, */*",
+    "jQuery": "application/json, text/javascript, */*; q=0.01",
+    "Java's HttpURLConnection": "text/html, image/gif, image/jpeg, *; q=.2, */*; q=.2",
+    "Spring's RestTemplate": "text/plain, application/json, application/*+json, */*",
+    "Firefox": "text/html,application/xhtml+xml,application/xml;q=0.9,image/webp,*/*;q=0.8",
+    "nothing": "",
+    "less than text": "text/plain, application/json;q=0.5",
+    "not JSON": "application/json;q=0, */*",
+    "only not JSON": "application/json;q=0",
+    "any application": "application/*",
+    "JSON of another kind": "application/vnd.api+json",
+    "a list in quotes": 'text/plain;x="a, application/json;q=1", application/json;q=0.9',
+}
+ENVELOPE = {
+    "JSON": "application/json",
+    "with parameters": "Application/JSON; charset=utf-8",
+    "more than others": "application/json, text/plain;q=0.9, */*;q=0.8",
+    "later, but more": "text/plain;q=0.2,\tapplication/json ; q=0.3",
+    "little": "application/json;q=0.001",
+    "generated clients": "application/json, application/problem+json",
+    "a q-value that is none": "application/json;q=high",
+}
+
+
+@pytest.mark.parametrize("accept", RAW.values(), ids=RAW)
+def test_the_value(client: Connection, accept: str) -> None:
+    client.request("PUT", "/v1/kv/a", [("Content-Type", "text/plain")], b"blue")
+    for _ in range(2):  # the second time, the header lines are known
+        reply = client.request("GET", "/v1/kv/a", [("Accept", accept)])
+        assert (reply.body, reply.headers["content-type"]) == (b"blue", "text/plain")
+
+
+@pytest.mark.parametrize("accept", ENVELOPE.values(), ids=ENVELOPE)
+def test_the_envelope(client: Connection, accept: str) -> None:
+    client.request("PUT", "/v1/kv/a", body=b"blue")
+    for _ in range(2):
+        assert client.request("GET", "/v1/kv/a", [("Accept", accept)]).json["value"] == "blue"
+
+
+def test_a_browser_shows_text(client: Connection) -> None:
+    """... and would save it to a file, if it had no type. Programs get it as what it is."""
+    client.request("PUT", "/v1/kv/text", body="żółw".encode())
+    client.request("PUT", "/v1/kv/bytes", body=b"\xff")
+    client.request("PUT", "/v1/kv/zeros", body=b"\0")
+    browser, octets = [("Accept", RAW["Firefox"])], "application/octet-stream"
+    for _ in range(2):
+        reply = client.request("GET", "/v1/kv/text", browser)
+        assert (reply.headers["content-type"], reply.body) == ("text/plain; charset=utf-8", "żółw".encode())
+        assert client.request("GET", "/v1/kv/text").headers["content-type"] == octets
+        for key in ("bytes", "zeros"):
+            assert client.request("GET", f"/v1/kv/{key}", browser).headers["content-type"] == octets
+
+
+def test_several_lines_are_one_list(client: Connection) -> None:
+    client.request("PUT", "/v1/kv/a", body=b"blue")
+    lines: Headers = [("Accept", "*/*;q=0.1"), ("Accept", "application/json")]
+    assert client.request("GET", "/v1/kv/a", lines).json["value"] == "blue"
+    lines = [("Accept", "application/json"), ("Accept", "text/plain")]
+    assert client.request("GET", "/v1/kv/a", lines).body == b"blue"
+
+
+FORMS = [[], [("Accept", "application/json")], [("Accept", "application/msgpack")], [("Accept", "text/html")]]
+
+
+def test_forms_of_one_url_have_tags_of_their_own(client: Connection) -> None:
+    """A browser asks by the tag of whatever it has kept, and takes that for the answer if it still holds."""
+    client.request("PUT", "/v1/kv/a", body=b"blue")
+    tags = [client.request("GET", "/v1/kv/a", accept).headers["etag"] for accept in FORMS]
+    assert len(set(tags)) == len(FORMS)
+    for accept, own in zip(FORMS, tags, strict=True):
+        for tag in tags:
+            kept = client.request("GET", "/v1/kv/a", [*accept, ("If-None-Match", tag)])
+            assert kept.status == (304 if tag == own else 200)
+    for tag in tags:  # a write is about the key: any of them says at which revision it was read
+        assert client.request("PUT", "/v1/kv/a", [("If-None-Match", tag)], b"red").status == 412
+    assert client.request("PUT", "/v1/kv/a", [("If-Match", tags[1])], b"red").status == 200
+    assert client.request("PUT", "/v1/kv/a", [("If-Match", tags[1])], b"red").status == 412
+
+
+def test_what_is_kept_is_told_apart(client: Connection) -> None:
+    """... by proxies, which may keep answers too."""
+    client.request("PUT", "/v1/kv/a", body=b"blue")
+    for headers in ([], [("Accept", "application/json")], [("If-None-Match", '"1"')]):
+        reply = client.request("GET", "/v1/kv/a", headers)
+        assert "Accept" in reply.headers["vary"]
+        assert reply.headers["cache-control"] == "no-cache", "a proxy would give an old value without asking"
+    for target in ("/v1/kv/missing", "/v1/kv?prefix=", "/v1/status", "/readyz"):
+        assert client.request("GET", target).headers["cache-control"] == "no-cache"
+
+
+JSON, MSGPACK = "application/json", "application/msgpack"
+
+
+@pytest.mark.parametrize(
+    ("accept", "sent", "answered"),
+    [
+        ("*/*", JSON, JSON),
+        ("*/*", MSGPACK, MSGPACK),
+        ("application/json, text/plain, */*", MSGPACK, JSON),
+        (MSGPACK, JSON, MSGPACK),
+        ("application/msgpack, */*", JSON, MSGPACK),
+        ("application/json, application/msgpack;q=0.5", MSGPACK, JSON),
+        ("application/json;q=0.5, application/msgpack", JSON, MSGPACK),
+        ("application/msgpack;q=0, */*", MSGPACK, JSON),
+        ("text/html", JSON, JSON),
+    ],
+)
+def test_documents(client: Connection, accept: str, sent: str, answered: str) -> None:
+    body = b'{"then": []}' if sent == JSON else b"\x81\xa4then\x90"
+    reply = client.request("POST", "/v1/txn", [("Accept", accept), ("Content-Type", sent)], body)
+    assert (reply.status, reply.headers["content-type"]) == (200, answered)
+
+
+@pytest.mark.parametrize(
+    ("accept", "kind"),
+    [
+        ("*/*", "text/event-stream; charset=utf-8"),
+        ("text/event-stream", "text/event-stream; charset=utf-8"),
+        ("application/x-ndjson", "application/x-ndjson"),
+        ("application/x-ndjson;q=0.1, text/event-stream", "text/event-stream; charset=utf-8"),
+        ("application/x-ndjson;q=0", "text/event-stream; charset=utf-8"),
+    ],
+)
+def test_streams(client: Connection, accept: str, kind: str) -> None:
+    reply = client.request("HEAD", "/v1/watch?key=a", [("Accept", accept)])
+    assert (reply.status, reply.headers["content-type"]) == (200, kind)
+
+
+def test_the_parts_of_a_header() -> None:
+    assert media_ranges("a/b;x=1;Q = .5 , , */*;q=1.;y, c/*;q=7") == (
+        MediaRange("a/b", 0.5),
+        MediaRange("*/*", 1.0),
+        MediaRange("c/*", 1.0),
+    )
+    assert favourites("a/b;q=0.2, c/d;q=0.2, e/f;q=0.1") == ("a/b", "c/d")
+    assert best_of(("a/b", "c/d"), "c/*, */*") == "c/d"
+    assert best_of(("a/b", "c/d"), "c/d;q=0.1, */*;q=0.2") == "a/b"

@@ -1,0 +1,259 @@
+"""Who may use which route: one row for each, and no way around it.
+
+Every user has one role (``accounts.py``): "reader", "writer" and "watcher" on the key ``k``, "everywhere" on
+all keys, "state" and "elsewhere" on nothing that the rows are about.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+import msgpack
+import msgspec
+import pytest
+
+from raftkv.api.app import ROUTES
+from raftkv.database.history.reading import KeyQuestion
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.etcd import EtcdImport, FinishImport
+from tests.support.api.accounts import ROLES, ROOT_TOKEN, Accounts, create_accounts
+from tests.support.api.client import Connection, Headers, Reply, request_bytes
+from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.kv.encoded import encode_grant, encode_put
+from tests.unit.api import test_cluster, test_metrics
+
+
+class Row(NamedTuple):
+    """A request for a route, and the users who may send it, besides "admin" and "root"."""
+
+    users: str
+    path: str = ""  # default: the route's, with the key, names and ids below
+    body: Any = None
+    status: int = 200  # the least one of a response to these users
+
+
+ANYONE = "state reader writer watcher elsewhere everywhere"  # with a role
+TTL = {"ttl": "1h"}
+ALONE = 400  # this node can't reach other groups
+ROWS: Mapping[str, Row] = {
+    # -- keys
+    "GET /v1/kv/{key}": Row("reader watcher everywhere"),
+    "PUT /v1/kv/{key}": Row("writer everywhere", body=b"v"),
+    "DELETE /v1/kv/{key}": Row("writer everywhere"),
+    "GET /v1/kv": Row("everywhere"),
+    "DELETE /v1/kv": Row("everywhere", "/v1/kv?prefix=x"),
+    "GET /v1/watch": Row("watcher everywhere", "/v1/watch?key=k"),
+    "POST /v1/txn": Row(
+        "everywhere", body={"if": [{"key": "k", "target": "exists"}], "then": [{"delete": {"key": "k"}}]}
+    ),
+    "POST /v1/batch": Row("writer everywhere", body={"ops": [{"put": {"key": "k", "value": ""}}]}),
+    "POST /v1/compact": Row("", body={"revision": 1}),
+    # -- history, which this node doesn't keep: see test_history.py
+    "GET /v1/history": Row("reader watcher everywhere", "/v1/history?key=k", status=410),
+    "GET /v1/history/deleted": Row("everywhere", "/v1/history/deleted?prefix=k", status=410),
+    "GET /v1/diff": Row("reader watcher everywhere", "/v1/diff?key=k&from=1m", status=410),
+    "POST /v1/rollback": Row("everywhere", "/v1/rollback?key=k&to=1m", status=410),
+    "POST /v1/purge": Row("", "/v1/purge?key=k"),
+    "POST /v1/history/part": Row(
+        "reader watcher everywhere", body=msgspec.msgpack.encode(KeyQuestion(b"k", None, 2)), status=410
+    ),
+    # -- leases: {id} has the key k
+    "GET /v1/leases": Row("reader watcher elsewhere everywhere"),
+    "POST /v1/leases": Row("writer elsewhere everywhere", body=TTL),
+    "GET /v1/leases/{id}": Row("reader watcher everywhere"),
+    "DELETE /v1/leases/{id}": Row("writer everywhere"),
+    "POST /v1/leases/{id}/keepalive": Row("writer everywhere"),
+    # -- NAME is k
+    "GET /v1/locks": Row("everywhere"),
+    "GET /v1/elections": Row("reader watcher everywhere", "/v1/elections?name=k"),
+    "GET /v1/locks/{name}": Row("reader watcher everywhere"),
+    "POST /v1/locks/{name}": Row("writer everywhere", body=TTL),
+    "DELETE /v1/locks/{name}": Row("writer everywhere", "/v1/locks/k?lease=1"),
+    "GET /v1/elections/{name}": Row("reader watcher everywhere"),
+    "POST /v1/elections/{name}": Row("writer everywhere", body=TTL),
+    "PUT /v1/elections/{name}": Row("writer everywhere", "/v1/elections/k?lease={lease}"),
+    "DELETE /v1/elections/{name}": Row("writer everywhere", "/v1/elections/k?lease=1"),
+    "GET /v1/elections/{name}/observe": Row("watcher everywhere"),
+    "GET /v1/services": Row("everywhere"),
+    "GET /v1/services/{name}": Row("reader watcher everywhere"),
+    "POST /v1/services/{name}": Row("writer everywhere", body={"id": "i", "address": "a", **TTL}),
+    "DELETE /v1/services/{name}/{id}": Row("writer everywhere"),
+    # -- states are below terraform/
+    "POST /v1/terraform/{name}": Row("everywhere", body=b"{}"),
+    "GET /v1/terraform/{name}": Row("everywhere", "/v1/terraform/none", status=404),
+    "DELETE /v1/terraform/{name}": Row("everywhere", status=409),
+    "LOCK /v1/terraform/{name}": Row("everywhere", "/v1/terraform/locked", {"ID": "1"}),
+    "UNLOCK /v1/terraform/{name}": Row("everywhere"),
+    # -- the cluster. For etcd's API, see tests/system/etcd/test_access.py
+    "POST /v1/import": Row("", body=encode(EtcdImport(1, 1, FinishImport())), status=409),
+    "GET /livez": Row("open"),
+    "GET /livez/serializable_read": Row("open"),
+    "GET /readyz": Row("open"),
+    "GET /readyz/{check}": Row("open", "/readyz/linearizable_read"),
+    "GET /ui": Row("open"),
+    "GET /ui/{file}": Row("open", "/ui/style.css"),
+    "GET /v1/overview": Row(ANYONE),
+    "GET /metrics": Row(ANYONE),
+    "GET /openapi.json": Row(ANYONE),
+    "GET /v1/status": Row(ANYONE),
+    "GET /v1/cluster": Row(ANYONE),
+    "GET /v1/cluster/members": Row(ANYONE),
+    "POST /v1/cluster/leader": Row(""),
+    "POST /v1/cluster/members": Row("", body={"id": "n4", "address": "host:1"}),
+    "PUT /v1/cluster/members/{id}": Row("", body={"address": "host:1"}),
+    "DELETE /v1/cluster/members/{id}": Row(""),
+    "POST /v1/cluster/members/{id}/promote": Row(""),
+    "GET /v1/log": Row(""),
+    "GET /v1/snapshot": Row(""),
+    "POST /v1/snapshot": Row(""),
+    # -- groups
+    "GET /v1/shards": Row(ANYONE),
+    "POST /v1/shards/calls": Row("", body=msgpack.packb(["state"]), status=ALONE),
+    "POST /v1/shards/confirm": Row("", status=ALONE),
+    "POST /v1/groups": Row("", body={"name": "g2", "urls": ["http://127.0.0.1:1"]}, status=ALONE),
+    "DELETE /v1/groups/{name}": Row("", status=ALONE),
+    "POST /v1/moves": Row("", status=ALONE),
+    "PUT /v1/moves/{shard}": Row("", "/v1/moves/1", {"to": "g2"}, status=ALONE),
+    "DELETE /v1/moves/{shard}": Row("", "/v1/moves/1", status=ALONE),
+    # -- accounts
+    "PUT /v1/credentials": Row("", body={"required": True}),
+    "GET /v1/users": Row(""),
+    "GET /v1/users/{name}": Row("", "/v1/users/reader"),
+    "PUT /v1/users/{name}": Row("", "/v1/users/new", {"roles": ["reader"]}),
+    "DELETE /v1/users/{name}": Row("", "/v1/users/new"),
+    "GET /v1/roles": Row(""),
+    "GET /v1/roles/{name}": Row("", "/v1/roles/reader"),
+    "PUT /v1/roles/{name}": Row("", "/v1/roles/new", {"permissions": []}),
+    "DELETE /v1/roles/{name}": Row("", "/v1/roles/new"),
+    "GET /v1/tokens": Row(""),
+    "POST /v1/tokens": Row("", body={"user": "reader"}),
+    "DELETE /v1/tokens/{id}": Row("", "/v1/tokens/reader~0123456789ab"),
+}
+SITE = "https://app.example"
+
+
+@pytest.fixture(scope="module")
+def secured(loop_thread: LoopThread) -> Iterator[RestNode]:
+    node = RestNode(loop_thread, replace(LIMITS, allow_origin=(SITE,)), root_token=ROOT_TOKEN)
+    node.service.status_report = test_cluster.STATUS | test_metrics.STATUS
+    yield node
+    node.close()
+
+
+@pytest.fixture(scope="module")
+def accounts(secured: RestNode) -> Accounts:
+    return create_accounts(secured)
+
+
+def send(node: RestNode, route: str, headers: Headers, *, method: str = "", lease: int = 1) -> Reply:
+    """The route's request. Of a stream, only the beginning of the response is read."""
+    row = ROWS[route]
+    path = row.path or route.partition(" ")[2].replace("{key}", "k").replace("{name}", "k")
+    path = path.replace("{id}", "n2" if "members" in path else str(lease)).replace("{lease}", str(lease))
+    body = msgspec.json.encode(row.body) if isinstance(row.body, dict) else row.body
+    method = method or route.partition(" ")[0]
+    with Connection(node) as client:
+        client.send(request_bytes(method, path, headers, body))
+        return client.reply(
+            "HEAD" if any(each in path for each in ("watch", "observe", "snapshot")) else method
+        )
+
+
+def prepare(node: RestNode, route: str = "") -> int:
+    """The key ``k`` with a lease, whose id is returned. For proclamations, it leads the election ``k``."""
+    keys = [b"k", *([b"\0election/k\0x"] if route == "PUT /v1/elections/{name}" else [])]
+
+    async def put() -> int:
+        granted = await node.service.propose(encode_grant(3_600_000))
+        for key in keys:
+            await node.service.propose(encode_put(key, b"v", lease=granted.lease))
+        return int(granted.lease)
+
+    return node.run(put())
+
+
+def test_every_route_has_a_row() -> None:
+    assert {route.name for route in ROUTES} == set(ROWS)
+    assert {route.name for route in ROUTES if route.is_open} == {
+        "GET /livez",
+        "GET /livez/serializable_read",
+        "GET /readyz",
+        "GET /readyz/{check}",
+        "GET /ui",
+        "GET /ui/{file}",
+    }
+
+
+@pytest.mark.parametrize("route", ROWS)
+def test_access(secured: RestNode, accounts: Accounts, route: str) -> None:
+    allowed = {*ROWS[route].users.split(), "admin", "root"}
+    for user, headers in accounts.headers.items():
+        for key in secured.run(places(secured)):
+            secured.store.delete(key)
+        reply = send(secured, route, headers, lease=prepare(secured, route))
+        if user in allowed or "open" in allowed:
+            assert ROWS[route].status <= reply.status < max(400, ROWS[route].status + 1), (user, reply)
+        else:
+            assert (reply.status, reply.headers["content-type"]) == (403, "application/problem+json"), user
+            if reply.body:
+                assert reply.json["code"] == "permission_denied"
+                assert reply.json["permission"] in reply.json["detail"]
+
+
+async def places(node: RestNode) -> list[bytes]:
+    """Reserved keys of locks, elections and services, which one user's request may have left for the next."""
+    return [
+        key
+        for kind in (b"\0lock/", b"\0election/", b"\0service/")
+        for key, _ in node.store.rows(kind, kind + b"\xff")
+    ]
+
+
+@pytest.mark.deep
+def test_a_thousand_requests_without_permission(secured: RestNode, accounts: Accounts) -> None:
+    """None succeeds, and the node survives."""
+    closed = [route for route in ROWS if ROWS[route].users != "open"]
+    lease, sent = prepare(secured), 0
+    before = secured.store.revision
+    for name, headers in (*accounts.invalid.items(), ("none", accounts.headers["none"])):
+        expected = 403 if name == "none" else 401
+        for route in closed:
+            methods = ["GET", "HEAD", "OPTIONS"] if route.startswith("GET") else [""]
+            for method in methods:
+                reply = send(secured, route, headers, method=method, lease=lease)
+                assert reply.status == expected, (name, route, method, reply)
+                assert reply.headers["content-type"] == "application/problem+json"
+                assert ("www-authenticate" in reply.headers) == (expected == 401)
+                sent += 1
+    assert sent >= 1000
+    assert secured.store.revision == before
+    assert send(secured, "GET /readyz", []).status == 200
+
+
+def test_others_keys_are_not_named(secured: RestNode, accounts: Accounts) -> None:
+    """A lease's id is known to all who may read something, but not what is attached to it."""
+    put = encode_put(b"plan", b"", ttl_ms=60_000)
+    lease = secured.run(secured.service.propose(put)).lease
+    for user in ("reader", "elsewhere"):
+        reply = send(secured, "GET /v1/leases/{id}", accounts.headers[user], lease=lease)
+        assert reply.status == 403
+        assert b"plan" not in reply.body
+
+
+def test_open_requests(secured: RestNode) -> None:
+    """All that needs no credentials."""
+    with Connection(secured) as client:
+        for path in ("/livez", "/readyz"):
+            for method in ("GET", "HEAD"):
+                assert client.request(method, path).status == 200
+        assert client.request("OPTIONS", "/").status == 200
+        preflight = [("Origin", SITE), ("Access-Control-Request-Method", "PUT")]
+        assert client.request("OPTIONS", "/v1/kv/k", preflight).status == 200
+        for method, path in (("OPTIONS", "/v1/kv/k"), ("GET", "/nothing"), ("PATCH", "/livez"), ("GET", "/")):
+            assert client.request(method, path).status == 401
+
+
+def test_there_is_a_user_for_each_role(accounts: Accounts) -> None:
+    assert set(accounts.headers) == {*ROLES, "root", "none"}

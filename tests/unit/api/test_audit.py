@@ -1,0 +1,146 @@
+"""The audit log: every request, and no secret."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.api.http import audit
+from raftkv.api.http.audit import AuditLog, AuditRecord
+from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, basic, bearer, create_accounts
+from tests.support.api.client import Connection
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.stream import Stream
+from tests.support.logs import capture_logs
+
+VALUE = b"secret value"
+
+
+@pytest.fixture
+def node(loop_thread: LoopThread, tmp_path: Path) -> Iterator[RestNode]:
+    node = RestNode(loop_thread, root_token=ROOT_TOKEN, audit_log=tmp_path / "audit.log")
+    yield node
+    node.close()
+
+
+@pytest.fixture
+def records(node: RestNode, tmp_path: Path) -> Callable[[], list[dict[str, Any]]]:
+    """Close the node, and return what it has written."""
+
+    def read() -> list[dict[str, Any]]:
+        assert node._audit is not None
+        node.run(node._audit.close())
+        return [json.loads(line) for line in (tmp_path / "audit.log").read_text().splitlines()]
+
+    return read
+
+
+def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[str, Any]]]) -> None:
+    accounts = create_accounts(node)
+    writer, admin = accounts.headers["writer"], accounts.headers["admin"]
+    body = json.dumps(
+        {"ops": [{"put": {"key": "k", "value": VALUE.decode()}}, {"get": {"key": "a"}}]}
+    ).encode()
+    with Connection(node) as client:
+        for _ in range(3):
+            assert client.request("PUT", "/v1/kv/k", writer, VALUE).status < 300
+        assert client.request("PUT", "/v1/kv/x%2Fy", writer, VALUE).status == 403
+        assert client.request("GET", "/v1/kv/k", bearer("wrong secret")).status == 401
+        assert client.request("GET", "/v1/kv?prefix=a&limit=5", basic("admin", PASSWORD)).status == 200
+        assert client.request("GET", "/v1/kv?password=secret", admin).status == 400
+        assert client.request("POST", "/v1/batch", admin, body).status == 200
+        assert client.request("PUT", "/v1/users/ada", admin, b'{"password": "very secret"}').status == 201
+        assert client.request("POST", "/v1/tokens", admin, b'{"user": "ada"}').status == 201
+        assert client.request("GET", "/livez").status == 200
+        stream = Stream(node, "?key=k", admin)
+        assert stream.event()["event"] == "progress"
+    found = records()
+    stream.close()
+    assert [(each["user"], each["method"], each["path"], each["status"], each["code"]) for each in found] == [
+        *[("writer", "PUT", "/v1/kv/k", status, None) for status in (201, 200, 200)],
+        ("writer", "PUT", "/v1/kv/x%2Fy", 403, "permission_denied"),
+        (None, "GET", "/v1/kv/k", 401, "unauthenticated"),
+        ("admin", "GET", "/v1/kv", 200, None),
+        ("admin", "GET", "/v1/kv", 400, "bad_request"),
+        ("admin", "POST", "/v1/batch", 200, None),
+        ("admin", "PUT", "/v1/users/ada", 201, None),
+        ("admin", "POST", "/v1/tokens", 201, None),
+        ("admin", "GET", "/v1/watch", 200, None),
+    ]
+    assert [each["query"] for each in found if each["query"]] == ["prefix=a&limit=5", "key=k"]
+    (batch,) = (each for each in found if "operations" in each)
+    assert (batch["operations"], batch["more_operations"]) == (["write:k", "read:a"], 0)
+    assert found[0]["credential"].startswith("token writer~")
+    assert {(each["node"], each["client"]) for each in found} == {("n1", "127.0.0.1")}
+    text = json.dumps(found)
+    assert "secret" not in text
+    assert not any(headers[0][1].split()[1] in text for headers in accounts.headers.values())
+    assert "raftkv~" not in text
+
+
+async def test_strangers_cannot_fill_the_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("time.monotonic", lambda: 7.0)
+    file = tmp_path / "audit.log"
+    log = AuditLog(file, "n1")
+    for _ in range(1000):
+        log.write(AuditRecord("", "GET", "/" + "x" * 30_000), 401)
+    await log.close()
+    assert file.stat().st_size < 60_000
+    assert json.loads(file.read_text().splitlines()[-1]) == {"node": "n1", "lost_records": 900}
+
+
+async def test_a_log_that_cannot_be_written_delays_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """... and says how much is missing."""
+    monkeypatch.setattr(audit, "_MAX_WAITING_BYTES", 1_000)
+    file = tmp_path / "logs" / "audit.log"
+    log = AuditLog(file, "n1")
+    with pytest.raises(OSError, match="No such file"):
+        log.check()
+
+    def write(number: int) -> None:
+        for each in range(number):
+            log.write(AuditRecord("", "GET", f"/{each}"), 200)
+
+    with capture_logs() as lines:
+        write(20)
+        assert log._writing is not None
+        await log._writing
+    assert [line["event"] for line in lines] == ["Audit records lost"]
+    file.parent.mkdir()
+    write(1)
+    await log.close()
+    record, lost = map(json.loads, file.read_text().splitlines())
+    assert record["path"] == "/0"
+    assert lost == {"node": "n1", "lost_records": 20}
+    assert file.stat().st_mode & 0o777 == 0o600
+
+
+def test_calls_of_etcd_say_what_they_name(
+    node: RestNode, records: Callable[[], list[dict[str, Any]]]
+) -> None:
+    calls = [
+        ("auth/role/add", {"name": "r"}, "name=r"),
+        ("auth/role/grant", {"name": "r", "perm": {"permType": 1, "key": "aw=="}}, "name=r&permType=1&key=k"),
+        ("auth/role/revoke", {"role": "r", "key": "aw=="}, "role=r&key=k"),
+        ("auth/user/add", {"name": "ada", "password": PASSWORD}, "name=ada"),
+        ("auth/user/grant", {"user": "ada", "role": "r"}, "user=ada&role=r"),
+        ("lease/grant", {"ID": 7}, "ID=7"),
+        ("election/campaign", {"name": "aw==", "lease": 7, "value": "c2VjcmV0"}, "name=k"),
+        ("lease/revoke", {"ID": 7}, "ID=7"),
+    ]
+    with Connection(node) as client:
+        for path, body, _ in calls:
+            assert (
+                client.request("POST", f"/v3/{path}", bearer(ROOT_TOKEN), json.dumps(body).encode()).status
+                == 200
+            )
+        client.request("POST", "/v3/kv/put", [("Origin", "http://other.example")], b"{}")
+    *accepted, of_other_site = records()
+    assert [each["query"] for each in accepted] == [query for *_, query in calls]
+    assert (of_other_site["path"], of_other_site["status"]) == ("/v3/kv/put", 403)

@@ -1,0 +1,52 @@
+"""A body that ends with its connection is freed at once: nodes seldom collect garbage."""
+
+from __future__ import annotations
+
+import gc
+import socket
+import struct
+import tracemalloc
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from tests.support.api.client import Connection
+from tests.support.api.node import LIMITS, LoopThread, RestNode
+
+SENT_BYTES = 900_000
+
+
+@pytest.fixture
+def node(loop_thread: LoopThread) -> Iterator[RestNode]:
+    with closing(
+        RestNode(loop_thread, replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=1 << 20))
+    ) as node:
+        yield node
+
+
+@pytest.fixture
+def traced_memory() -> Iterator[None]:
+    gc.disable()
+    tracemalloc.start()
+    yield
+    tracemalloc.stop()
+    gc.enable()
+
+
+@pytest.mark.parametrize("line", ["PUT /v1/kv/a", "POST /v3/kv/put"])
+def test_its_memory_is_freed(node: RestNode, line: str, request: pytest.FixtureRequest) -> None:
+    with Connection(node) as client:
+        client.request("POST", "/v3/kv/range", body=b"{}")  # loads etcd's API
+    head = f"{line} HTTP/1.1\r\nHost: localhost\r\nContent-Length: {SENT_BYTES + 1}\r\n\r\n"
+    data = head.encode() + bytes(SENT_BYTES)
+    request.getfixturevalue("traced_memory")
+    for _ in range(5):
+        with socket.create_connection(("127.0.0.1", node.port)) as sender:
+            sender.sendall(data)
+            node.wait(lambda: node.budget.used_bytes > SENT_BYTES // 2)
+            sender.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # a reset
+        node.wait(lambda: node.budget.used_bytes == 0)
+    node.wait_for_no_connections()
+    assert tracemalloc.get_traced_memory()[0] < 2 * SENT_BYTES

@@ -1,0 +1,158 @@
+"""No user takes all that a node, or a group, has room for."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.database import locks
+from raftkv.kv.idempotency import keys as idempotency_keys
+from raftkv.kv.idempotency import numbers as idempotency_numbers
+from raftkv.kv.machine import txn
+from raftkv.kv.store.locks import LOCK, Places, Queue
+from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
+from tests.support.api.client import Connection, Reply, request_bytes
+from tests.support.api.node import LIMITS, LoopThread, RestNode
+
+JSON = [("Content-Type", "application/json")]
+TTL = {"ttl": "1h"}
+
+
+class Secured:
+    def __init__(self, node: RestNode, stack: ExitStack) -> None:
+        self.node, self._stack = node, stack
+        self.headers = create_accounts(node).headers | {"root": bearer(ROOT_TOKEN)}
+
+    def begin(self, user: str, method: str, path: str, body: Any = None, key: str = "") -> Connection:
+        headers = [*self.headers[user], *JSON, *([("Idempotency-Key", key)] if key else [])]
+        client = self._stack.enter_context(Connection(self.node))
+        client.send(request_bytes(method, path, headers, None if body is None else json.dumps(body).encode()))
+        return client
+
+    def ask(self, user: str, method: str, path: str, body: Any = None, key: str = "") -> Reply:
+        with self.begin(user, method, path, body, key) as client:
+            return client.reply()
+
+
+Start = Callable[..., Secured]
+
+
+@pytest.fixture
+def start(loop_thread: LoopThread) -> Iterator[Start]:
+    with ExitStack() as stack:
+
+        def start(**limits: Any) -> Secured:
+            given = replace(LIMITS, request_timeout_ms=60_000, max_request_timeout_ms=60_000, **limits)
+            node = RestNode(loop_thread, given, root_token=ROOT_TOKEN)
+            stack.callback(node.close)
+            return Secured(node, stack)
+
+        yield start
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [("/v1/txn", {}), ("/v1/txn", {"then": [{"txn": {}}]}), ("/v1/batch", {"ops": []})],
+)
+def test_nothing_of_a_user_without_permissions_enters_the_log(start: Start, path: str, body: Any) -> None:
+    secured = start()
+    assert secured.ask("state", "POST", path, body, "key").status == 403
+    assert not len(secured.node.service.machine.tokens)
+    assert secured.ask("reader", "POST", path, body, "key").status == 200
+
+
+@pytest.mark.parametrize(
+    ("method", "path", "body", "key", "code"),
+    [
+        ("PUT", "/v1/kv/k", 1, "{}", "too_many_idempotency_keys"),
+        ("DELETE", "/v1/kv/k", None, "{}", "too_many_idempotency_keys"),
+        ("DELETE", "/v1/kv?prefix=k", None, "{}", "too_many_idempotency_keys"),
+        ("DELETE", "/v1/locks/k?lease=1", None, "{}", "too_many_idempotency_keys"),
+        ("POST", "/v1/txn", {}, "client:{:032}:1:1", "too_many_requests"),
+        ("POST", "/v1/batch", {"ops": []}, "client:{:032}:1:1", "too_many_requests"),
+        ("POST", "/v1/leases", TTL, "", "too_many_leases"),
+        ("PUT", "/v1/kv/k{}?ttl=1h", 1, "", "too_many_leases"),
+        ("POST", "/v1/locks/k{}", TTL, "", "too_many_leases"),
+        ("POST", "/v1/locks/k{}?wait=1s", TTL, "", "too_many_leases"),
+        ("POST", "/v1/services/k{}", {"id": "i", "address": "a", **TTL}, "", "too_many_leases"),
+    ],
+)
+def test_every_write_counts_for_its_user(
+    start: Start, monkeypatch: pytest.MonkeyPatch, *, method: str, path: str, body: Any, key: str, code: str
+) -> None:
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1_000)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 4)
+    monkeypatch.setattr(txn, "MAX_LEASES", 4)
+    secured = start()
+    for number in range(6):
+        reply = secured.ask("everywhere", method, path.format(number), body, key.format(number))
+    assert (reply.status, reply.json["code"]) == (429, code)
+    assert "user everywhere has its share" in reply.json["detail"]
+    assert secured.ask("root", method, path.format(9), body, key.format(9)).status in (200, 201)
+
+
+def test_the_same_key_of_another_user_names_another_place(start: Start) -> None:
+    secured = start()
+    assert secured.ask("writer", "POST", "/v1/locks/k", TTL, "same").status == 200
+    for user, path in (("everywhere", "/v1/locks/k"), ("root", "/v1/locks/k?wait=1ms")):
+        assert secured.ask(user, "POST", path, TTL, "same").status == 409
+    assert secured.ask("writer", "POST", "/v1/locks/k", TTL, "same").status == 200
+
+
+@pytest.mark.parametrize("path", ["/v1/watch?key=k", "/v1/kv/k?wait=1m"])
+def test_watches(start: Start, path: str) -> None:
+    secured = start(max_watches=4)
+    hub, shares = secured.node.service.hub, secured.node.service.database.watch_shares
+    clients = [secured.begin("watcher", "GET", path) for _ in range(2)]
+    secured.node.wait(lambda: len(hub) == 2)
+    assert secured.ask("watcher", "GET", "/v1/kv/k?wait=1ms").json["code"] == "user_limit"
+    assert secured.ask("root", "GET", "/v1/kv/k?wait=1ms").status != 429
+    clients[0].close()
+    secured.node.wait(lambda: shares.total == 1)
+    assert secured.ask("watcher", "GET", "/v1/kv/k?wait=1ms").status != 429
+
+
+def test_requests_that_wait_for_locks(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(locks, "MAX_WAITING", 4)
+    secured = start(max_watches=4)
+    assert secured.ask("root", "POST", "/v1/locks/k", TTL).status == 200
+    for _ in range(2):
+        secured.begin("writer", "POST", "/v1/locks/k?wait=1m", TTL)
+    secured.node.wait(lambda: len(secured.node.service.hub) == 4)
+    assert secured.ask("writer", "POST", "/v1/locks/k?wait=1ms", TTL).json["code"] == "user_limit"
+    assert len(Places(secured.node.store, Queue(LOCK, b"k"))) == 3
+    assert secured.ask("root", "POST", "/v1/locks/free?wait=1s", TTL).status == 200
+    assert secured.ask("root", "GET", "/v1/kv/k?wait=1ms").status != 429, "they don't count as watches"
+
+
+def test_requests_in_progress(start: Start) -> None:
+    secured = start(max_connections=8)
+    for _ in range(4):
+        secured.begin("watcher", "GET", "/v1/watch?key=k")
+    secured.node.wait(lambda: len(secured.node.service.hub) == 4)
+    assert secured.ask("watcher", "GET", "/v1/status").json["code"] == "user_limit"
+    assert secured.ask("reader", "GET", "/v1/status").status == 200
+
+
+def test_bodies_that_are_arriving(start: Start) -> None:
+    secured = start(max_buffer_bytes=1_000, max_request_bytes=10_000)
+    node = secured.node
+
+    def arriving(client: Connection, user: str) -> None:
+        client.send(
+            request_bytes("POST", "/v1/txn", [*secured.headers[user], *JSON], b" " * 600 + b"{}")[:-2]
+        )
+
+    with Connection(node) as first, Connection(node) as second, Connection(node) as third:
+        arriving(first, "state")
+        node.wait(lambda: node.budget.used_bytes == 600)
+        arriving(second, "state")
+        assert second.reply().json["code"] == "user_limit"
+        arriving(third, "reader")
+        node.wait(lambda: node.budget.used_bytes == 1_200)
+    node.wait(lambda: node.budget.used_bytes == 0)

@@ -1,0 +1,348 @@
+"""History, reads at a time, diffs, rollbacks and purges: on one node, and on two groups with moves."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+from typing import Any
+from urllib.parse import urlencode
+
+import pytest
+
+from raftkv.api.http.cursors import Cursor
+from raftkv.base.moments import as_text
+from raftkv.database.history.moments import Moment
+from raftkv.kv.commands.commands import Compact, Trim, encode
+from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
+from tests.support.api.client import Connection, Headers, Reply
+from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.archive.archived import START_MS
+from tests.support.kv.encoded import encode_put
+from tests.unit.api.test_groups import Groups
+
+
+class Store:
+    """One node or two groups, with a common clock. Keys with the tag ``{k}`` move."""
+
+    def __init__(self, thread: LoopThread, directory: Path, *, is_sharded: bool) -> None:
+        self.groups = Groups(thread, ROOT_TOKEN, directory, directory) if is_sharded else None
+        if self.groups is None:
+            limits, audit = replace(LIMITS, max_request_bytes=1 << 20), directory / ("0" * 16)
+            self.nodes = [
+                RestNode(
+                    thread, limits, root_token=ROOT_TOKEN, audit_log=audit, archive=directory / "archive"
+                )
+            ]
+        else:
+            self.nodes = [self.groups.home, self.groups.other]
+        self.now_ms, self._asked, self._is_closed = START_MS, 0, False
+        for node in self.nodes:
+            node.service.machine.wall_clock = lambda: self.now_ms
+
+    def ask(self, route: str, body: bytes | None = None, headers: Headers = (), **query: Any) -> Reply:
+        """Each node in turn. A name in ``query`` may end with an underscore."""
+        self._asked += 1
+        method, path = route.split()
+        given = urlencode({name.rstrip("_"): value for name, value in query.items() if value is not None})
+        with Connection(self.nodes[self._asked % len(self.nodes)]) as client:
+            return client.request(method, f"{path}?{given}", headers or bearer(ROOT_TOKEN), body)
+
+    def pages(self, route: str, **query: Any) -> list[Any]:
+        found: list[Any] = []
+        while not found or found[-1]["cursor"] is not None:
+            reply = self.ask(route, cursor=found[-1]["cursor"] if found else None, **query)
+            assert reply.status == 200, reply
+            found.append(reply.json)
+        return found
+
+    def all(self, field: str, route: str, **query: Any) -> list[Any]:
+        return [each for page in self.pages(route, **query) for each in page[field]]
+
+    def values(self, **query: Any) -> dict[str, str]:
+        return {each["key"]: each["value"] for each in self.all("items", "GET /v1/kv", **query)}
+
+    def set(self, key: str, value: str | None, **query: Any) -> str:
+        """Put or delete it a second later. Returns that time."""
+        self.now_ms += 1000
+        route = f"{'DELETE' if value is None else 'PUT'} /v1/kv/{key}"
+        assert self.ask(route, None if value is None else value.encode(), **query).status in (200, 201)
+        return as_text(self.now_ms)
+
+    def move(self, to: str) -> None:
+        if self.groups is not None:
+            self.groups.move(to)
+
+    def close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            (self.groups or self.nodes[0]).close()
+
+
+@pytest.fixture(params=["single", "sharded"])
+def store(request: pytest.FixtureRequest, loop_thread: LoopThread, tmp_path: Path) -> Iterator[Store]:
+    store = Store(loop_thread, tmp_path, is_sharded=request.param == "sharded")
+    yield store
+    store.close()
+
+
+sharded = pytest.mark.parametrize("store", ["sharded"], indirect=True)
+single = pytest.mark.parametrize("store", ["single"], indirect=True)
+
+
+def test_the_past_matches_a_model(store: Store) -> None:
+    random, keys = Random(1), ["{k}/a/1", "{k}/a/2", "{k}/b", "x/1", "x/2", "x/3/1", "y"]
+    states: dict[str, dict[str, str]] = {}
+    changes: dict[str, list[tuple[str, str | None]]] = {key: [] for key in keys}
+    state: dict[str, str] = {}
+    for number in range(45):
+        key = random.choice(keys)
+        value = None if key in state and random.random() < 0.5 else str(number)
+        time = store.set(key, value)
+        state = {each: kept for each, kept in state.items() if each != key} | ({key: value} if value else {})
+        states[time] = state
+        changes[key].insert(0, (time, value))
+        if number % 12 == 5:
+            store.move("g1" if number % 24 == 17 else "g2")
+    for node in store.nodes:
+        node.run(node.service.propose(encode(Trim(node.store.revision))))
+    for number, (time, then) in enumerate(list(states.items())[::4]):
+        reverse = bool(number % 2)
+        found = store.values(at=time, limit=1 + number % 3, reverse=int(reverse))
+        assert list(found.items()) == sorted(then.items(), reverse=reverse)
+        folders = store.all("prefixes", "GET /v1/kv", at=time, delimiter="/", limit=1, reverse=int(reverse))
+        assert folders == sorted({key.split("/")[0] + "/" for key in then if "/" in key}, reverse=reverse)
+        assert store.ask("GET /v1/kv", at=time, limit=0, count=1).json["count"] == len(then)
+        read = store.ask("GET /v1/kv/{k}/b", at=time)
+        assert (read.body.decode() if read.status == 200 else None) == then.get("{k}/b")
+        assert [
+            (each["key"], *(item and item["value"] for item in (each["before"], each["after"])))
+            for each in store.all("changes", "GET /v1/diff", prefix="", from_=time, limit=2)
+        ] == [(key, then.get(key), state.get(key)) for key in sorted(keys) if then.get(key) != state.get(key)]
+    for number, key in enumerate(keys):
+        versions = store.all("versions", "GET /v1/history", key=key, limit=1 + number)
+        assert [(each["time"], each["item"] and each["item"]["value"]) for each in versions] == changes[key]
+        assert {each["user"] for each in versions} == {"root"}
+    deleted = store.all("keys", "GET /v1/history/deleted", prefix="", limit=1)
+    assert [(each["key"], each["time"]) for each in deleted] == [
+        (key, changes[key][0][0]) for key in sorted(keys) if key not in state
+    ]
+    assert deleted
+    for time in (list(states)[8], list(states)[-1]):  # the second one undoes the first
+        store.now_ms += 1000
+        assert not store.all("skipped", "POST /v1/rollback", prefix="", to=time)
+        assert store.values() == states[time]
+
+
+def test_a_rollback_spares_later_changes_and_leases(store: Store) -> None:
+    for key in ("changed", "deleted", "done", "flickered", "terraform/{s}/lock", "{k}held"):
+        store.set(key, "old")
+    time = store.set("expired", "old", ttl="1h")
+    for key in ("deleted", "done", "flickered", "expired", "terraform/{s}/lock"):
+        store.set(key, None)
+    for key in ("changed", "created"):
+        store.set(key, "mistake")
+    store.set("{k}held", "mine", ttl="1h")
+    preview = store.ask("GET /v1/diff", prefix="", from_=time).json
+    store.now_ms -= 1000  # the clocks don't matter
+    store.move("g2")
+    for key, value in (("changed", "new"), ("done", "old"), ("flickered", "new"), ("flickered", None)):
+        store.set(key, value)
+    store.set("later", "new")
+    leased = ["expired", "terraform/{s}/lock", "{k}held"]
+    assert [each["key"] for each in preview["changes"] if not each["reversible"]] == leased
+    moments = {"to": preview["from_moment"], "unchanged_since": preview["to_moment"]}
+    done, repeated = (store.ask("POST /v1/rollback", prefix="", **moments).json for _ in range(2))
+    assert done == repeated
+    assert (done["restored"], done["deleted"]) == (2, 1)
+    skipped = {each["key"]: each["reason"] for each in done["skipped"]}
+    assert skipped == {"changed": "changed", "flickered": "changed", **dict.fromkeys(leased, "leased")}
+    assert store.values() == {
+        "changed": "new",
+        "deleted": "old",
+        "done": "old",
+        "later": "new",
+        "{k}held": "mine",
+    }
+
+
+@single
+def test_a_write_that_overtakes_a_rollback_stays(store: Store, monkeypatch: pytest.MonkeyPatch) -> None:
+    time = store.set("a", "old")
+    store.set("a", "mistake")
+    service, propose = store.nodes[0].service, store.nodes[0].service.propose
+
+    async def overtaken(command: bytes, deadline: float) -> Any:
+        await propose(encode_put(b"a", b"new"))
+        return await propose(command, deadline)
+
+    monkeypatch.setattr(service, "propose", overtaken)
+    assert store.ask("POST /v1/rollback", key="a", to=time).json["skipped"] == [
+        {"key": "a", "reason": "changed"}
+    ]
+    assert store.values() == {"a": "new"}
+
+
+def test_a_large_rollback_has_pages(store: Store) -> None:
+    store.move("g2")
+    values = {f"{{k}}{number}": "v" * (number % 2 * 4000) for number in range(600)}
+    for part in (list(values)[start : start + 200] for start in range(0, 600, 200)):
+        ops = [{"put": {"key": key, "value": values[key], "content_type": "a/b"}} for key in part]
+        assert store.ask("POST /v1/batch", json.dumps({"ops": ops}).encode()).status == 200
+    store.now_ms += 60_000
+    assert store.ask("DELETE /v1/kv", prefix="{k}").json["deleted"] == 600
+    pages = store.pages("POST /v1/rollback", prefix="{k}", to="30s")
+    assert (len(pages) > 1, sum(each["restored"] for each in pages)) == (True, 600)
+    assert store.values(limit=1000) == values
+    assert store.ask("GET /v1/kv/{k}7").headers["content-type"] == "a/b"
+
+
+def test_a_key_is_reverted_by_revision_also_after_a_move_and_a_compaction(store: Store) -> None:
+    for value, group in (("1", "g2"), ("2", "g1"), ("3", "g2")):
+        store.set("k", value)
+        store.move(group)
+    versions = store.all("versions", "GET /v1/history", key="k")
+    for node in store.nodes:
+        node.run(node.service.propose(encode(Compact(node.store.revision))))
+    assert store.ask("GET /v1/kv/k", at=versions[-1]["revision"]).status == 410
+    for version in versions[::-1]:
+        assert store.ask("POST /v1/rollback", key="k", to=version["revision"]).json["restored"] == 1
+        assert store.values() == {"k": version["item"]["value"]}
+    assert store.ask("GET /v1/diff", key="k", from_=10**9).json["code"] == "future_revision"
+
+
+def test_a_purge_erases_old_versions_everywhere(store: Store, tmp_path: Path) -> None:
+    store.set("other", "old")
+    time = store.set("k", "leaked-secret")
+    store.set("k", "leaked-secret, too")
+    store.move("g2")
+    store.set("other", "new")
+    rotated = store.set("k", "rotated")
+    assert store.values(at=time)["k"] == "leaked-secret"
+    assert store.ask("POST /v1/purge", key="k").json == {"groups": len(store.nodes)}
+    history = store.ask("GET /v1/history", key="k").json
+    assert [(each["time"], each["item"]["value"]) for each in history["versions"]] == [(rotated, "rotated")]
+    assert history["removed"] == "purged"
+    assert store.values(at=rotated) == {"k": "rotated", "other": "new"}
+    assert [store.ask(f"GET /v1/kv{path}", at=time).status for path in ("", "/k", "/other")] == [
+        410,
+        410,
+        200,
+    ]
+    assert store.ask("GET /v1/diff", key="k", from_=time).json["changes"][0]["change"] == "unknown"
+    done = store.ask("POST /v1/rollback", prefix="", to=time).json
+    assert (done["restored"], done["skipped"]) == (1, [{"key": "k", "reason": "gone"}])
+    store.close()
+    assert not [path for path in tmp_path.iterdir() if b"leaked" in path.read_bytes()]
+    audited = {
+        each["path"]: each for each in map(json.loads, (tmp_path / ("0" * 16)).read_text().splitlines())
+    }
+    assert audited["/v1/purge"]["query"].startswith("key=k")
+    assert "/v1/rollback" in audited or "/v1/batch" in audited
+
+
+@sharded
+def test_the_history_of_a_removed_group_is_not_passed_over(store: Store) -> None:
+    time = store.set("k", "1")
+    first = store.ask("GET /v1/history", key="k").json["versions"][0]["revision"]
+    store.move("g2")
+    store.set("k", "2")
+    assert store.groups is not None
+    del store.nodes[1]
+    assert store.ask("DELETE /v1/groups/g2").status == 200
+    store.groups._settle()
+    removed, later = as_text(store.now_ms), store.set("k", "3")
+    for reply in (store.ask("GET /v1/kv/k", at=time), store.ask("GET /v1/diff", key="k", from_=first)):
+        assert (reply.status, "group was removed" in reply.json["detail"]) == (410, True)
+    assert store.values(at=removed) == {"k": "2"}
+    history = store.ask("GET /v1/history", key="k").json
+    assert ([each["time"] for each in history["versions"]], history["since"]) == ([later, None], removed)
+
+
+def test_permissions(store: Store) -> None:
+    users = create_accounts(store.nodes[0]).headers
+    time = store.set("other/{k}", "old")
+    store.move("g2")
+    assert store.ask("PUT /v1/kv/other/{k}", b"new", users["elsewhere"]).status == 200
+    assert store.ask("GET /v1/history", key="other/{k}").json["versions"][0]["user"] == "elsewhere"
+    store.set("other/{k}", "newer")
+    for user, status in (("reader", 403), ("elsewhere", 200)):
+        for route, query in (
+            ("GET /v1/kv/other/{k}", {"at": time}),
+            ("GET /v1/kv", {"prefix": "other/", "at": time}),
+            ("GET /v1/history/deleted", {"prefix": "other/"}),
+            ("POST /v1/rollback", {"prefix": "other/", "to": time}),
+        ):
+            assert store.ask(route, None, users[user], **query).status == status
+    assert store.ask("POST /v1/rollback", None, users["elsewhere"], prefix="", to=time).status == 403
+
+
+@single
+def test_a_made_up_cursor_reveals_no_other_keys(store: Store) -> None:
+    user = create_accounts(store.nodes[0]).headers["elsewhere"]
+    store.set("secret", "hunter2")
+    cursor = Cursor(b"", reverse=True, moments=(Moment(store.now_ms),)).encode()
+    store.set("secret", None)
+    reply = store.ask("GET /v1/kv", None, user, prefix="other/", reverse=1, cursor=cursor)
+    assert (reply.status, reply.json["items"]) == (200, [])
+
+
+@sharded
+@pytest.mark.parametrize("method", ["window", "key_changes"])
+def test_a_shard_that_comes_and_goes_during_a_read_is_noticed(
+    store: Store, monkeypatch: pytest.MonkeyPatch, method: str
+) -> None:
+    time, database = store.set("k", "1"), store.nodes[1].service.database
+    read = getattr(database, method)
+
+    def come_and_go() -> None:
+        store.move("g2")
+        store.set("k", "2")
+        store.move("g1")
+
+    async def read_slowly(*arguments: Any) -> Any:
+        monkeypatch.undo()
+        part = await read(*arguments)
+        await asyncio.to_thread(come_and_go)
+        return part
+
+    monkeypatch.setattr(database, method, read_slowly)
+    path = f"/v1/kv?prefix=k&at={time}" if method == "window" else "/v1/history?key=k"
+    with Connection(store.nodes[1]) as client:
+        page = client.request("GET", path, bearer(ROOT_TOKEN), None).json
+    if method == "window":
+        assert [each["value"] for each in page["items"]] == ["1"]
+    else:
+        assert [each["item"]["value"] for each in page["versions"]] == ["2", "1"]
+
+
+@single
+@pytest.mark.parametrize(
+    ("query", "why"),
+    [
+        ({"at": "yesterday"}, "is not a moment"),
+        ({"at": "m-AAAA"}, "is not a moment"),
+        ({"at": "2100-01-01"}, "is in the future"),
+        ({"at": "1m", "revision": 1}, "not both"),
+        ({"at": "1m", "cursor": "RgAAAAAAAAAA"}, "another kind of request"),
+    ],
+)
+def test_invalid_moments(store: Store, query: dict[str, Any], why: str) -> None:
+    reply = store.ask("GET /v1/kv", **query)
+    assert (reply.status, why in reply.json["detail"]) == (400, True)
+
+
+@single
+def test_a_rollback_restores_a_value_that_rest_would_not_accept(store: Store) -> None:
+    """Such as one from etcd's API."""
+    (node,) = store.nodes
+    value = "v" * (LIMITS.max_value_bytes + 1)
+    node.run(node.service.propose(encode_put(b"large", value.encode())))
+    time = store.set("small", "old")
+    for key in ("large", "small"):
+        store.set(key, None)
+    assert not store.all("skipped", "POST /v1/rollback", prefix="", to=time)
+    assert store.values() == {"large": value, "small": "old"}

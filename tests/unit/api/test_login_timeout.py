@@ -1,0 +1,44 @@
+"""Timeouts of requests that wait for the users, or for the hash of a password."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.errors import NoQuorum
+from tests.support.api.accounts import ROOT_TOKEN, create_accounts
+from tests.support.api.client import Connection
+from tests.support.api.node import LoopThread, RestNode
+
+
+@pytest.mark.parametrize("root_token", [None, ROOT_TOKEN])
+def test_a_node_that_has_started_alone_answers_in_time(
+    loop_thread: LoopThread, root_token: str | None
+) -> None:
+    """Otherwise its client gives up before it learns the reason."""
+    node = RestNode(loop_thread, root_token=root_token)
+    reader, accounts = create_accounts(node).headers["reader"], node.service.database.accounts
+    node.service.staleness, accounts._is_settled, accounts.is_open = None, False, False
+    allowed_s = []
+
+    async def barrier(deadline: float, *, by_lease: bool = False) -> None:
+        allowed_s.append(deadline - asyncio.get_running_loop().time())
+        raise NoQuorum("no quorum")
+
+    node.service.barrier = barrier  # type: ignore[method-assign]
+    with Connection(node) as client:
+        reply = client.request("GET", "/v1/kv/k?timeout=2s&consistency=stale", reader)
+    node.close()
+    assert max(allowed_s) <= 2
+    assert (reply.status, "This node has just started" in reply.json["detail"]) == (503, True)
+
+
+def test_slow_hashing_is_not_blamed_on_the_cluster(node: RestNode) -> None:
+    with Connection(node) as client:
+        headers = [("Content-Type", "application/json")]
+        reply = client.request(
+            "PUT", "/v1/users/u?timeout=1ms", headers, b'{"password": "long enough, surely"}'
+        )
+    assert (reply.status, reply.json["outcome"]) == (504, "not_applied")
+    assert "hashing the password" in reply.json["detail"]

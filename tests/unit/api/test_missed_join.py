@@ -1,0 +1,67 @@
+"""A node that hasn't applied yet that its group joined a store must not act as the whole store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+import pytest
+
+from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.node import FakeService, LoopThread
+from tests.unit.api.test_groups import Groups
+
+
+@dataclass
+class Behind(FakeService):
+    """Applies the commands in ``missed`` at the first barrier or proposal."""
+
+    missed: list[bytes] = field(default_factory=list)
+
+    async def _catch_up(self) -> None:
+        while self.missed:
+            await super().propose(self.missed.pop(0))
+        self.staleness = 0.0
+
+    async def barrier(self, deadline: float, *, by_lease: bool = False) -> None:
+        await self._catch_up()
+
+    async def propose(self, command: bytes, deadline: float = 0.0) -> object:
+        await self._catch_up()
+        return await super().propose(command, deadline)
+
+
+@pytest.fixture
+def groups(loop_thread: LoopThread) -> Iterator[Groups]:
+    groups = Groups(loop_thread, ROOT_TOKEN)
+    yield groups
+    groups.close()
+
+
+def fall_behind(groups: Groups, staleness_ms: float | None) -> None:
+    before = groups.other.service
+    groups.other.restart(
+        Behind(
+            cluster_id=before.cluster_id,
+            root_token=before.root_token,
+            other_groups=before.other_groups,
+            staleness=staleness_ms,
+            missed=before.commands,
+        )
+    )
+
+
+@pytest.mark.parametrize("staleness_ms", [None, 50.0], ids=["just started", "lagging"])
+def test_a_token_is_deleted_in_the_home_cluster(groups: Groups, staleness_ms: float | None) -> None:
+    groups.ask(groups.home, "PUT", "/v1/users/alice", {})
+    token = groups.ask(groups.home, "POST", "/v1/tokens", {"user": "alice"}).json["id"]
+    fall_behind(groups, staleness_ms)
+    assert groups.ask(groups.other, "DELETE", f"/v1/tokens/{token}").json["deleted"] == 1
+    assert groups.home.service.database.accounts.token(token) is None
+
+
+def test_a_batch_reaches_the_group_of_its_keys(groups: Groups) -> None:
+    fall_behind(groups, None)
+    reply = groups.ask(groups.other, "POST", "/v1/batch", {"ops": [{"put": {"key": "k", "value": "v"}}]})
+    assert list(reply.json["results"][0]) == ["put"]
+    assert groups.ask(groups.home, "GET", "/v1/kv/k").body == b"v"

@@ -1,0 +1,199 @@
+"""Watches of keys whose shard moves to another group."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from math import inf
+from typing import Any
+from urllib.request import urlopen
+
+import pytest
+
+from raftkv.api.http import streams
+from raftkv.kv.commands import steps
+from tests.support.api.node import DEADLINE_S, LoopThread, RestNode
+from tests.support.api.stream import Stream
+from tests.support.kv.encoded import encode_put, encode_step
+from tests.unit.api.test_groups import KEY, SHARD, Groups, url_of
+
+
+@pytest.fixture
+def groups(loop_thread: LoopThread) -> Iterator[Groups]:
+    groups = Groups(loop_thread)
+    yield groups
+    groups.close()
+
+
+def test_a_watch_continues_where_the_shard_is_now(groups: Groups) -> None:
+    """It misses nothing, and repeats nothing."""
+    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"0")
+    for number in range(30):  # the revisions of the groups differ
+        groups.ask(groups.other, "PUT", f"/v1/kv/other{number}", b"")
+    stream = Stream(groups.home, f"?key={KEY}&from=1")
+    at, seen = "", []
+    for number, owner in enumerate(["g2", "g1", "g2"], start=1):
+        groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"%d" % number)
+        groups.move(owner)
+        groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"moved %d" % number)
+        while not stream.is_closed():
+            for event in stream.events():
+                at = event["id"]
+                seen += [event["value"]] if event["event"] == "put" else []
+        stream.close()
+        stream = Stream(groups.other if number % 2 else groups.home, f"?key={KEY}", [("Last-Event-ID", at)])
+        assert stream.status == 200
+    while seen[-1] != "moved 3":
+        seen += [event["value"] for event in stream.events() if event["event"] == "put"]
+    stream.close()
+    assert seen == ["0", "1", "moved 1", "2", "moved 2", "3", "moved 3"]
+
+
+def test_a_watch_ends_after_the_last_change_before_the_move(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.kv.store.watch._SCANNED", 3)
+    stream = Stream(groups.home, f"?key={KEY}")
+    service = groups.home.service
+
+    async def write_and_freeze() -> None:  # before the stream can send anything
+        for number in range(20):
+            await service.database.put(KEY.encode(), b"%d" % number, deadline=inf)
+        await service.propose(encode_step(service.cluster_id, steps.Freeze, SHARD, 9))
+
+    groups.home.run(write_and_freeze())
+    seen = []
+    while not stream.is_closed():
+        seen += [event["value"] for event in stream.events() if event["event"] == "put"]
+    stream.close()
+    assert seen == [str(number) for number in range(20)]
+
+
+class SlowClients:
+    """Streams hang when they have written a put, until ``catch_up``."""
+
+    def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._node, self._may_write, self._hangs = node, asyncio.Event(), False
+        write = streams._Sender._write
+
+        async def slowly(sender: Any, events: Any) -> None:
+            await write(sender, events)
+            if any(each.name == "put" for each in events):
+                self._hangs = True
+                await self._may_write.wait()
+
+        monkeypatch.setattr(streams._Sender, "_write", slowly)
+
+    def fall_behind(self) -> None:
+        self._node.wait(lambda: self._hangs)
+
+    def catch_up(self) -> None:
+        async def allow() -> None:
+            self._may_write.set()
+
+        self._node.run(allow())
+
+
+def to_its_end(stream: Stream) -> list[dict[str, Any]]:
+    events = []
+    with closing(stream):
+        while not stream.is_closed():
+            events += stream.events()
+    return events
+
+
+def values(events: list[dict[str, Any]]) -> list[str]:
+    return [event["value"] for event in events if event["event"] == "put"]
+
+
+def put(groups: Groups, value: str, key: str = KEY) -> int:
+    revision: int = groups.ask(groups.home, "PUT", f"/v1/kv/{key}", value.encode()).json["revision"]
+    return revision
+
+
+@pytest.mark.parametrize("owners", [["g1", "g2"], ["g2", "g1"]])
+def test_a_slow_watcher_gets_all_changes(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
+) -> None:
+    """... although the former group goes on, and has more revisions than the stream reads at once."""
+    monkeypatch.setattr("raftkv.kv.store.watch._SCANNED", 3)
+    source, target = ({"g1": groups.home, "g2": groups.other}[name] for name in owners)
+    groups.move(owners[0])
+    clients, stream = SlowClients(source, monkeypatch), Stream(source, f"?key={KEY}")
+    put(groups, "1")
+    clients.fall_behind()
+    put(groups, "2")
+    groups.move(owners[1])
+    for _ in range(50):
+        source.run(source.service.propose(encode_put(b"\0of the group", b"")))
+    first = put(groups, "3")
+    clients.catch_up()
+    events = to_its_end(stream)
+    assert values(events) == ["1", "2"]
+    assert int(events[-1]["id"]) == events[-1]["revision"] < first
+    with closing(Stream(target, f"?key={KEY}", [("Last-Event-ID", events[-1]["id"])])) as resumed:
+        assert resumed.status == 200
+        assert values(resumed.events() + resumed.events()) == ["3"]
+
+
+@pytest.mark.parametrize("owners", [["g2", "g1"], ["g2", "g1", "g2"]], ids=["back", "back and away"])
+def test_a_slow_watcher_is_told_of_changes_that_were_made_elsewhere(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, owners: list[str]
+) -> None:
+    clients, stream = SlowClients(groups.home, monkeypatch), Stream(groups.home, f"?key={KEY}")
+    put(groups, "first")
+    clients.fall_behind()
+    for owner in owners:
+        groups.move(owner)
+        put(groups, f"in {owner}")
+    clients.catch_up()
+    events = to_its_end(stream)
+    assert (values(events), events[-1]["event"]) == (["first"], "compacted")
+
+
+def test_a_move_that_is_aborted_keeps_the_history(groups: Groups) -> None:
+    first, _ = put(groups, "1"), put(groups, "2")
+    service = groups.home.service
+    for step in (steps.Freeze, steps.Thaw):
+        groups.home.run(service.propose(encode_step(service.cluster_id, step, SHARD, 9)))
+    assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?revision={first}").body == b"1"
+    with closing(Stream(groups.home, f"?key={KEY}&from={first}")) as stream:
+        assert stream.status == 200
+        assert values(stream.events() + stream.events()) == ["1", "2"]
+
+
+def test_a_long_poll_still_waits_after_a_move(groups: Groups) -> None:
+    first = put(groups, "1")
+    second = put(groups, "2")
+    put(groups, "", "later")
+    groups.move("g2")
+    answers = [groups.ask(groups.other, "GET", f"/v1/kv/{KEY}?wait=1ms&since={at}") for at in (first, second)]
+    assert [answer.status for answer in answers] == [200, 304]
+
+
+def test_watches_of_elections_end_when_their_shard_moves(groups: Groups) -> None:
+    groups.ask(groups.home, "POST", f"/v1/elections/{KEY}", {"ttl": "1h", "value": "me"})
+    with urlopen(f"{url_of(groups.home)}/v1/elections/{KEY}/observe", timeout=DEADLINE_S) as events:
+        first = events.readline()
+        groups.move("g2")
+        rest = events.read().decode()
+    assert first == b"event: leader\n"
+    assert "these keys have moved" in rest
+
+
+def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop_thread: LoopThread) -> None:
+    node = RestNode(loop_thread)
+
+    async def begin() -> None:
+        await node.service.propose(encode_step("home", steps.Begin, "g1", []))
+        node.service.hub.beat()
+
+    try:
+        stream = Stream(node, "?prefix=")
+        assert stream.event()["event"] == "progress"
+        node.run(begin())
+        assert "different shards" in stream.event()["end"]
+        stream.close()
+    finally:
+        node.close()

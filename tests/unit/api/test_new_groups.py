@@ -1,0 +1,75 @@
+"""Adding a group: it is checked first, and then large accounts and batches reach it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from math import inf
+
+import pytest
+
+from raftkv.database.auth.permissions import Action, Permission
+from tests.support.api.node import LoopThread
+from tests.unit.api.test_groups import KEY, Groups, url_of
+
+
+class Clusters(Groups):
+    """``home`` and ``other``, which hasn't joined yet."""
+
+    def __init__(self, thread: LoopThread) -> None:
+        self._thread, self.headers = thread, []
+        self.home, self.other = (self._node(name, None) for name in ("0" * 16, "1" * 16))
+
+
+@pytest.fixture
+def clusters(loop_thread: LoopThread) -> Iterator[Clusters]:
+    made = Clusters(loop_thread)
+    yield made
+    made.close()
+
+
+@pytest.mark.parametrize("fault", ["no answer", "keys", "leases", "itself", "name"])
+def test_a_group_that_is_refused_changes_nothing(clusters: Clusters, fault: str) -> None:
+    home, other = clusters.home, clusters.other
+    url = {"no answer": "http://127.0.0.1:1", "itself": url_of(home)}.get(fault, url_of(other))
+    if fault == "keys":
+        assert clusters.ask(other, "PUT", "/v1/kv/a", b"").status == 201
+    if fault == "leases":
+        assert clusters.ask(other, "POST", "/v1/leases", {"ttl": "1h"}).status == 201
+    group = {"name": "g1" if fault == "name" else "g2", "urls": [url]}
+    reply = clusters.ask(home, "POST", f"/v1/groups?timeout={2 if fault == 'no answer' else 30}s", group)
+    assert (reply.status, reply.json["outcome"]) == (503 if fault == "no answer" else 409, "not_applied")
+    assert url in reply.json["detail"] or fault in ("itself", "name")
+    assert [node.service.machine.shards for node in (home, other)] == [None, None]
+
+
+def test_large_roles_are_copied(clusters: Clusters) -> None:
+    home, other = clusters.home, clusters.other
+    permissions = [Permission(frozenset({Action.READ}), b"%3000d" % number, None) for number in range(100)]
+    put_role = home.service.database.accounts.put_role
+
+    async def create() -> None:
+        await asyncio.gather(*(put_role(f"r{number}", permissions, deadline=inf) for number in range(10)))
+
+    home.run(create())
+    assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(other)]}).status == 200
+    clusters.move("g2")
+    assert len(list(other.service.database.accounts.roles())) == 10
+
+
+def test_a_large_batch_takes_few_commands(clusters: Clusters) -> None:
+    home, other = clusters.home, clusters.other
+    assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(other)]}).status == 200
+    clusters.move("g2")
+    keys = [KEY, *map(str, range(999))]
+    puts = [{"put": {"key": key, "value": key}} for key in keys]
+    operations = [
+        *puts,
+        *({"get": {"key": key}} for key in keys),
+        *({"delete": {"key": key}} for key in keys),
+    ]
+    before = home.service.seq
+    results = clusters.ask(home, "POST", "/v1/batch", {"ops": operations}).json["results"]
+    assert [each["get"]["item"]["value"] for each in results[1_000:2_000]] == keys
+    assert results[2_000:] == [{"delete": {"deleted": 1}}] * 1_000
+    assert home.service.seq - before < 300

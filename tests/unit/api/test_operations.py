@@ -1,0 +1,59 @@
+"""Which operations a batch may have."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from multidict import CIMultiDict
+
+from raftkv.api.http.formats import parse_document
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.rest.operations import Parser
+from raftkv.api.rest.txn import Batch
+from raftkv.database.batches import BatchPart
+from raftkv.errors import BadRequest, TooLarge
+from tests.support.api.node import LIMITS
+
+SMALL = replace(LIMITS, max_key_bytes=4, max_value_bytes=6)
+
+
+def put(key: Any, value: Any, **more: Any) -> dict[str, Any]:
+    return {"put": {"key": key, "value": value} | more}
+
+
+def parse(*documents: dict[str, Any], limits: ApiLimits = SMALL) -> list[BatchPart]:
+    body = parse_document(CIMultiDict(), json.dumps({"ops": documents}).encode(), Batch)
+    return list(Parser(limits).batch(body.ops))
+
+
+def test_keys_and_values_may_be_as_long_as_their_limits() -> None:
+    assert len(parse(put("1234", "123456"), put("кл", "зна"), put("a", ""))) == 1
+
+
+@pytest.mark.parametrize(
+    "document",
+    [
+        put("", "1"),
+        put("12345", "1"),
+        put("a", "1234567"),
+        put("\ud800", "1"),
+        put("a", "\ud800"),
+        put(1, "1"),
+        put("a", None),
+        put("a", "1", more="1"),
+        {"put": {"key": "a", "values": "1"}},
+        {"put": {"key": "a", "value": "1"}, "get": {"key": "a"}},
+        {"put": ["key", "value"]},
+    ],
+)
+def test_an_invalid_operation_is_refused(document: dict[str, Any]) -> None:
+    with pytest.raises((BadRequest, TooLarge)):
+        parse(put("a", "1"), document)
+
+
+def test_too_many_operations_are_refused() -> None:
+    with pytest.raises(TooLarge, match="can have 2 operations"):
+        parse(*[put("a", "1")] * 3, limits=replace(SMALL, max_batch_operations=2))

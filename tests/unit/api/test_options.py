@@ -1,0 +1,44 @@
+"""``OPTIONS /`` returns the readiness, for load balancers. For other paths, it lists the methods."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.errors import NoQuorum
+from tests.support.api.client import Connection
+from tests.support.api.node import RestNode
+
+
+@pytest.mark.parametrize("target", ["/", "*"])
+def test_a_load_balancer_asks_whether_a_node_is_ready(
+    node: RestNode, client: Connection, target: str
+) -> None:
+    """HAProxy's ``option httpchk`` asks so, by HTTP/1.0 and without a host."""
+    plain = f"OPTIONS {target} HTTP/1.0\r\n\r\n".encode()
+    for error, status in ((None, 200), (NoQuorum("no leader"), 503)):
+        node.service.barrier_error = error
+        assert client.request("OPTIONS", target).status == client.request("GET", "/readyz").status == status
+        with Connection(node) as balancer:
+            balancer.send(plain)
+            assert balancer.reply().status == status
+    node.service.barrier_error, node.service.stopping = None, True
+    assert client.request("OPTIONS", target).status == 503
+
+
+@pytest.mark.parametrize(
+    ("target", "allow"),
+    [
+        ("/v1/kv/a", {"GET", "HEAD", "PUT", "DELETE", "OPTIONS"}),
+        ("/v1/txn", {"POST", "OPTIONS"}),
+        ("/v1/leases/7", {"GET", "HEAD", "DELETE", "OPTIONS"}),
+        ("/v1/cluster/members/n2/promote", {"POST", "OPTIONS"}),
+        ("/readyz", {"GET", "HEAD", "OPTIONS"}),
+    ],
+)
+def test_the_methods_of_a_path(client: Connection, target: str, allow: set[str]) -> None:
+    reply = client.request("OPTIONS", target)
+    assert (reply.status, reply.body, set(reply.headers["allow"].split(", "))) == (200, b"", allow)
+
+
+def test_a_path_that_is_none(client: Connection) -> None:
+    assert client.request("OPTIONS", "/nowhere").status == 404

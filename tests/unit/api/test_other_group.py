@@ -1,0 +1,461 @@
+"""Options, limits and outcomes mean the same through another group, and across a move, as in one group."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raftkv.database import listing
+from raftkv.database.sharding.sharding import Sharding
+from raftkv.errors import NoQuorum
+from raftkv.kv.commands import steps
+from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
+from raftkv.kv.store.ring import shard_of
+from raftkv.kv.store.row import pack_row
+from tests.support.api.client import Connection, Reply, request_bytes
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.stream import Stream
+from tests.support.kv.encoded import encode_step
+from tests.support.scale import spread_rows
+from tests.unit.api.test_groups import JSON, KEY, SHARD, Groups
+from tests.unit.api.test_groups import groups as groups  # noqa: PLC0414 - a fixture
+
+QUEUES = {"locks": Queue(LOCK, KEY.encode()), "elections": Queue(ELECTION, KEY.encode())}
+DOWN = NoQuorum("no leader")
+
+
+def places(node: RestNode, kind: str) -> int:
+    return len(Places(node.store, QUEUES[kind]))
+
+
+def batch(groups: Groups, node: RestNode, *operations: Any) -> Reply:
+    return groups.ask(node, "POST", "/v1/batch", {"ops": operations})
+
+
+def hold_back(node: RestNode, method: str, then: Callable[[], Any]) -> None:
+    """Run ``then`` in a thread before the next ``propose`` or ``barrier`` of ``node``."""
+    original = getattr(node.service, method)
+
+    async def held(*arguments: Any, **options: Any) -> Any:
+        delattr(node.service, method)
+        await asyncio.to_thread(then)
+        return await original(*arguments, **options)
+
+    setattr(node.service, method, held)
+
+
+# -- locks and elections -------------------------------------------------------------------------------------
+
+
+def join_queue(groups: Groups, node: RestNode, kind: str, wait: str = "1h") -> Connection:
+    """A client with a lease that waits behind a holder."""
+    groups.ask(node, "POST", f"/v1/{kind}/{KEY}", {"ttl": "1h"})
+    lease = groups.ask(node, "POST", "/v1/leases", {"ttl": "1h", "key": KEY}).json["lease"]
+    client = Connection(node)
+    client.send(request_bytes("POST", f"/v1/{kind}/{KEY}?wait={wait}", JSON, b'{"lease": %d}' % lease))
+    return client
+
+
+@pytest.mark.parametrize("kind", QUEUES)
+@pytest.mark.parametrize(
+    ("before", "after"), spread_rows([("g1", "g1"), ("g2", "g2"), ("g1", "g2"), ("g2", "g1")], 2)
+)
+def test_a_client_that_hangs_up_leaves_the_queue(groups: Groups, kind: str, before: str, after: str) -> None:
+    nodes = {"g1": groups.home, "g2": groups.other}
+    groups.move(before)
+    with join_queue(groups, groups.home, kind):
+        groups.home.wait(lambda: places(nodes[before], kind) == 2)
+        groups.move(after)
+        groups.home.wait(lambda: len(nodes[after].service.hub) == 2)
+    groups.home.wait(lambda: places(nodes[after], kind) == 1)
+
+
+@pytest.mark.parametrize("entry", ["home", "other"])
+def test_a_client_that_hangs_up_while_no_group_has_the_lock_leaves_the_queue(
+    groups: Groups, entry: str
+) -> None:
+    home, node = groups.home, getattr(groups, entry)
+    author, epoch = home.service.cluster_id, 9
+    with join_queue(groups, node, "locks"):
+        home.wait(lambda: len(home.service.hub) == 2)
+        home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
+        home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
+        home.wait(lambda: node is home or home.service.histograms.errors["moved"] > 1)  # it asks again
+    node.wait(lambda: node.is_idle)
+    home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
+    home.wait(lambda: places(home, "locks") == 1)
+
+
+def test_a_client_that_hangs_up_before_its_place_is_written_leaves_the_queue(groups: Groups) -> None:
+    home = groups.home
+    groups.ask(home, "POST", f"/v1/locks/{KEY}", {"ttl": "1h"})
+    client, revision = Connection(home), home.store.revision
+
+    def hang_up() -> None:
+        client.close()
+        home.wait(lambda: home.is_idle)
+
+    hold_back(home, "propose", hang_up)
+    client.send(request_bytes("POST", f"/v1/locks/{KEY}?wait=1h", JSON, b'{"ttl": "1h"}'))
+    home.wait(lambda: home.store.revision > revision and places(home, "locks") == 1)
+
+
+@pytest.mark.parametrize("kind", QUEUES)
+def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
+    groups: Groups, loop_thread: LoopThread, kind: str
+) -> None:
+    """The timeout is for each step, and ``wait`` for the queue."""
+    home, path = groups.home, f"/v1/{kind}/{KEY}"
+    holder = groups.ask(home, "POST", path, {"ttl": "1h"}).json["lease"]
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(groups.ask, home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
+        home.wait(lambda: len(home.service.hub) == 2)
+        token = list(Places(home.store, QUEUES[kind]))[1].token
+        loop_thread.skip(10)
+        groups.move("g2")
+        groups.ask(home, "DELETE", f"{path}?lease={holder}")
+        assert waiting.result().json["fencing_token"] == token
+    assert not len(groups.other.service.machine.tokens), "nodes use up no idempotency keys"
+
+
+@pytest.mark.parametrize("entry", ["home", "other"])
+def test_a_waiter_whose_place_has_moved_to_a_group_that_fails_has_an_unknown_outcome(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, entry: str
+) -> None:
+    """Its place is still there, and may get the lock."""
+    home, other, path = groups.home, groups.other, f"/v1/locks/{KEY}"
+    groups.ask(home, "POST", path, {"ttl": "1h"})
+
+    async def fail(*arguments: Any, **options: Any) -> None:
+        raise NoQuorum("no leader")
+
+    monkeypatch.setattr(other.service.database, "execute", fail)
+    with Connection(getattr(groups, entry)) as client:
+        headers = [*JSON, ("Idempotency-Key", "mine")]
+        client.send(request_bytes("POST", f"{path}?wait=1h", headers, b'{"ttl": "1h"}'))
+        home.wait(lambda: len(home.service.hub) == 2)
+        groups.move("g2")
+        failed = client.reply().json
+    assert (failed["code"], failed["outcome"], places(other, "locks")) == ("no_quorum", "unknown", 2)
+
+
+def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(
+    groups: Groups, loop_thread: LoopThread
+) -> None:
+    home = groups.home
+    author, epoch = home.service.cluster_id, 9
+    with join_queue(groups, home, "locks"):
+        home.wait(lambda: len(home.service.hub) == 2)
+        loop_thread.skip(30)  # more than its timeout
+        home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
+        home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
+        home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
+        home.wait(lambda: len(home.service.hub) == 2 or home.is_idle)
+        assert (home.is_idle, places(home, "locks")) == (False, 2)
+
+
+def test_a_move_does_not_restart_a_wait(groups: Groups, loop_thread: LoopThread) -> None:
+    with join_queue(groups, groups.home, "locks", wait="100s") as client:
+        groups.home.wait(lambda: len(groups.home.service.hub) == 2)
+        loop_thread.skip(60)
+        groups.move("g2")
+        groups.other.wait(lambda: len(groups.other.service.hub) == 2)
+        loop_thread.skip(41)
+        assert client.reply().json["code"] == "lock_held"
+    assert places(groups.other, "locks") == 1
+
+
+@pytest.mark.parametrize("entry", ["home", "other"])
+@pytest.mark.parametrize("has_since", [False, True])
+def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
+    groups: Groups, entry: str, has_since: bool
+) -> None:
+    revision = groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old").json["revision"]
+    groups.ask(groups.home, "PUT", "/v1/kv/unrelated", b"")
+    query = f"?wait=50s&since={revision}" if has_since else "?wait=50s"
+    barrier, is_written = groups.other.service.barrier, False
+
+    async def write_first(deadline: float, *, by_lease: bool = False) -> None:
+        """Before the poll is served by the new group."""
+        nonlocal is_written
+        if by_lease and not is_written:
+            is_written = True
+            await groups.other.service.database.put(KEY.encode(), b"new", deadline=deadline)
+        await barrier(deadline)
+
+    if not has_since:
+        groups.other.service.barrier = write_first  # type: ignore[method-assign]
+    with ThreadPoolExecutor() as pool:
+        poll = pool.submit(
+            groups.ask, getattr(groups, entry), "GET", f"/v1/kv/{KEY}{query}&consistency=lease"
+        )
+        groups.home.wait(lambda: len(groups.home.service.hub) == 1)
+        groups.move("g2")
+        if has_since:
+            groups.other.wait(lambda: len(groups.other.service.hub) == 1 or poll.done())
+            groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"new")
+        assert poll.result().body == b"new"
+
+
+def test_a_node_that_stops_ends_what_waits_in_other_groups(groups: Groups) -> None:
+    groups.move("g2")
+    with ThreadPoolExecutor() as pool:
+        poll = pool.submit(groups.ask, groups.home, "GET", f"/v1/kv/{KEY}?wait=59s")
+        groups.other.wait(lambda: len(groups.other.service.hub) == 1)
+        groups.home.drain(1)
+        assert poll.result().json["code"] == "shutting_down"
+
+
+# -- options -------------------------------------------------------------------------------------------------
+
+OF_ONE_SHARD = [
+    f"/v1/kv/{KEY}?",
+    "/v1/kv?prefix=%7Bk%7D&",
+    f"/v1/locks?name={KEY}&",
+    f"/v1/elections/{KEY}?",
+    f"/v1/services/{KEY}?",
+    f"/v1/watch?key={KEY}&",
+]
+OF_ALL_SHARDS = ["/v1/kv", "/v1/locks", "/v1/elections", "/v1/services", "/v1/leases"]
+
+
+@pytest.mark.parametrize("path", OF_ONE_SHARD)
+def test_only_the_group_of_a_key_needs_its_revision_and_a_quorum(groups: Groups, path: str) -> None:
+    groups.move("g2")
+    while groups.other.store.revision <= groups.home.store.revision:
+        groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
+    groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
+    groups.home.service.barrier_error = DOWN
+    assert groups.ask(groups.home, "HEAD", f"{path}min_revision={groups.other.store.revision}").status == 200
+
+
+def test_only_the_group_of_a_terraform_state_needs_a_quorum(groups: Groups) -> None:
+    groups.move("g2")
+    groups.home.service.barrier_error = DOWN
+    state = b"x" * (3 << 20)
+    assert groups.ask(groups.home, "POST", f"/v1/terraform/{KEY}", state).status == 200
+    assert groups.ask(groups.home, "GET", f"/v1/terraform/{KEY}").body == state
+
+
+@pytest.mark.parametrize("path", OF_ALL_SHARDS)
+def test_each_group_reads_its_part_with_the_options_of_the_list(groups: Groups, path: str) -> None:
+    groups.move("g2")
+    other = groups.other.service
+    assert groups.ask(groups.home, "GET", f"{path}?consistency=lease&timeout=50s").status == 200
+    assert other.by_lease[-1]
+    assert 20_000 < other.timeouts_ms[-1] <= 50_000
+    other.barrier_error, other.staleness = DOWN, 900.0
+    assert groups.ask(groups.home, "GET", path).json["code"] == "no_quorum"
+    stale = groups.ask(groups.home, "GET", f"{path}?consistency=stale")
+    assert (stale.status, stale.headers["raftkv-staleness-ms"]) == (200, "900")
+    other.confirmed_age = 900.0
+    too_old = groups.ask(groups.home, "GET", f"{path}?consistency=stale&max_staleness=100ms")
+    assert too_old.json["code"] == "too_stale"
+    # The revision may be of any group.
+    assert groups.ask(groups.home, "GET", f"{path}?consistency=stale&min_revision=1").status == 503
+    other.barrier_error = None
+    assert groups.ask(groups.home, "GET", f"{path}?consistency=stale&min_revision=99999").status == 200
+
+
+@pytest.mark.parametrize("path", OF_ALL_SHARDS)
+def test_a_group_without_shards_is_not_needed_for_lists(groups: Groups, path: str) -> None:
+    groups.other.service.barrier_error = DOWN
+    assert groups.ask(groups.home, "GET", path).status == 200
+
+
+@pytest.mark.parametrize(
+    "options", ["", "&reverse=true", "&delimiter=/", "&keys_only=true&reverse=true&delimiter=/"]
+)
+def test_pages_are_the_same_wherever_the_keys_are(groups: Groups, options: str) -> None:
+    keys = [
+        f"{folder}{tag}{number}" for folder in ("", "a/", "b/") for tag in ("{k}", "") for number in (1, 2)
+    ]
+    batch(groups, groups.home, *({"put": {"key": key, "value": key}} for key in keys))
+
+    def pages() -> list[Any]:
+        found, cursor = [], ""
+        while cursor is not None:
+            more = f"&cursor={cursor}" if cursor else ""
+            page = groups.ask(groups.home, "GET", f"/v1/kv?limit=3&count=true{options}{more}").json
+            found.append((page["items"], page.get("prefixes"), page["count"]))
+            cursor = page["cursor"]
+        return found
+
+    before = pages()
+    groups.move("g2")
+    assert pages() == before
+
+
+def test_locks_and_leases_of_all_groups_are_listed_once(groups: Groups) -> None:
+    for name in ("z", KEY, "a"):
+        groups.ask(groups.home, "POST", f"/v1/locks/{name}", {"ttl": "1h", "value": name})
+
+    def listed() -> tuple[Any, ...]:
+        leases = groups.ask(groups.home, "GET", "/v1/leases?limit=2").json
+        rest = groups.ask(groups.home, "GET", f"/v1/leases?after={leases['after']}").json
+        return groups.ask(groups.home, "GET", "/v1/locks").json["locks"], leases, rest
+
+    before = listed()
+    assert [len(before[0]), len(before[1]["leases"]), len(before[2]["leases"])] == [3, 2, 1]
+    groups.move("g2")
+    assert listed() == before
+
+
+def test_a_node_that_does_not_know_the_groups_lists_nothing_as_complete(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(Sharding, "table", None)
+    assert groups.ask(groups.other, "GET", "/v1/kv?timeout=50ms").json["code"] == "no_quorum"
+
+
+def test_a_list_is_read_again_if_a_shard_moves_meanwhile(groups: Groups) -> None:
+    groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
+    hold_back(groups.home, "barrier", lambda: groups.move("g2"))
+    assert groups.ask(groups.other, "GET", "/v1/kv?count=true").json["count"] == 1
+
+
+def test_a_list_has_no_keys_that_arrive_while_it_is_read(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They are copies, and their shard is still served by the other group."""
+    groups.move("g2")
+    keys, service = ["{k}1", "{k}2", "~"], groups.other.service
+    batch(groups, groups.home, *({"put": {"key": key, "value": ""}} for key in keys))
+    shard, home = shard_of(b"~"), groups.home.service.cluster_id
+    rows = [(b"{~}deleted", pack_row(b"", 1, 1, 1, None))]
+    unsent = [(steps.Prepare, shard, 9), (steps.Import, shard, 9, 1, 1, rows, [], [], [])]
+
+    async def copy() -> None:
+        while unsent:
+            await service.propose(encode_step(home, *unsent.pop(0)))
+
+    monkeypatch.setattr(listing, "_ITEMS", 1)
+    monkeypatch.setattr(listing, "let_others_run", copy)
+    assert [item["key"] for item in groups.ask(groups.home, "GET", "/v1/kv").json["items"]] == keys
+    assert groups.other.store.get(b"{~}deleted") is not None
+
+
+def test_headers_are_passed_on_completely(groups: Groups) -> None:
+    groups.move("g2")
+    odd = [("Content-Type", "text/plain; title=caf\xe9"), ("User-Agent", "with\ta tab")]
+    with Connection(groups.home) as client, Connection(groups.other) as direct:
+        tag = client.request("PUT", f"/v1/kv/{KEY}", odd, b"v").headers["etag"]
+        types = [each.request("GET", f"/v1/kv/{KEY}").headers["content-type"] for each in (client, direct)]
+        assert types == [odd[0][1]] * 2
+        assert (
+            client.request("PUT", f"/v1/kv/{KEY}", [("If-Match", tag), ("If-Match", '"1"')], b"").status
+            == 200
+        )
+
+
+@pytest.mark.parametrize(("method", "waits_for"), [("GET", "barrier"), ("PUT", "propose")])
+def test_a_simple_request_follows_a_shard_that_moves_while_it_is_answered(
+    groups: Groups, method: str, waits_for: str
+) -> None:
+    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old")
+    hold_back(groups.home, waits_for, lambda: groups.move("g2"))
+    reply = groups.ask(groups.home, method, f"/v1/kv/{KEY}", b"new" if method == "PUT" else None)
+    assert (reply.status, reply.headers["raftkv-forwarded"]) == (200, "g2")
+
+
+# -- batches -------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("entry", ["home", "other"])
+def test_a_full_group_reads_and_deletes_in_batches(groups: Groups, entry: str) -> None:
+    groups.move("g2")
+    node = getattr(groups, entry)
+    groups.ask(node, "PUT", f"/v1/kv/{KEY}", b"value")
+    groups.other.service.database.quota.limit_bytes = 1
+    refused = batch(groups, node, {"delete": {"key": KEY}}, {"put": {"key": "{k}more", "value": ""}})
+    assert (refused.status, refused.json["outcome"]) == (507, "not_applied")
+    read, deleted = batch(groups, node, {"get": {"key": KEY}}, {"delete": {"key": KEY}}).json["results"]
+    assert (read["get"]["item"]["value"], deleted) == ("value", {"delete": {"deleted": 1}})
+
+
+def test_the_results_of_a_batch_are_the_same_through_another_group(groups: Groups) -> None:
+    groups.move("g2")
+    batch(groups, groups.home, {"put": {"key": KEY, "value_base64": "/w==", "content_type": "a/b"}})
+    operations = [
+        {"get": {"key": KEY}},
+        {"get": {"key": "{k}absent"}},
+        {"get": {"prefix": "{k}", "keys_only": True}},
+        {"increment": {"key": KEY}},
+        {"txn": {"then": [{"get": {"key": KEY}}, {"delete": {"key": "{k}absent"}}]}},
+        {"txn": {}},
+        {"get": {"prefix": ""}},
+    ]
+    forwarded, direct = (batch(groups, node, *operations).json for node in (groups.home, groups.other))
+    assert forwarded["results"] == direct["results"]
+    assert [next(iter(each)) for each in direct["results"]] == [*["get"] * 3, "error", "txn", "txn", "error"]
+    assert set(forwarded) == {"results", "revision"}
+
+
+@pytest.mark.parametrize("key", [None, "once"])
+@pytest.mark.parametrize("entry", ["home", "other"])
+def test_each_operation_is_applied_once_if_its_shard_moves_within_a_batch(
+    groups: Groups, entry: str, key: str | None
+) -> None:
+    propose = groups.home.service.propose
+
+    async def move_after_a_part(command: bytes, deadline: float) -> Any:
+        del groups.home.service.propose
+        result = await propose(command, deadline)
+        await asyncio.to_thread(groups.move, "g2")
+        return result
+
+    groups.home.service.propose = move_after_a_part  # type: ignore[method-assign, assignment]
+    body = json.dumps({"ops": [{"increment": {"key": KEY}}] * 500}).encode()
+    with Connection(getattr(groups, entry)) as client:
+        reply = client.request(
+            "POST", "/v1/batch", [*JSON, *([("Idempotency-Key", key)] if key else [])], body
+        )
+    assert [each["increment"]["value"] for each in reply.json["results"]] == list(range(1, 501))
+    assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").body == b"500"
+
+
+def test_a_batch_that_fails_in_its_second_group_has_an_unknown_outcome(groups: Groups) -> None:
+    groups.move("g2")
+    groups.other.service.propose_error = DOWN
+    theirs, ours = ({"put": {"key": key, "value": ""}} for key in (KEY, "here"))
+    assert batch(groups, groups.home, theirs).json["outcome"] == "not_applied"
+    assert batch(groups, groups.home, theirs, ours).json["outcome"] == "unknown"
+
+
+# -- identity ------------------------------------------------------------------------------------------------
+
+
+def test_a_request_is_refused_unless_it_is_from_and_for_groups_of_the_store(groups: Groups) -> None:
+    groups.move("g2")
+    genuine, own = dict(groups.as_forwarded()), str(groups.other.service.database.sharding.identity)
+    for name, code in (("Raftkv-Sender", "not_in_store"), ("Raftkv-Receiver", "wrong_cluster")):
+        groups.headers = list({**genuine, name: f"{genuine[name]}-restored"}.items())
+        refused = groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v")
+        assert (refused.json["code"], refused.headers["raftkv-sender"]) == (code, own)
+    groups.headers = [("Raftkv-Forwarded", "")]
+    assert groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v").status == 400
+    groups.headers = list(genuine.items())
+    assert groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v").status == 201
+    assert groups.ask(groups.other, "PUT", "/v1/kv/elsewhere", b"v").json["code"] == "moved"
+
+
+def test_a_node_that_has_just_started_calls_no_group_a_stranger(groups: Groups) -> None:
+    """Its table of groups may still be in the log."""
+    groups.move("g2")
+    genuine = dict(groups.as_forwarded())
+    groups.headers = list({**genuine, "Raftkv-Sender": f"{genuine['Raftkv-Sender']}-new"}.items())
+    groups.other.service.staleness = None
+    assert groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v").json["code"] == "no_quorum"
+
+
+def test_clients_see_no_headers_that_are_for_groups(groups: Groups) -> None:
+    groups.move("g2")
+    stream = Stream(groups.home, f"?key={KEY}")
+    stream.close()
+    for headers in (stream.headers, groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").headers):
+        assert "raftkv-sender" not in headers

@@ -1,0 +1,82 @@
+"""What all responses have in common, and those that are sent in pieces."""
+
+from __future__ import annotations
+
+import socket
+from contextlib import closing
+
+import pytest
+
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.node import RestNode
+
+
+@pytest.mark.parametrize("sent", [request_bytes("GET", "/livez"), b"nonsense\r\n\r\n"], ids=["valid", "not"])
+def test_a_response_names_the_cluster_but_no_versions(
+    node: RestNode, client: Connection, sent: bytes
+) -> None:
+    client.send(sent)
+    headers = client.reply().headers
+    assert (headers["raftkv-cluster"], headers["server"]) == (node.service.cluster_id, "raftkv")
+    assert headers["date"].endswith(" GMT")
+
+
+def test_http_1_0_is_told_that_its_connection_stays(client: Connection) -> None:
+    for _ in range(2):
+        client.send(b"GET /v1/kv/a HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
+        assert client.reply().headers["connection"] == "keep-alive"
+
+
+def test_a_content_type_that_is_not_ascii(node: RestNode, client: Connection) -> None:
+    node.store.put(b"a", b"v", "text/ö")
+    assert client.request("GET", "/v1/kv/a").headers["content-type"] == "text/ö"
+
+
+@pytest.mark.parametrize("value", ["a\r\nSet-Cookie: x", "a\nb", "a\rb"])
+def test_a_header_that_would_end_its_line_is_not_sent(node: RestNode, client: Connection, value: str) -> None:
+    node.store.put(b"a", b"v", value)
+    reply = client.request("GET", "/v1/kv/a")
+    assert (reply.status, reply.json["code"], "set-cookie" in reply.headers) == (500, "internal", False)
+    assert client.request("GET", "/livez").status == 200
+
+
+def test_head_has_the_length_of_a_value_and_none_for_a_stream(node: RestNode, client: Connection) -> None:
+    node.store.put(b"a", b"abc", None)
+    assert client.request("HEAD", "/v1/kv/a").headers["content-length"] == "3"
+    reply = client.request("HEAD", "/v1/watch?key=a")
+    assert (reply.status, "content-length" in reply.headers) == (200, False)
+    assert client.request("GET", "/livez").status == 200
+
+
+def test_not_modified_has_no_body_and_no_length(client: Connection) -> None:
+    tag = client.request("PUT", "/v1/kv/a", body=b"abc").headers["etag"]
+    reply = client.request("GET", "/v1/kv/a", [("If-None-Match", tag)])
+    assert (reply.status, reply.headers["etag"], "content-length" in reply.headers) == (304, tag, False)
+    assert client.request("GET", "/livez").status == 200
+
+
+def test_a_body_that_no_buffer_takes_at_once(node: RestNode, client: Connection) -> None:
+    """... also if its connection is closed after it."""
+    node.store.put(b"a", value := bytes(range(256)) * (64 << 10), None)
+    assert client.request("GET", "/v1/kv/a", [("Connection", "close")]).body == value
+    assert client.is_closed()
+
+
+def test_head_has_the_length_of_the_pieces_that_it_leaves_out(node: RestNode, client: Connection) -> None:
+    node.store.put(b"a", b"v" * (1 << 20), None)
+    head, get = (client.request(method, "/v1/kv") for method in ("HEAD", "GET"))
+    assert int(head.headers["content-length"]) == len(get.body)
+    assert get.json["items"][0]["value"] == "v" * (1 << 20)
+
+
+def test_pieces_that_wait_for_their_client_count_towards_the_budget(node: RestNode) -> None:
+    node.store.put(b"a", b"v" * (12 << 20), None)  # much more than the kernel takes
+    with closing(socket.socket()) as stuck:
+        stuck.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        stuck.connect(("127.0.0.1", node.port))
+        stuck.sendall(request_bytes("GET", "/v1/kv"))
+        node.wait(
+            lambda: bool(node.connections) and node.connections[0].transport.get_write_buffer_size() > 0
+        )
+        node.wait(lambda: node.budget.used_bytes > 2 << 20)
+    node.wait(lambda: node.budget.used_bytes == 0)

@@ -1,0 +1,70 @@
+"""A restored cluster rejects revisions of the cluster before it."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.kv.machine.restore import initial_chunks
+from tests.support.api.client import Connection
+from tests.support.api.node import LoopThread, RestNode
+
+BUMP = 1_000
+SEEN = 5  # after the backup, in the old cluster
+BEGINS_AT = 2 + BUMP
+
+
+@pytest.fixture(autouse=True)
+def _restored(node: RestNode, loop_thread: LoopThread, client: Connection) -> None:
+    """The backup ends at revision 2."""
+    for value in (b"older", b"old"):
+        assert client.request("PUT", "/v1/kv/a", body=value).status in (200, 201)
+
+    async def restore() -> None:
+        machine = node.service.machine
+        restoring = machine.restorer()
+        for chunk in list(initial_chunks(machine.export(), machine.store.revision + BUMP)):
+            restoring.feed(chunk)
+        restoring.finish()
+        node.service.hub.look()
+
+    loop_thread.run(restore())
+
+
+@pytest.mark.parametrize(
+    ("target", "headers", "oldest"),
+    [
+        (f"/v1/watch?key=a&from={SEEN + 1}", (), BEGINS_AT + 1),
+        (f"/v1/watch?prefix=&from={BEGINS_AT}", (), BEGINS_AT + 1),
+        ("/v1/watch?key=a", (("Last-Event-ID", str(SEEN)),), BEGINS_AT + 1),
+        ("/v1/watch?key=a", (("Last-Event-ID", f"{SEEN}.1"),), BEGINS_AT + 1),
+        (f"/v1/watch?key=a&min_revision={SEEN}", (), BEGINS_AT),
+        (f"/v1/kv/a?wait=30s&since={SEEN}", (), BEGINS_AT),
+        (f"/v1/kv/a?min_revision={SEEN}", (), BEGINS_AT),
+        (f"/v1/kv/a?min_revision={SEEN}&consistency=stale", (), BEGINS_AT),
+        (f"/v1/kv?min_revision={SEEN}", (), BEGINS_AT),
+        (f"/v1/kv/a?revision={SEEN}", (), BEGINS_AT),
+        (f"/v1/kv?prefix=&revision={SEEN}", (), BEGINS_AT),
+    ],
+)
+def test_a_revision_of_the_old_cluster_is_gone(
+    client: Connection, target: str, headers: tuple[tuple[str, str], ...], oldest: int
+) -> None:
+    reply = client.request("GET", target, headers)
+    assert (reply.status, reply.json["code"], reply.json["oldest"]) == (410, "compacted", oldest)
+    assert "restored" in reply.json["detail"]
+    assert f"revision {oldest}" in reply.json["detail"]
+
+
+def test_a_condition_on_an_old_revision_fails_if_the_backup_has_another(client: Connection) -> None:
+    refused = client.request("PUT", "/v1/kv/a", [("If-Match", f'"{SEEN}"')], b"x")
+    assert refused.status == 412
+    assert client.request("PUT", "/v1/kv/a", [("If-Match", '"2"')], b"x").status == 200
+
+
+def test_the_new_cluster_goes_on_from_where_it_begins(client: Connection) -> None:
+    for query in (f"revision={BEGINS_AT}", f"min_revision={BEGINS_AT}", "min_revision=0"):
+        reply = client.request("GET", f"/v1/kv/a?{query}")
+        assert (reply.status, reply.body) == (200, b"old")
+    assert client.request("GET", f"/v1/kv/a?wait=1ms&since={BEGINS_AT}").status == 304
+    assert client.request("PUT", "/v1/kv/a", body=b"new").json["revision"] == BEGINS_AT + 1
+    assert client.request("GET", f"/v1/kv/a?wait=30s&since={BEGINS_AT}").body == b"new"

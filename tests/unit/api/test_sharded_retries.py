@@ -1,0 +1,183 @@
+"""Idempotency keys in a sharded store: what they cost, and that they hold across moves."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.database import large_requests
+from raftkv.database.fingerprint import fingerprint_of
+from raftkv.database.locks import QueueRequest
+from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.operations import Increment
+from raftkv.kv.idempotency import keys as idempotency_keys
+from raftkv.kv.idempotency import numbers as idempotency_numbers
+from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.machine import txn
+from raftkv.kv.store.locks import LOCK, Places, Queue
+from tests.support.api.accounts import ROOT_TOKEN, create_accounts
+from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.kv.driven import restored
+from tests.support.kv.encoded import encode_batch_of, encode_increment
+from tests.support.scale import spread
+from tests.unit.api.test_groups import KEY, Groups
+
+KEYS = ["payment", client_token("0" * 32, 1, 1), client_token("0" * 32, 5_000, 1)]
+
+
+@pytest.fixture
+def groups(loop_thread: LoopThread) -> Iterator[Groups]:
+    made = Groups(loop_thread)
+    yield made
+    made.close()
+
+
+def counting(others: int) -> dict[str, Any]:
+    return {"ops": [{"increment": {"key": key, "by": 1}} for key in (KEY, *map(str, range(others)), KEY)]}
+
+
+def value_of(groups: Groups, key: str) -> bytes:
+    return groups.ask(groups.home, "GET", f"/v1/kv/{key}").body
+
+
+@pytest.mark.parametrize("kind", ["get", "delete"])
+@pytest.mark.parametrize("operations", spread([20, 200, 1000], 3))
+def test_a_batch_costs_as_much_as_in_a_single_group(
+    groups: Groups, loop_thread: LoopThread, kind: str, operations: int
+) -> None:
+    single = RestNode(loop_thread, replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20))
+    groups.headers = [("Idempotency-Key", "payment")]
+    batch = {"ops": [{kind: {"key": str(number)}} for number in range(operations)]}
+    costs = []
+    for node in (single, groups.home):
+        assert groups.ask(node, "POST", "/v1/batch", batch).status == 200
+        rows = node.service.machine.tokens.rows()
+        costs.append((len(rows), sum(stored.size_bytes for _, stored in rows)))
+    single.close()
+    assert costs[1][0] == costs[0][0]
+    assert costs[1][1] < 2 * costs[0][1]  # it also says which results are of which shard
+
+
+@pytest.mark.parametrize("key", spread(KEYS, 3))
+@pytest.mark.parametrize("others", [20, 300])
+def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: str, others: int) -> None:
+    groups.headers = [("Idempotency-Key", key)]
+    first = groups.ask(groups.home, "POST", "/v1/batch", counting(others)).json["results"]
+    for owner in ("g2", "g1"):
+        headers, groups.headers = groups.headers, []
+        groups.move(owner)
+        groups.headers = headers
+        for node in (groups.home, groups.other):
+            again = groups.ask(node, "POST", "/v1/batch", counting(others)).json["results"]
+            assert again == first or (again is None and others > 100)
+            machine = node.service.machine
+            assert restored(machine).tokens.rows() == machine.tokens.rows()
+    assert [value_of(groups, each) for each in (KEY, "0", str(others - 1))] == [b"2", b"1", b"1"]
+    assert groups.ask(groups.home, "POST", "/v1/batch", counting(1)).json["code"] == "token_reused"
+
+
+@pytest.mark.parametrize("key", spread(KEYS, 3))
+@pytest.mark.parametrize("done", [KEY, "0"])
+def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key: str, done: str) -> None:
+    """The target has applied a part, or gets one that the source has applied."""
+    whole = encode_batch_of([encode_increment(each.encode(), 1) for each in (KEY, "0")])
+    part = groups.home.service.database.transact(
+        Batch([Increment(done.encode(), 1)]),
+        deadline=float("inf"),
+        adds_bytes=0,
+        idempotency_key=key,
+        fingerprint=fingerprint_of(whole),
+    )
+    groups.home.run(part)
+    for owner in ("g2", "g1"):
+        groups.headers = []
+        groups.move(owner)
+        groups.headers = [("Idempotency-Key", key)]
+        results = groups.ask(groups.other, "POST", "/v1/batch", {"ops": counting(1)["ops"][:2]}).json[
+            "results"
+        ]
+        assert [each["increment"]["value"] for each in results] == [1, 1]
+    assert [value_of(groups, each) for each in (KEY, "0")] == [b"1", b"1"]
+
+
+def test_waiting_for_a_lock_needs_no_room_for_keys(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+    groups.move("g2")
+    groups.headers = [("Idempotency-Key", "payment")]
+    assert groups.ask(groups.home, "POST", "/v1/batch", counting(5)).status == 200
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 0)
+    groups.headers = []
+    for path in (f"/v1/locks/{KEY}", "/v1/locks/0", f"/v1/elections/{KEY}"):
+        assert groups.ask(groups.home, "POST", f"{path}?wait=5s", {"ttl": "1h"}).status == 200
+
+
+def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups) -> None:
+    node, queue = groups.home, Queue(LOCK, KEY.encode())
+    candidate = QueueRequest(ttl_ms=10**6, request_id="the same")
+    acquire = node.service.database.queues.acquire
+    first, again = (node.run(acquire(queue, candidate, wait_ms=5000, timeout_ms=5000)) for _ in range(2))
+    assert (again.lease, again.token) == (first.lease, first.token)
+    assert (len(Places(node.store, queue)), len(node.service.machine.leases)) == (1, 1)
+
+
+def test_shares_and_keys_stay_their_users_in_a_move(
+    loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(txn, "MAX_LEASES", 4)
+    groups = Groups(loop_thread, ROOT_TOKEN)
+    root, user = groups.headers, create_accounts(groups.home).headers["everywhere"]
+    lease, count = {"ttl": "1h", "key": KEY}, {"then": counting(0)["ops"][:1]}
+
+    def ask(headers: Any, path: str, body: Any, *key: str) -> Any:
+        groups.headers = [*headers, *(("Idempotency-Key", each) for each in key)]
+        return groups.ask(groups.home, "POST", path, body)
+
+    try:
+        assert [ask(user, "/v1/leases", lease).status for _ in range(3)] == [201, 201, 429]
+        first = ask(user, "/v1/txn", count, "payment").json["results"]
+        groups.headers = root
+        groups.move("g2")
+        assert [ask(each, "/v1/leases", lease).status for each in (user, root)] == [429, 201]
+        assert ask(user, "/v1/txn", count, "payment").json["results"] == first
+        assert ask(root, "/v1/txn", count, "payment").json["results"] != first
+    finally:
+        groups.close()
+
+
+def test_a_batch_is_its_users_in_every_group(loop_thread: LoopThread) -> None:
+    groups = Groups(loop_thread, ROOT_TOKEN)
+    root, user = groups.headers, create_accounts(groups.home).headers["everywhere"]
+    ops = [*counting(1)["ops"][:2], {"put": {"key": f"{{{KEY}}}/session", "value": "", "ttl": "1h"}}]
+    try:
+        groups.move("g2")
+        for headers in (user, root, user, root):
+            groups.headers = [*headers, ("Idempotency-Key", "payment")]
+            assert groups.ask(groups.home, "POST", "/v1/batch", {"ops": ops}).status == 200
+        assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
+        for node in (groups.home, groups.other):
+            names = [name for name, _ in node.service.machine.tokens.rows()]
+            assert list(map(idempotency_keys.user_of, names)) == ["everywhere", "root"]
+        assert groups.other.service.machine.leases.shares.users() == ["root"]
+    finally:
+        groups.close()
+
+
+def test_what_another_group_has_claimed_counts_as_read(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    groups.move("g2")
+    key = f"{{{KEY}}}/job"
+    lease = groups.ask(groups.home, "POST", "/v1/leases", {"ttl": "1h", "key": key}).json["lease"]
+    claim = {"claim": {"prefix": key, "lease": lease}}
+    batch = {"ops": [{"put": {"key": key, "value": "x" * 100}}, claim, claim, {"delete": {"prefix": key}}]}
+    results = groups.ask(groups.home, "POST", "/v1/batch", batch).json["results"]
+    assert (results[1]["claim"]["item"]["key"], results[2]) == (key, {"claim": {"item": None}})
+    monkeypatch.setattr(large_requests, "MAX_READ_BYTES", 150)
+    here = [{"put": {"key": "0", "value": "x" * 100}}, {"get": {"key": "0"}}]
+    both = groups.ask(groups.home, "POST", "/v1/batch", {"ops": batch["ops"] + here}).json
+    assert "error" in both["results"][-1]
+    monkeypatch.setattr(large_requests, "MAX_READ_BYTES", 100)  # an error would deny that it has claimed
+    assert groups.ask(groups.home, "POST", "/v1/batch", batch).json["results"] is None

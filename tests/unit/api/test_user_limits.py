@@ -1,0 +1,103 @@
+"""Limits of a user: requests per second, connections and watches."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+
+import pytest
+
+from raftkv.database.auth.usage import Usage, UserLimits
+from raftkv.errors import UserLimit
+from tests.support.api.accounts import ROOT_TOKEN, Accounts, create_accounts
+from tests.support.api.client import Connection
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.stream import Stream
+
+
+@pytest.fixture
+def node(loop_thread: LoopThread) -> Iterator[RestNode]:
+    node = RestNode(loop_thread, root_token=ROOT_TOKEN)
+    node.store.put(b"k", b"v", None)
+    yield node
+    node.close()
+
+
+@pytest.fixture
+def accounts(node: RestNode) -> Accounts:
+    return create_accounts(node)
+
+
+def limit(node: RestNode, user: str, **limits: int) -> None:
+    accounts = node.service.database.accounts
+    node.run(accounts.put_user(user, roles=None, password=None, limits=limits, deadline=inf))
+
+
+def test_requests_are_allowed_at_a_rate() -> None:
+    usage = Usage()
+    usage.limits = UserLimits(requests_per_s=8)
+    for now_s, allowed in ((5.0, 8), (5.125, 1), (5.1875, 0), (5.25, 1), (60.0, 8)):
+        for _ in range(allowed):
+            usage.request("a", now_s)
+        with pytest.raises(UserLimit) as caught:
+            usage.request("a", now_s)
+        assert caught.value.retry_after_ms in (62, 125)
+
+
+def test_a_user_with_too_many_requests(node: RestNode, accounts: Accounts) -> None:
+    """... doesn't disturb others, on neither path."""
+    limit(node, "reader", requests_per_s=1)
+    with Connection(node) as client:
+        statuses = [client.request("GET", "/v1/kv/k", accounts.headers["reader"]).status for _ in range(20)]
+        assert statuses[0] == 200
+        assert statuses.count(429) >= 15
+        reply = client.request("GET", "/v1/kv/k?timeout=1s", accounts.headers["reader"])
+        assert (reply.json["code"], reply.headers["retry-after"]) == ("user_limit", "1")
+        assert client.request("GET", "/v1/kv/k", accounts.headers["watcher"]).status == 200
+        limit(node, "reader", requests_per_s=0)
+        assert client.request("GET", "/v1/kv/k", accounts.headers["reader"]).status == 200
+
+
+def test_a_request_counts_once(node: RestNode, accounts: Accounts) -> None:
+    """... also if it is rejected."""
+    limit(node, "writer", requests_per_s=3)
+    writer = accounts.headers["writer"]
+    with Connection(node) as client:
+        assert client.request("PUT", "/v1/kv/k", writer, b"v").status == 200
+        assert client.request("PUT", "/v1/kv/k?consistency=stale", writer, b"v").status == 400
+        assert client.request("PUT", "/v1/kv/k", writer, b"v").status == 200
+
+
+def test_connections_count_while_they_last(node: RestNode, accounts: Accounts) -> None:
+    limit(node, "reader", connections=2)
+    reader, watcher = accounts.headers["reader"], accounts.headers["watcher"]
+    with Connection(node) as first, Connection(node) as third:
+        with Connection(node) as second:
+            for _ in range(3):
+                assert first.request("GET", "/v1/kv/k", reader).status == 200
+                assert second.request("GET", "/v1/kv/k", reader).status == 200
+                assert third.request("GET", "/v1/kv/k", reader).status == 429
+        usage = node.service.database.accounts.usage("reader")
+        assert usage is not None
+        node.wait(lambda: len(usage._connections) == 1)
+        assert third.request("GET", "/v1/kv/k", reader).status == 200
+        limit(node, "watcher", connections=5)
+        assert first.request("GET", "/v1/kv/k", watcher).status == 200  # it belongs to another user now
+        with Connection(node) as fourth:
+            assert fourth.request("GET", "/v1/kv/k", reader).status == 200
+
+
+def test_watches_count_while_they_last(node: RestNode, accounts: Accounts) -> None:
+    limit(node, "watcher", watches=1)
+    watcher = accounts.headers["watcher"]
+    stream = Stream(node, "?key=k", watcher)
+    assert stream.event()["event"] == "progress"
+    with Connection(node) as client:
+        for path in ("/v1/watch?key=k", "/v1/kv/k?wait=1ms", "/v1/services/k?watch=true"):
+            assert client.request("GET", path, watcher).json["code"] == "user_limit"
+        stream.close()
+        usage = node.service.database.accounts.usage("watcher")
+        assert usage is not None
+        node.wait(lambda: not usage._watches)
+        for _ in range(2):
+            assert client.request("GET", "/v1/kv/k?wait=1ms", watcher).status == 304

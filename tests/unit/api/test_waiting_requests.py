@@ -1,0 +1,203 @@
+"""A request that waits for the cluster: what comes after it on its connection, and what ends it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import MutableMapping
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.errors import ShuttingDown
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.kv.encoded import encode_put
+
+
+def prepare(node: RestNode) -> None:
+    """Keys of every kind: as it is, empty, with a type, with a lease."""
+    service = node.service
+    for command in (
+        encode_put(b"a/b;c=1", b"value"),
+        encode_put(b"empty", b""),
+        encode_put(b"text", b"hello\r\n", "text/plain; charset=utf-8"),
+        encode_put(b"leased", b"v", ttl_ms=60_000),
+    ):
+        node.run(service.propose(command))
+
+
+def test_a_body_that_aiohttp_holds_back_comes_whole(loop_thread: LoopThread) -> None:
+    """Its reader pauses the connection, and must have it resumed."""
+    node = RestNode(loop_thread, replace(LIMITS, max_value_bytes=4 << 20, max_request_bytes=5 << 20))
+    try:
+        with Connection(node) as client:
+            for _ in range(2):
+                assert client.request("PUT", "/v1/kv/a", (), b"x" * (4 << 20)).status in (200, 201)
+            assert len(client.request("GET", "/v1/kv/a").body) == 4 << 20
+    finally:
+        node.close()
+
+
+def test_a_node_over_its_quota_refuses(node: RestNode) -> None:
+    node.service.database.quota.limit_bytes = 10
+    with Connection(node) as client:
+        assert client.request("PUT", "/v1/kv/a", (), b"x" * 100).status == 507
+
+
+class Held:
+    """A node whose barriers wait until they are let go."""
+
+    def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._node = node
+        self.waiting: list[asyncio.Future[None]] = []
+        monkeypatch.setattr(node.service, "barrier", self._barrier)
+
+    def _barrier(self, timeout_ms: float, *, by_lease: bool = False) -> asyncio.Future[None]:
+        self.waiting.append(asyncio.get_running_loop().create_future())
+        return self.waiting[-1]
+
+    def wait_for(self, number: int) -> None:
+        self._node.wait(lambda: len(self.waiting) == number)
+
+    def let_go(self, number: int) -> None:
+        async def go() -> None:
+            self.waiting[number].set_result(None)
+
+        self._node.run(go())
+
+
+@pytest.fixture
+def held(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> Held:
+    prepare(node)
+    return Held(node, monkeypatch)
+
+
+def test_no_answer_overtakes_another(node: RestNode, held: Held) -> None:
+    """What is sent while a request waits is answered after it, in its order."""
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(1)
+        client.send(request_bytes("GET", "/v1/kv/empty?consistency=stale") * 2)
+        client.send(request_bytes("GET", "/livez"))
+        with Connection(node) as another:
+            assert another.request("GET", "/livez").status == 200  # it had time for the others, too
+        held.let_go(0)
+        assert [client.reply().body for _ in range(3)] == [b"hello\r\n", b"", b""]
+        assert client.reply().status == 200
+
+
+@pytest.mark.parametrize(
+    ("ahead", "statuses"),
+    [
+        (request_bytes("GET", "/livez", [("X-Note", "x" * 1000)]) * 50, [200] * 50),
+        (request_bytes("GET", "/livez", [(f"X-{number}", "x" * 1000) for number in range(50)]), [200]),
+        (request_bytes("PUT", "/nowhere", body=bytes(50_000)), [404]),
+    ],
+    ids=["requests", "headers", "body"],
+)
+def test_little_is_read_ahead_of_a_request_that_waits(
+    node: RestNode, held: Held, ahead: bytes, statuses: list[int]
+) -> None:
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(1)
+        client.send(ahead[:-1])
+        node.wait(lambda: not node.connections[0].transport.is_reading())
+        client.send(ahead[-1:])
+        held.let_go(0)
+        assert client.reply().body == b"hello\r\n"
+        assert [client.reply().status for _ in statuses] == statuses
+        assert client.request("GET", "/livez").status == 200
+
+
+def test_several_at_once_are_answered_in_order(node: RestNode, client: Connection) -> None:
+    prepare(node)
+    targets = ["text", "empty", "leased", "absent", "text"]
+    client.send(b"".join(request_bytes("GET", f"/v1/kv/{target}") for target in targets))
+    assert [client.reply().status for _ in targets] == [200, 200, 200, 404, 200]
+
+
+def test_a_read_that_comes_later_waits_for_a_barrier_of_its_own(node: RestNode, held: Held) -> None:
+    with Connection(node) as early, Connection(node) as late:
+        early.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(1)
+        late.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(2)
+        node.run(node.service.propose(encode_put(b"text", b"new")))
+        held.let_go(1)
+        assert late.reply().body == b"new"
+        held.let_go(0)
+        assert early.reply().body == b"new"
+
+
+def test_whose_client_is_gone_does_no_harm(
+    node: RestNode,
+    held: Held,
+    log_lines: list[MutableMapping[str, Any]],
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(1)
+    held.let_go(0)
+    node.wait_for_no_connections()
+    traffic = node._server.traffic  # type: ignore[union-attr] # it has been started
+    node.wait(lambda: traffic.begun == traffic.ended == 1)
+    assert [line for line in log_lines if line["log_level"] != "debug"] == []
+    assert caplog.records == [], "the event loop complains"
+
+
+def test_one_under_way_when_its_node_stops_is_the_last_on_its_connection(node: RestNode, held: Held) -> None:
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(1)
+        drained = node.drain(60.0)
+        node.wait(lambda: node._server is not None and node._server.traffic.is_draining)
+        held.let_go(0)
+        reply = client.reply()
+        assert (reply.status, reply.headers["connection"]) == (200, "close")
+        assert client.is_closed()
+        drained.result(10.0)
+
+
+@pytest.mark.parametrize(
+    ("error", "status", "code"),
+    [
+        (ShuttingDown("this node is stopping", retry_after_ms=1000), 503, "shutting_down"),
+        (RuntimeError("a mistake"), 500, "internal"),
+    ],
+    ids=str,
+)
+def test_a_service_that_refuses_at_once(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, error: Exception, status: int, code: str
+) -> None:
+    def refuse(*_: Any, **__: Any) -> Any:
+        raise error
+
+    monkeypatch.setattr(node.service, "barrier", refuse)
+    with Connection(node) as client:
+        reply = client.request("GET", "/v1/kv/a")
+        assert (reply.status, reply.json["code"]) == (status, code)
+        assert client.request("GET", "/livez").status == 200
+
+
+def test_a_connection_in_use_is_not_idle(node: RestNode, loop_thread: LoopThread) -> None:
+    with Connection(node) as client:
+        for _ in range(4):
+            assert client.request("GET", "/v1/kv/a").status == 404
+            node.wait(lambda: node.connections[0].unused_since_s is not None)
+            loop_thread.skip(0.6 * LIMITS.keep_alive_s)
+        loop_thread.skip(LIMITS.keep_alive_s)
+        assert client.is_closed()
+
+
+def test_nor_is_one_whose_request_waits(node: RestNode, loop_thread: LoopThread, held: Held) -> None:
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/kv/text"))
+        held.wait_for(1)
+        loop_thread.skip(2 * LIMITS.keep_alive_s)
+        with Connection(node) as another:
+            assert another.request("GET", "/livez").status == 200
+        held.let_go(0)
+        assert client.reply().body == b"hello\r\n"

@@ -1,0 +1,102 @@
+"""A moment of a sharded store has all shards, and the groups that it had then."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from raftkv.cli.backup.continuous.copier import Copier
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.store.ring import shard_of
+from tests.support.api.node import FakeService
+from tests.support.cli.continuous.world import Cluster, World, copy
+from tests.support.database.sharded import ShardedStore
+from tests.support.logs import capture_logs
+from tests.unit.cli.continuous.test_moments import advised_ms, refusal
+
+SHARD = shard_of(b"k")
+
+
+class Store(World):
+    """The key ``k`` is in g1. g2 isn't a group yet."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.other, self.groups = Cluster(self, "2" * 16), ShardedStore(())
+        for name, cluster in (("g1", self.home), ("g2", self.other)):
+            self.groups.start(name, FakeService(machine=cluster, cluster_id=cluster.id))
+        self.write(1)
+
+    async def begin(self) -> tuple[Copier, Copier]:
+        home = self.copier()
+        await self.groups.begin()
+        await self.groups.settle()
+        return home, self.copier(self.other)
+
+    async def move(self, to: str) -> None:
+        await self.groups.admins["g1"].move(SHARD, to, self.groups.deadline)
+        await self.groups.settle()
+
+
+@pytest.fixture
+def store() -> Iterator[Store]:
+    with capture_logs():
+        yield Store()
+
+
+def having(parts: dict[str, KvMachine]) -> list[str]:
+    """The groups that have all of the key's shard."""
+    found = [name for name, each in parts.items() if each.shards and each.shards.held[SHARD].is_complete]
+    assert all(parts[name].store.get(b"k") for name in found)
+    return found
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("skew_ms", [-9, 0, 9])
+async def test_each_moment_of_a_move_has_the_shard(store: Store, skew_ms: int) -> None:
+    store.other.skew_ms = skew_ms
+    copiers = await store.begin()
+    store.now_ms = begin_ms = store.now_ms + 100
+    for to in ("g2", "g1"):
+        await store.move(to)
+    end_ms = store.now_ms
+    store.now_ms += 100
+    copy(*copiers)
+    owners = [having(store.restored(moment)) for moment in range(begin_ms - 10, end_ms + 10, 2)]
+    assert all(owners)
+    assert owners[0] == owners[-1] == ["g1"]
+    assert skew_ms or ["g2"] in owners
+
+
+@pytest.mark.parametrize("has_snapshot", [False, True])
+async def test_a_shard_stays_if_the_backup_of_its_target_is_behind(store: Store, has_snapshot: bool) -> None:
+    home, other = await store.begin()
+    await store.move("g2")
+    home.is_restorable = not has_snapshot
+    copy(home)
+    assert having(store.restored(None)) == ["g1"]
+    copy(other)
+    assert having(store.restored(None)) == ["g2"]
+
+
+async def test_groups_come_and_go(store: Store) -> None:
+    home = store.copier()
+    alone_ms = store.now_ms
+    store.now_ms += 10_000
+    copy(home)
+    await store.groups.begin()
+    await store.groups.settle()
+    copy(home)
+    message = refusal(store, None)
+    assert "of group g2 are missing" in message
+    assert list(store.restored(advised_ms(message))) == list(store.restored(alone_ms)) == [""]
+
+    other = store.copier(store.other)
+    together_ms = store.now_ms
+    store.now_ms += 10_000
+    copy(home, other)
+    await store.groups.admins["g1"].remove("g2", store.groups.deadline)
+    await store.groups.settle()
+    copy(home)
+    assert (list(store.restored(together_ms)), list(store.restored(None))) == (["g1", "g2"], ["g1"])

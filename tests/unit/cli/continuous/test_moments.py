@@ -1,0 +1,296 @@
+"""Each moment of a continuous backup is restored exactly, or the error names one that can be."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Iterator
+from datetime import datetime
+
+import pytest
+
+from raftkv.cli.backup.continuous import copier as copier_module
+from raftkv.cli.backup.continuous import objects, replay, upkeep
+from raftkv.cli.backup.continuous.copier import Diverged
+from raftkv.cli.backup.continuous.replay import moment_text
+from raftkv.cli.output import Failure
+from raftkv.consensus.log import Log
+from raftkv.consensus.types import Entry, EntryKind, Index, Term
+from raftkv.errors import NoQuorum
+from raftkv.server.snapshots import backup as backup_module
+from tests.support.cli.continuous.world import START_MS, World, copy
+from tests.support.etcd.servers import until
+from tests.support.kv.dump import random_command, seen
+from tests.support.kv.encoded import encode_grant, encode_put, encode_tick
+
+HOUR_MS = 3_600_000
+
+
+@pytest.fixture
+def world() -> World:
+    return World()
+
+
+def refusal(world: World, moment_ms: int | None) -> str:
+    with pytest.raises(Failure) as raised:
+        world.restored(moment_ms)
+    return str(raised.value)
+
+
+def advised_ms(message: str) -> int:
+    (text,) = re.findall(r"The last moment before it that can be restored is (\S+Z)", message)
+    return round(datetime.fromisoformat(text).timestamp() * 1000)
+
+
+def written(world: World, count: int, *, apart_ms: int = 1000, every_s: float = 1e9) -> list[int]:
+    """When each of the values from 0 on was written. Each has its own segment."""
+    copier, times = world.copier(every_s=every_s), []
+    for value in range(count):
+        times.append(world.write(value, apart_ms))
+        copy(copier)
+    return times
+
+
+def keep_up(world: World, retain_ms: int) -> None:
+    now_ms = world.now_ms
+    world.bucket.delete(upkeep.expired(world.chain(), now_ms - retain_ms, now_ms, is_followed=True))
+    assert not upkeep.merge(world.bucket, world.chain(), now_ms)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", range(2))
+def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Two copiers write to one path, fall behind and restart, while segments are merged and expire."""
+    monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 4)
+    monkeypatch.setattr(objects, "PIECE_BYTES", 700)
+    monkeypatch.setattr(upkeep, "_MERGED_BYTES", 2000)
+    rng, states = random.Random(seed), {}
+    copiers = [world.copier(every_s=3000) for _ in range(2)]
+    for _ in range(200):
+        world.now_ms += rng.choice([0, 5, 1000, 200_000])
+        states[world.now_ms - 1] = seen(world.home)
+        world.home.execute(random_command(rng))
+        states[world.now_ms - 1] = seen(world.home)
+        if rng.random() < 0.4:
+            copy(rng.choice(copiers))
+        if rng.random() < 0.03:
+            copiers[0] = world.copier(every_s=3000)
+        if rng.random() < 0.05:
+            keep_up(world, HOUR_MS)
+    copy(*copiers)
+    keep_up(world, HOUR_MS)
+    kept = [moment for moment in states if moment >= world.now_ms - HOUR_MS]
+    assert 20 < len(kept) < len(states)
+    for moment in kept:
+        assert seen(world.restored(moment)[""]) == states[moment]
+    assert seen(world.restored(None)[""]) == seen(world.home)
+    advice = "No earlier moment can be restored. The backup continues at"
+    assert f"has nothing that old. {advice}" in refusal(world, START_MS + 10)
+    assert not world.warnings
+
+
+def test_leases_expire_as_they_did(world: World) -> None:
+    copier = world.copier()
+    world.home.execute(encode_grant(1000, 7))
+    world.home.execute(encode_put(b"k", b"1", lease=7))
+    world.now_ms += 2000
+    world.home.execute(encode_tick())
+    copy(copier)
+    assert [world.value_at(world.now_ms - 1000), world.value_at(None)] == [1, None]
+
+
+def test_a_moment_is_the_same_file_whatever_follows(world: World) -> None:
+    def chunks() -> list[bytes]:
+        return list(filter(None, world.restored(moment)[""].export()))
+
+    moment = written(world, 3)[1]
+    before = chunks()
+    written(world, 3, apart_ms=HOUR_MS, every_s=1)
+    keep_up(world, 100 * HOUR_MS)
+    assert chunks() == before
+
+
+def test_an_idle_cluster_costs_few_objects_and_has_no_lag(world: World) -> None:
+    world.write(1)
+    copier = world.copier(every_s=10)
+    for _ in range(60):
+        world.now_ms += 1000
+        copier.step()
+    assert (len(world.chain().segments), len(world.chain().snapshots)) == (13, 1)
+    assert (copier.confirmed_s or 0) >= world.now_ms / 1000 - copier_module.IDLE_S
+    assert world.value_at(world.now_ms - 6000) == 1
+    message = refusal(world, world.now_ms + 1)
+    assert "ends before it" in message
+    assert world.value_at(advised_ms(message)) == 1
+
+
+def test_there_is_lag_until_a_snapshot_is_stored(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def fail(*_: object) -> None:
+        raise Failure("no space")
+
+    with monkeypatch.context() as broken:
+        broken.setattr(copier_module, "write_snapshot", fail)
+        copier = world.copier(copies=False)
+        with pytest.raises(Failure, match="no space"):
+            copy(copier)
+    world.write(1)
+    copy(copier)
+    assert copier.confirmed_s is None
+    world.write(2, after_ms=20_000)
+    copy(copier)
+    world.write(3)
+    copy(copier)
+    assert (copier.confirmed_s is not None, world.value_at(None)) == (True, 3)
+
+
+def test_the_log_is_copied_while_a_snapshot_is_slow(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def write_late(*arguments: object) -> None:
+        until(lambda: len(times) == 3)
+        objects.write_snapshot(*arguments)  # type: ignore[arg-type]
+
+    monkeypatch.setattr(copier_module, "write_snapshot", write_late)
+    copier, times = world.copier(copies=False), list[int]()
+    copier.step()
+    for value in range(3):
+        moment = world.write(value)
+        copier.step()
+        world.home.log.compact(world.home.log.last_index)
+        times.append(moment)
+    copy(copier)
+    assert [world.value_at(each) for each in times] == [0, 1, 2]
+
+
+def test_a_failed_first_snapshot_is_repeated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def refuse() -> Iterator[None]:
+        raise NoQuorum("no leader")
+
+    copier = world.copier(copies=False)
+    with monkeypatch.context() as broken:
+        broken.setattr(world.home, "snapshot", refuse)
+        with pytest.raises(NoQuorum):
+            copier.step()
+    world.write(1)
+    copy(copier)
+    assert world.value_at(None) == 1
+
+
+def test_much_log_brings_a_snapshot_early(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copier_module, "MIN_LOG_BYTES", 0)
+    written(world, 12)
+    assert 1 < len(world.chain().snapshots) < 6
+
+
+def test_a_copier_that_is_too_far_behind_leaves_a_gap_and_says_so(world: World) -> None:
+    written(world, 2)
+    lost = world.write(2)
+    world.write(3)
+    world.home.log.compact(world.home.log.last_index)
+    world.copier()
+    assert "no longer has the entries after 3" in world.warnings[0]
+    message = refusal(world, lost)
+    assert world.value_at(advised_ms(message)) == 1
+    assert f"continues at {moment_text(world.chain().periods()[1].first_ms)}" in message
+    assert world.value_at(world.chain().periods()[1].first_ms) == world.value_at(None) == 3
+
+
+@pytest.mark.parametrize("how", ["missing", "damaged"])
+def test_a_bad_segment_names_the_last_moment(world: World, how: str) -> None:
+    times, chain = written(world, 5), world.chain()
+    name = chain.segment_name(chain.segments[3])  # of the value 2
+    world.store.delete(name) if how == "missing" else world.store.put(name, b"x" * 99)
+    for moment in (None, times[2], times[4]):
+        message = refusal(world, moment)
+        assert advised_ms(message) == chain.segments[2].until_ms
+        assert ("are missing" if how == "missing" else f"{name} is damaged") in message
+    assert world.value_at(advised_ms(message)) == 1
+
+
+def test_a_damaged_end_is_reported_and_copied_again(world: World) -> None:
+    written(world, 3)
+    chain = world.chain()
+    world.store.put(chain.segment_name(chain.segments[-1]), b"")
+    assert world.value_at(advised_ms(refusal(world, None))) == 1
+    world.copier()
+    assert world.value_at(None) == 2
+
+
+def test_a_copier_begins_anew_after_a_missing_object(world: World) -> None:
+    written(world, 3)
+    chain = world.chain()
+    assert upkeep.is_whole(chain)
+    world.store.delete(chain.segment_name(chain.segments[2]))
+    assert not upkeep.is_whole(world.chain())
+    world.copier()
+    assert world.value_at(None) == 2
+
+
+@pytest.mark.parametrize("how", ["missing", "damaged"])
+def test_an_older_snapshot_replaces_a_bad_one(
+    world: World, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(objects, "PIECE_BYTES", 300)
+    written(world, 4, apart_ms=HOUR_MS, every_s=1)
+    keep_up(world, 1)
+    chain = world.chain()
+    older, newest = (chain.piece_names(each)[0] for each in chain.snapshots)
+    world.store.delete(newest) if how == "missing" else world.store.put(newest, b"x")
+    assert world.value_at(None) == 3
+    world.store.delete(older)
+    assert f"{older} is missing. No earlier moment can be restored" in refusal(world, None)
+
+
+def test_segments_may_be_merged_during_a_restore(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    def merge_first(*arguments: object) -> Iterator[bytes]:
+        keep_up(world, 100 * HOUR_MS)
+        return objects.read_snapshot(*arguments)  # type: ignore[arg-type]
+
+    written(world, 5)
+    world.now_ms += HOUR_MS
+    monkeypatch.setattr(replay, "read_snapshot", merge_first)
+    assert (world.value_at(None), len(world.chain().segments)) == (4, 1)
+
+
+def test_upkeep_reports_damage_and_keeps_the_rest(world: World) -> None:
+    times, chain = written(world, 5), world.chain()
+    world.store.put(name := chain.segment_name(chain.segments[3]), b"x")
+    assert [each.name for each in upkeep.merge(world.bucket, chain, world.now_ms + HOUR_MS)] == [name]
+    assert (upkeep.is_whole(chain), world.value_at(times[1])) == (False, 1)
+
+
+def test_what_expires_without_a_later_snapshot(world: World) -> None:
+    written(world, 3)
+    chain, later_ms = world.chain(), world.now_ms + 100 * HOUR_MS
+    chain.pieces |= {"abandoned": (9, START_MS), "on its way": (9, later_ms)}
+    first = chain.segment_name(chain.segments[0])  # it is empty
+    assert upkeep.expired(chain, later_ms, later_ms, is_followed=True) == ["abandoned", first]
+    assert upkeep.expired(chain, START_MS, START_MS, is_followed=False) == []
+    removed = upkeep.expired(chain, later_ms, later_ms, is_followed=False)
+    assert sorted(removed) == sorted(["abandoned", *world.bucket.sizes()])
+
+
+@pytest.mark.parametrize("skew_ms", [-1000 * HOUR_MS, 1000 * HOUR_MS])
+def test_a_wrong_clock_spoils_no_other_moments(world: World, skew_ms: int) -> None:
+    before = written(world, 3)
+    world.home.skew_ms = skew_ms
+    written(world, 2)
+    world.home.skew_ms = 0
+    world.now_ms += 1000
+    world.write(9)
+    after = written(world, 3)
+    assert [world.value_at(each) for each in before + after] == [0, 1, 2] * 2
+
+
+def test_another_log_with_the_same_id_is_refused(world: World) -> None:
+    written(world, 1)
+    world.home.log = Log([Entry(Index(at), Term(2), EntryKind.NOOP, 0, b"") for at in (1, 2, 3)])
+    with pytest.raises(Diverged):
+        world.copier()
+    assert world.value_at(None) == 0
+
+
+def test_entries_of_a_later_release_are_not_applied(world: World) -> None:
+    copier = world.copier()
+    world.home.level += 100
+    world.write(1)
+    copy(copier)
+    assert "later release" in refusal(world, None)

@@ -1,0 +1,217 @@
+"""``raftkv backup --every``: backups that are repeated until the command is stopped."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+from datetime import UTC, datetime, timedelta
+from pathlib import Path
+
+import pytest
+
+from raftkv.cli.backup import schedule
+from raftkv.cli.backup.schedule import due_in_s, next_path, repeat, rotate
+from raftkv.cli.output import Failure
+from raftkv.cli.signals import signals_end_it
+from raftkv.consensus.types import Index, SnapshotMeta
+from raftkv.storage.segment import FileOwner
+from raftkv.storage.snapshot import SnapshotEncoder
+from tests.support.api.node import BACKED_UP, OWNER
+from tests.support.cli.stub import Stub, running
+from tests.system.cli.test_sharded_backup import archive
+from tests.unit.cli.test_backup import content, run, sample
+
+NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
+HOUR_S = 3600.0
+
+
+class Stopped(Exception):
+    """Ends ``repeat``, which otherwise never returns."""
+
+
+class Clock:
+    """Sleeping only moves the time, up to ``end``."""
+
+    def __init__(self, end: datetime) -> None:
+        self.now, self.end = NOON, end
+
+    def sleep(self, duration_s: float) -> None:
+        self.now += timedelta(seconds=duration_s)
+        if self.now >= self.end:
+            raise Stopped
+
+
+def snapshot(cluster: str, index: int = 7) -> bytes:
+    """Of the cluster whose id is the digit ``cluster``, repeated."""
+    owner = FileOwner(cluster_id=cluster * 16, node_id=OWNER.node_id)
+    encoder = SnapshotEncoder(owner, SnapshotMeta(Index(index), BACKED_UP.term, 0))
+    return encoder.begin(b"") + encoder.end()
+
+
+def add(directory: Path, data: bytes | dict[str, bytes]) -> Path:
+    """The next backup in ``directory``: a snapshot, or those of several groups."""
+    path = next_path(directory, NOON)
+    path.write_bytes(data if isinstance(data, bytes) else archive(directory, **data).read_bytes())
+    return path
+
+
+def test_names_sort_by_time_even_if_the_clock_is_set_back(tmp_path: Path) -> None:
+    first = next_path(tmp_path, NOON)
+    assert first.name == "raftkv-20260301T120000Z.snap"
+    first.touch()
+    assert next_path(tmp_path, NOON - timedelta(days=3)).name == "raftkv-20260301T120001Z.snap"
+
+
+def test_the_next_one_is_due_an_interval_after_the_newest(tmp_path: Path) -> None:
+    assert due_in_s(tmp_path, NOON, HOUR_S) == 0
+    next_path(tmp_path, NOON).touch()
+    for passed_s, due_s in ((0, 3600), (600, 3000), (3600, 0), (10_000, 0), (-86_400, 3600)):
+        assert due_in_s(tmp_path, NOON + timedelta(seconds=passed_s), HOUR_S) == due_s
+
+
+def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
+    others = {"raftkv-monday.snap", "raftkv-20200101T000000Z.snap.tmp", "a.snap", ".lock"}
+    for name in others:
+        (tmp_path / name).write_bytes(snapshot("a"))
+    paths = [add(tmp_path, snapshot("a")) for _ in range(5)]
+    for keep, left in ((None, paths), (6, paths), (2, paths[-2:]), (1, paths[-1:])):
+        rotate(tmp_path, paths[-1], keep)
+        assert {path.name for path in tmp_path.iterdir()} == others | {path.name for path in left}
+
+
+A, B, C = snapshot("a"), snapshot("b"), snapshot("c")
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "warning"),
+    [
+        pytest.param(A, snapshot("a", 8), "", id="later"),
+        pytest.param(A, {"g1": A, "g2": B}, "", id="sharded since"),
+        pytest.param({"g1": A, "g2": B}, {"g2": B, "g1": A}, "", id="another group was asked"),
+        pytest.param({"g1": A, "g2": B}, {"g1": A, "g3": C}, "", id="groups added and removed"),
+        pytest.param(A, snapshot("b", 8), "of another cluster", id="created anew or restored"),
+        pytest.param(A, {"g1": B, "g2": C}, "of another cluster", id="sharded anew"),
+        pytest.param({"g1": A, "g2": B}, C, "of another cluster", id="a group created anew"),
+        pytest.param({"g1": A, "g2": B}, {"g1": A, "g2": C}, "of another cluster", id="a group restored"),
+        pytest.param({"g1": A, "g2": B}, {"g1": C, "g2": B}, "of another cluster", id="the home restored"),
+        pytest.param(A, snapshot("a", 6), "ahead of the new backup", id="a node that lags"),
+        pytest.param(A[:20] + b"\xff" + A[21:], A, "unreadable", id="damaged"),
+        pytest.param(b"", A, "unreadable", id="empty"),
+    ],
+)
+def test_a_backup_is_deleted_only_for_one_that_continues_it(
+    old: bytes | dict[str, bytes],
+    new: bytes | dict[str, bytes],
+    warning: str,
+    tmp_path: Path,
+    capsys: pytest.CaptureFixture[str],
+) -> None:
+    first = add(tmp_path, old)
+    for _ in range(3):
+        last = add(tmp_path, new)
+        rotate(tmp_path, last, 1)
+        said = capsys.readouterr().err
+        assert sorted(tmp_path.glob("raftkv-*")) == [first] * bool(warning) + [last]
+        assert (warning in said and first.name in said) if warning else not said
+
+
+def test_a_failure_is_reported_and_tried_again(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    clock = Clock(NOON + timedelta(hours=4.5))
+    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
+    (tmp_path / "raftkv-20260101T000000Z.snap.tmp").touch()  # of a process that was killed
+    tries: list[str] = []
+
+    def save(path: Path) -> None:
+        tries.append(f"{clock.now:%H:%M}")
+        if len(tries) in (2, 3, 4):
+            raise Failure("no quorum")
+        path.write_bytes(A)
+
+    with pytest.raises(Stopped):
+        repeat(save, tmp_path, HOUR_S, keep=2, end_if_told=lambda: None)
+    assert tries == ["12:00", "13:00", "13:01", "13:03", "13:07", "14:07", "15:07", "16:07"]
+    assert [line.partition("Next")[2] for line in capsys.readouterr().err.splitlines()] == [
+        " attempt in 0:01:00",
+        " attempt in 0:02:00",
+        " attempt in 0:04:00",
+    ]
+    kept = [path.name for path in sorted(tmp_path.glob("raftkv-*"))]
+    assert kept == ["raftkv-20260301T150700Z.snap", "raftkv-20260301T160700Z.snap"]
+
+
+def test_a_clock_that_was_ahead_delays_no_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    clock = Clock(NOON + timedelta(hours=1.5))
+    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
+    next_path(tmp_path, NOON + timedelta(days=365)).write_bytes(A)
+    tries: list[str] = []
+
+    def save(path: Path) -> None:
+        tries.append(f"{clock.now:%H:%M}")
+        if len(tries) == 1:
+            raise Failure("no quorum")
+        path.write_bytes(snapshot("a", 8))
+
+    with pytest.raises(Stopped):
+        repeat(save, tmp_path, HOUR_S, keep=1, end_if_told=lambda: None)
+    assert tries == ["13:00", "13:01"]
+    assert [path.read_bytes() for path in tmp_path.glob("raftkv-*")] == [snapshot("a", 8)]
+
+
+def test_it_runs_until_it_is_stopped(tmp_path: Path) -> None:
+    directory = tmp_path / "backups"
+    with running(Stub(snapshot=content(sample()))) as (stub,):
+        command = [sys.executable, "-m", "raftkv", "backup", "--every", "6h", "--keep", "3", str(directory)]
+        with subprocess.Popen([*command, "--endpoints", stub.url], stdout=subprocess.PIPE) as process:
+            assert process.stdout is not None
+            said = process.stdout.readline().decode()
+            second = run("backup", "--every", "6h", directory, "--endpoints", stub.url)
+            process.send_signal(signal.SIGTERM)
+            try:
+                assert process.wait(30) == 0
+            finally:
+                process.kill()
+    (path,) = directory.glob("raftkv-*")
+    assert said.startswith(f"{path}: 3,000 keys at revision 3000")
+    assert path.read_bytes() == content(sample())
+    assert (second.exit_code, f"in use by another raftkv backup, process {process.pid}" in second.output) == (
+        1,
+        True,
+    )
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_signal_that_arrives_in_a_finalizer_counts() -> None:
+    """Python ignores the SystemExit there."""
+
+    class Last:
+        def __del__(self) -> None:
+            signal.raise_signal(signal.SIGTERM)
+
+    with signals_end_it() as end_if_told:
+        Last()
+        with pytest.raises(SystemExit) as caught:
+            end_if_told()
+    assert caught.value.code == 0
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [("--keep", 2, "b"), ("--every", "6h", "-"), ("--every", "6 days", "b"), ("--every", 0, "b")],
+)
+def test_options_that_make_no_sense(arguments: tuple[object, ...]) -> None:
+    assert run("backup", *arguments).exit_code == 2
+
+
+def test_a_directory_needs_an_interval(tmp_path: Path) -> None:
+    result = run("backup", tmp_path)
+    assert (result.exit_code, "use --every for repeated backups" in result.output) == (1, True)
+
+
+def test_a_directory_that_cannot_be_created(tmp_path: Path) -> None:
+    result = run("backup", tmp_path / "missing" / "backups", "--every", "6h")
+    assert (result.exit_code, "No such file or directory" in result.output) == (1, True)

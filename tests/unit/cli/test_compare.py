@@ -1,0 +1,123 @@
+"""``raftkv compare``: the complete output, and the result of each scenario."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import subprocess
+import sys
+from functools import cache
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+from rich.console import Console
+
+from raftkv.cli import main
+from raftkv.cli.lab.side_by_side import page
+from raftkv.consensus.types import Timing
+from raftkv.sim.explain.compare import ALGORITHMS, SCENARIOS, play
+from raftkv.sim.explain.recording import Recording
+
+SHOWN = Path(__file__).parent / "compare"
+DOC = Path(__file__).parents[3] / "docs" / "internals" / "paxos.md"
+
+
+def run(*arguments: str) -> Result:
+    return CliRunner(env={"COLUMNS": "80", "FORCE_COLOR": None}).invoke(main, ["compare", *arguments])
+
+
+@cache
+def recordings(scenario: str) -> dict[str, Recording]:
+    return {algorithm: play(SCENARIOS[scenario], algorithm) for algorithm in ALGORITHMS}
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_what_it_shows(scenario: str, rewrite: bool) -> None:
+    shown, path = run(scenario).stdout, SHOWN / f"{scenario}.txt"
+    if rewrite:
+        path.write_text(shown, encoding="utf-8")
+    assert shown == path.read_text(encoding="utf-8"), "pytest --rewrite shows the difference in git diff"
+
+
+def test_the_documentation_shows_what_it_shows(rewrite: bool) -> None:
+    def real(block: re.Match[str]) -> str:
+        return f"$ raftkv compare {block[1]}\n{run(block[1]).stdout}```"
+
+    text = DOC.read_text(encoding="utf-8")
+    renewed, blocks = re.subn(r"\$ raftkv compare (\S+)\n.*?```", real, text, flags=re.DOTALL)
+    if rewrite:
+        DOC.write_text(renewed, encoding="utf-8")
+    assert blocks
+    assert rewrite or renewed == text
+
+
+def test_only_paxos_elects_a_stale_hub() -> None:
+    found = recordings("stale-hub")
+    assert found["raft"].leader is None
+    assert found["paxos"].leader == "n3"
+    assert found["paxos"].leaderless_ms <= 2 * Timing().election_timeout_max_ms
+
+
+def test_a_killed_leader_is_replaced_in_the_same_steps() -> None:
+    raft, paxos = recordings("killed-leader").values()
+    assert raft.leader == paxos.leader == "n2"
+    assert [(s.at_ms, s.node, s.others) for s in raft.steps] == [
+        (s.at_ms, s.node, s.others) for s in paxos.steps
+    ]
+
+
+def test_a_lagging_successor_leads_only_with_paxos() -> None:
+    raft, paxos = recordings("lagging-successor").values()
+    assert (raft.leader, paxos.leader) == ("n3", "n2")
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_where_there_is_a_leader_all_logs_end_equal_and_committed(scenario: str) -> None:
+    for each in recordings(scenario).values():
+        committed = max(each.first_logs.values(), key=lambda log: log.committed)
+        for log in each.last_logs.values() if each.leader else ():
+            assert log.committed == len(log.terms)
+            assert log.terms[: committed.committed] == committed.terms
+            assert log == each.last_logs[each.leader]
+
+
+@pytest.mark.parametrize("width", [40, 80, 160])
+def test_it_fits_the_terminal_and_has_colours(width: int) -> None:
+    console = Console(width=width, force_terminal=True, color_system="standard", highlight=False)
+    with console.capture() as capture:
+        console.print(page(SCENARIOS["stale-hub"], recordings("stale-hub"), width))
+    assert "\x1b[31m" in capture.get() or "\x1b[1;31m" in capture.get()
+    plain = re.sub(r"\x1b\[[\d;]*m", "", capture.get())
+    assert max(map(len, plain.splitlines())) <= width
+    assert "│     ◀───────────●" in plain  # the diagram is whole
+
+
+def test_json_has_all_of_it() -> None:
+    found: dict[str, Any] = json.loads(run("killed-leader", "--output", "json").stdout)
+    assert {algorithm: each["leader"] for algorithm, each in found.items()} == {"raft": "n2", "paxos": "n2"}
+    assert found["paxos"]["steps"][-1]["text"].startswith("n2 commits entry 3")
+
+
+@pytest.mark.slow
+def test_it_is_shown_also_if_the_locale_has_no_such_characters() -> None:
+    shown = subprocess.run(
+        [sys.executable, "-m", "raftkv", "compare", "killed-leader"],
+        env={**os.environ, "PYTHONIOENCODING": "latin-1"},
+        capture_output=True,
+        check=True,
+    )
+    assert "●" in shown.stdout.decode()
+
+
+def test_without_a_scenario_it_lists_them() -> None:
+    assert [line.split()[0] for line in run().stdout.splitlines()] == ["SCENARIO", *SCENARIOS]
+    assert list(json.loads(run("--output", "json").stdout)) == list(SCENARIOS)
+
+
+def test_an_unknown_scenario_is_a_usage_error_that_names_them() -> None:
+    result = run("nonsense")
+    assert result.exit_code == 2
+    assert all(name in result.stderr for name in SCENARIOS)

@@ -1,0 +1,88 @@
+"""The work of a blocking client ends cleanly, even if nobody waits for it any more."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator, Callable
+from contextlib import closing
+
+import pytest
+
+from raftkv import Client, LockLost
+from raftkv.client.runtime import threads
+from raftkv.client.sync.blocking import Steps
+from raftkv.client.sync.runner import Runner
+from tests.support.client.stub import Answer, Stub, until
+
+
+def test_an_item_that_nobody_waits_for_any_more() -> None:
+    ended = []
+
+    async def items() -> AsyncGenerator[int]:
+        try:
+            yield 1
+            await runner.runtime.event().wait()
+        finally:
+            await runner.runtime.sleep(0)  # such as closing a connection
+            ended.append(True)
+
+    with closing(Runner()) as runner:
+        with Steps(runner, items()) as steps:
+            assert next(steps) == 1
+            assert steps.poll(0) is None
+        assert ended == [True]
+
+
+@pytest.mark.parametrize("has_started", [False, True])
+def test_ctrl_c_while_a_thread_starts_loses_no_item(has_started: bool) -> None:
+    async def items() -> AsyncGenerator[int]:
+        yield 1
+        yield 2
+
+    def interrupted(run: Callable[[], object]) -> None:
+        if has_started:
+            run()
+        raise KeyboardInterrupt
+
+    with closing(Runner()) as runner, Steps(runner, items()) as steps:
+        with pytest.MonkeyPatch.context() as patch, pytest.raises(KeyboardInterrupt):  # noqa: PT012
+            patch.setattr(threads, "start_thread", interrupted)
+            next(steps)
+        assert list(steps) == [1, 2]
+
+
+async def test_a_lock_takes_three_writes_and_one_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    started, start = [], threads.start_thread
+    monkeypatch.setattr(threads, "start_thread", lambda run: (started.append(run), start(run)))
+    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    locked = Answer({"name": "l", "lease": 7, "fencing_token": 2, "key": "x"})
+    async with Stub([granted, locked, Answer({"deleted": 1, "revision": 3})]) as node:
+        with Client(node.url, timeout=3600, learn=False) as client:
+            lock = client.lock("l", ttl=3600)
+            await asyncio.to_thread(lock.acquire)
+            await asyncio.to_thread(lock.release)
+        assert (len(node.requests), len(started)) == (3, 1)
+
+
+async def test_a_thread_that_waits_for_a_lock_is_told_when_its_lease_is_lost() -> None:
+    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    async with Stub([granted, "hangs"]) as node:
+        with Client(node.url, timeout=3600, learn=False) as client:
+            lock = client.lock("l", ttl=3600)
+            waiting = asyncio.ensure_future(asyncio.to_thread(lock.acquire))
+            await until(lambda: len(node.requests) == 2)
+            lock._inner._kept._lose("no renewal was answered")
+            with pytest.raises(LockLost, match="place in the queue"):
+                await waiting
+
+
+async def test_closing_a_client_takes_its_waiting_thread_out_of_the_queue() -> None:
+    granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
+    async with Stub([granted, "hangs", Answer({"deleted": 1, "revision": 2})]) as node:
+        client = Client(node.url, timeout=3600, learn=False)
+        waiting = asyncio.ensure_future(asyncio.to_thread(client.lock("l", ttl=3600).acquire))
+        await until(lambda: len(node.requests) == 2)
+        await asyncio.to_thread(client.close)
+        with pytest.raises(RuntimeError, match="closed in the meantime"):
+            await waiting
+        assert (node.requests[-1].method, node.requests[-1].path) == ("DELETE", "/v1/leases/7")

@@ -1,0 +1,220 @@
+"""Cluster time: it runs while a leader serves, over all leaders, and never faster than real time."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from raftkv.consensus import Ready
+from raftkv.consensus.clock import LeaderClock
+from raftkv.consensus.messages import Heartbeat, RequestVote, RequestVoteReply
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import Index, Term
+from tests.support.consensus.harness import Cluster, Server
+from tests.support.consensus.single import Single, messages
+from tests.support.scale import spread_rows
+
+TIMEOUT_MS = 300  # the shortest election timeout
+BEAT_MS = 50
+NAMES = ("n1", "n2", "n3")
+
+
+def time_ms(cluster: Cluster) -> int:
+    """What the latest leader says."""
+    now_ms = cluster.node(cluster.leaders[-1]).cluster_time_ms
+    assert now_ms is not None
+    return now_ms
+
+
+def running(names: tuple[str, ...] = NAMES) -> Cluster:
+    cluster = Cluster(names)
+    cluster.elect("n1")
+    return cluster
+
+
+def test_a_leader_counts_only_what_lies_between_signs_that_it_serves() -> None:
+    clock = LeaderClock(1000, max_gap_ms=300)
+    assert clock.at(5000) == 1000  # it hasn't served yet
+    clock.served(5000)
+    assert clock.at(5200) == 1200
+    assert clock.at(9000) == 1300
+    clock.served(9000)
+    assert clock.at(9000) == 1300
+    assert clock.at(9001) == 1301
+
+
+def test_fractions_of_milliseconds_are_not_lost() -> None:
+    clock = LeaderClock(0, max_gap_ms=300)
+    for tenths in range(10_000):
+        clock.served(tenths / 10)
+    assert clock.at(1000) == pytest.approx(1000, abs=1)
+
+
+def test_time_goes_on_in_an_idle_cluster_whose_leader_changes() -> None:
+    cluster = running()
+    begun_ms, at_ms = cluster.now_ms, time_ms(cluster)
+    for _ in range(20):
+        cluster.run(2000)
+        (leader,) = cluster.leaders
+        assert not cluster.transfer(leader, None)  # it says why not
+        assert cluster.run(100, until=lambda former=leader: cluster.leaders not in ([], [former]))
+    passed_ms = cluster.now_ms - begun_ms
+    assert passed_ms - 20 * 2 * BEAT_MS <= time_ms(cluster) - at_ms <= passed_ms
+
+
+def test_a_leader_that_has_just_started_goes_on_by_what_its_voters_heard() -> None:
+    cluster = running()
+    cluster.run(5000)
+    at_ms = time_ms(cluster)
+    cluster.crash("n2")
+    cluster.restart("n2")
+    cluster.crash("n1")
+    cluster.campaign("n2")
+    cluster.settle()
+    assert cluster.leaders == ["n2"]
+    assert at_ms - BEAT_MS <= time_ms(cluster) <= at_ms
+
+
+def test_after_an_outage_of_all_nodes_time_goes_on_from_the_last_entry() -> None:
+    cluster = running()
+    cluster.run(1000)
+    cluster.propose("n1", b"a")
+    cluster.run(100)
+    written_ms = cluster.node("n1").log.last_time_ms
+    cluster.run(700)
+    for name in NAMES:
+        cluster.crash(name)
+    cluster.now_ms += 60_000
+    for name in NAMES:
+        cluster.restart(name)
+    cluster.campaign("n3")
+    cluster.settle()
+    assert time_ms(cluster) == written_ms
+
+
+@pytest.mark.parametrize("names", [("n1",), NAMES])
+def test_time_in_which_nothing_is_committed_counts_for_one_election_timeout(names: tuple[str, ...]) -> None:
+    """While the disks are stalled no owner can renew its lease; nor does it live for ever."""
+    cluster = running(names)
+    cluster.run(1000)
+    at_ms = time_ms(cluster)
+    for round_number in range(1, 4):
+        for server in cluster.living:
+            server.disk.slow = True
+        cluster.propose("n1", b"renew")
+        cluster.run(10_000)
+        assert time_ms(cluster) == pytest.approx(at_ms + round_number * TIMEOUT_MS, abs=5)
+        for server in cluster.living:
+            server.disk.slow = False
+            while server.disk.queue:
+                cluster.complete_write(server.node_id)
+        cluster.settle()
+    at_ms = time_ms(cluster)
+    cluster.run(5000)
+    assert time_ms(cluster) == pytest.approx(at_ms + 5000, abs=5)
+
+
+def test_a_node_that_stood_still_counts_for_one_election_timeout() -> None:
+    cluster = running(("n1",))
+    cluster.run(1000)
+    cluster.tick("n1")
+    at_ms = time_ms(cluster)
+    cluster.now_ms += 60_000  # suspended: no timer of its own has run
+    cluster.tick("n1")
+    assert time_ms(cluster) == pytest.approx(at_ms + TIMEOUT_MS, abs=BEAT_MS)
+
+
+def test_the_time_of_a_leader_without_a_majority_gives_way_to_its_successors() -> None:
+    """A follower hears a deposed leader, whose time has run on for an election timeout. If the next leader
+    went on from there, a lease that the second one granted would end too early.
+    """
+    voter = Single(size=5)
+    voter.receive("n2", Heartbeat(Index(0), Index(0), 1, time_ms=9300), term=1)
+    voter.receive("n3", Heartbeat(Index(0), Index(0), 1, time_ms=9010), term=2)
+    voter.receive("n2", Heartbeat(Index(0), Index(0), 2, time_ms=9320), term=1)
+    (vote,) = messages(
+        voter.receive("n4", RequestVote(Index(0), Term(0), transfer=True), term=3), RequestVoteReply
+    )
+    assert vote == RequestVoteReply(True, Term(2), 9010)
+
+
+# -- any history -------------------------------------------------------------------------------------------
+
+
+class History:
+    """Random faults, and when each entry was appended in real time."""
+
+    def __init__(self, seed: int, size: int) -> None:
+        self.random = random.Random(seed)
+        self.cluster = Cluster([f"n{i}" for i in range(1, size + 1)], seed=seed)
+        self.cluster.observe = self._observe
+        self.appended_ms: dict[tuple[int, int], float] = {}
+
+    def _observe(self, server: Server, ready: Ready) -> None:
+        node = server.node
+        if node is not None and isinstance(node.role, Leader) and ready.write is not None:
+            for each in ready.write.entries:
+                self.appended_ms.setdefault((each.index, each.term), self.cluster.now_ms)
+
+    def play(self, steps: int) -> None:
+        for _ in range(steps):
+            self._fault()
+            ms = self.random.choice((3, 20, 100, 400, 1000))
+            if self.cluster.living:
+                self.cluster.run(ms)
+            else:
+                self.cluster.now_ms += ms
+            for name in self.cluster.leaders:
+                self.cluster.tick(name)
+                self.cluster.propose(name, b"a")
+
+    def _fault(self) -> None:
+        cluster, name = self.cluster, self.random.choice(list(self.cluster.servers))
+        server = cluster.servers[name]
+        match self.random.randrange(8):
+            case 0 if server.node is not None:
+                cluster.crash(name)
+            case 1 | 2:
+                for each in cluster.servers.values():
+                    if each.node is None:
+                        cluster.restart(each.node_id)
+            case 3:
+                for other in cluster.servers:
+                    if other != name and self.random.random() < 0.6:
+                        cluster.cut(name, other)
+            case 4:
+                cluster.heal()
+            case 5 if cluster.leaders:
+                cluster.transfer(cluster.leaders[-1], None)
+            case 6:
+                server.disk.slow = True
+            case 7:
+                for each in cluster.servers.values():
+                    each.disk.slow = False
+                    while each.disk.queue:
+                        cluster.complete_write(each.node_id)
+
+    def committed(self) -> Iterator[tuple[float, int]]:
+        """When each committed entry was appended, and its cluster time."""
+        for each in max((server.applied for server in self.cluster.servers.values()), key=len):
+            yield self.appended_ms[each.index, each.term], each.time_ms
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("seed", "size"), spread_rows([(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)], 3)
+)
+def test_between_any_two_entries_no_more_cluster_time_passes_than_real_time(seed: int, size: int) -> None:
+    """So no lease ends before its TTL has passed since the entry that renewed it.
+
+    The last three seeds fail where heard times are compared without their terms.
+    """
+    history = History(seed, size)
+    history.play(150)
+    least_ms, last_ms = float("inf"), 0
+    for real_ms, time_ms in history.committed():
+        assert time_ms >= last_ms
+        assert time_ms - real_ms < least_ms + 1.001  # the times in the log are whole milliseconds
+        least_ms, last_ms = min(least_ms, time_ms - real_ms), time_ms

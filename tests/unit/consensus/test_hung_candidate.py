@@ -1,0 +1,31 @@
+"""A candidate whose vote took long gives its voters as much time. That must not keep others from standing."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.consensus.roles import Candidate
+from tests.support.consensus.harness import Cluster
+
+HANG_MS = 60_000
+
+
+@pytest.mark.parametrize("behind", ["", "n2", "n3"], ids=["equal logs", "n2 is behind", "n3 is behind"])
+def test_after_a_split_vote_the_wait_for_a_dead_voter_is_short(behind: str) -> None:
+    """It waited twice as long as its disk had hung (seed 703834)."""
+    cluster = Cluster(["n1", "n2", "n3"])
+    cluster.elect("n1")
+    if behind:
+        cluster.cut("n1", behind)
+        cluster.propose("n1", b"entry")
+        cluster.settle()
+    cluster.crash("n1")
+    cluster.servers["n3"].disk.slow = True
+    for name in ("n2", "n3"):
+        cluster.node(name)._election.stand_now()
+        cluster.turn(cluster.servers[name])
+    cluster.run(HANG_MS)
+    assert isinstance(cluster.node("n3").role, Candidate)
+    cluster.servers["n3"].disk.slow = False
+    cluster.complete_write("n3")
+    assert cluster.run(HANG_MS / 10, until=lambda: bool(cluster.leaders))

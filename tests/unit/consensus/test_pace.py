@@ -1,0 +1,121 @@
+"""A follower that the majority doesn't need gets fewer messages, and nobody waits long for that."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.consensus.types import Limits, Timing
+from tests.support.consensus.harness import Cluster
+
+TIMING = Timing(pace_ms=5)
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    """n1 leads. n2 has just replied before n3, to an entry and to a round for reads."""
+    made = Cluster(["n1", "n2", "n3"], timing=TIMING)
+    made.elect("n1")
+    made.advance(TIMING.pace_ms)
+    made.propose("n1", b"first")
+    made.read("n1", 1)
+    made.settle()
+    return made
+
+
+def behind(cluster: Cluster, name: str) -> int:
+    return cluster.node("n1").log.last_index - cluster.node(name).log.last_index
+
+
+def write(cluster: Cluster, name: str = "n1") -> bool:
+    """Whether it is committed there before any time passes."""
+    cluster.propose(name, b"entry")
+    cluster.settle()
+    return cluster.node(name).commit_index == cluster.node("n1").log.last_index
+
+
+def test_one_message_has_several_entries(cluster: Cluster) -> None:
+    for count in range(1, 6):
+        assert write(cluster)
+        assert behind(cluster, "n3") == count
+        cluster.advance(1)
+    (sent,) = cluster.in_flight("n1", "n3")
+    assert len(sent.message.entries) == 5
+
+
+def test_a_follower_that_is_several_windows_behind_does_not_wait() -> None:
+    """It would get one window per pause, and might never catch up (seed 611676)."""
+    limits = Limits(max_append_entries=1, max_inflight_messages=1)
+    cluster = Cluster(["n1", "n2", "n3"], timing=TIMING, limits=limits)
+    cluster.elect("n1")
+    cluster.advance(TIMING.pace_ms)
+    for _ in range(20):
+        assert write(cluster)
+    assert behind(cluster, "n3") > 10
+    cluster.advance(TIMING.pace_ms)
+    cluster.settle()
+    assert not behind(cluster, "n3")
+
+
+def test_after_a_pause_nothing_waits(cluster: Cluster) -> None:
+    cluster.advance(TIMING.pace_ms)
+    assert write(cluster)
+    assert not behind(cluster, "n3")
+
+
+def test_the_last_write_is_applied_everywhere_with_the_commit_notice(cluster: Cluster) -> None:
+    assert write(cluster)
+    cluster.advance(TIMING.commit_notice_ms)
+    cluster.settle()
+    assert cluster.node("n3").commit_index == cluster.node("n1").commit_index
+
+
+def test_a_reply_after_the_commit_notice_gets_another(cluster: Cluster) -> None:
+    cluster.advance(TIMING.pace_ms)
+    cluster.servers["n3"].disk.slow = True
+    assert write(cluster)
+    cluster.advance(TIMING.commit_notice_ms)
+    cluster.settle()
+    cluster.complete_write("n3")
+    cluster.settle()
+    assert cluster.node("n3").commit_index == cluster.node("n1").commit_index
+
+
+@pytest.mark.parametrize("slow", ["n1", "n2"])
+def test_a_hung_disk_delays_only_one_write(cluster: Cluster, slow: str) -> None:
+    began_ms, leader = cluster.now_ms, cluster.node("n1")
+    cluster.servers[slow].disk.slow = True
+    assert not write(cluster)
+    while leader.commit_index < leader.log.last_index:
+        cluster.advance(cluster.due_ms("n1") - cluster.now_ms)
+        cluster.settle()
+    assert cluster.now_ms == pytest.approx(began_ms + TIMING.pace_ms)
+    assert write(cluster)
+
+
+def test_a_silent_follower_delays_only_one_read(cluster: Cluster) -> None:
+    cluster.crash("n2")
+    cluster.read("n1", 2)
+    assert not cluster.in_flight("n1", "n3")
+    role = cluster.node("n1").role
+    assert cluster.run(TIMING.pace_ms + 2, until=lambda: role.reads_open is None)
+    cluster.read("n1", 3)
+    cluster.settle()
+    assert role.reads_open is None
+
+
+def test_its_own_writes_do_not_wait(cluster: Cluster) -> None:
+    assert write(cluster, "n3")
+
+
+def test_its_own_reads_do_not_wait(cluster: Cluster) -> None:
+    assert write(cluster)
+    cluster.read("n3", 2)
+    cluster.settle()
+    assert cluster.node("n3").commit_index == cluster.node("n1").commit_index
+
+
+def test_a_transfer_does_not_wait(cluster: Cluster) -> None:
+    assert write(cluster)
+    cluster.transfer("n1", "n3")
+    cluster.settle()
+    assert cluster.leaders == ["n3"]

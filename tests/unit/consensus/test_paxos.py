@@ -1,0 +1,72 @@
+"""Clusters whose nodes, or every second of them, stand for election with Paxos: random runs under all faults,
+as in ``test_chaos.py``, also with changes of members and leases. And a log that a voter sent long ago.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.consensus import Envelope
+from raftkv.consensus.messages import Heartbeat, Promise, RequestVote
+from raftkv.consensus.types import GroupId, HardState, Index, Limits, NodeId, Term
+from tests.support.consensus.chaos import Chaos
+from tests.support.consensus.chaos_leases import LeasesChaos
+from tests.support.consensus.chaos_members import MAX_SERVERS, MembersChaos
+from tests.support.consensus.harness import Cluster, entries
+from tests.support.scale import scaled
+
+ALL = [f"n{i}" for i in range(1, MAX_SERVERS + 1)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    "paxos", [ALL, pytest.param(ALL[::2], marks=pytest.mark.deep)], ids=["paxos", "mixed"]
+)
+@pytest.mark.parametrize(
+    ("kind", "seeds", "steps"), [(Chaos, 50, 300), (MembersChaos, 25, 500), (LeasesChaos, 15, 300)]
+)
+def test_safe_under_every_fault_and_live_after_it(
+    kind: type[Chaos], seeds: int, steps: int, paxos: list[str]
+) -> None:
+    for seed in range(scaled(seeds)):
+        try:
+            kind(seed, steps, paxos=paxos).run()
+        except Exception as error:
+            error.add_note(f"seed {seed}")
+            raise
+
+
+def test_a_late_log_replaces_nothing_that_others_count_on() -> None:
+    """n3 stood in term 4. n2's promise, with an obsolete log whose last term is later than n3's, comes when
+    n1 leads term 5 and n3 has acknowledged entry 2@2 to it.
+    """
+    logs = {name: entries(1, 2) for name in ("n1", "n4", "n5")} | {"n2": entries(1, 3), "n3": entries(1)}
+    names = sorted(logs)
+    states = {name: HardState(Term(4), NodeId("n3") if name in ("n2", "n3") else None) for name in names}
+    limits = Limits(max_append_entries=1)
+    cluster = Cluster(names, logs=logs, hard_states=states, limits=limits, paxos=names)
+    promise = Promise(True, prev_log_index=Index(1), prev_log_term=Term(1), entries=tuple(entries(1, 3)[1:]))
+    late = Envelope(GroupId(0), NodeId("n2"), NodeId("n3"), Term(4), promise)
+    node = cluster.node("n3")
+    cluster.isolate("n2")
+    cluster.campaign("n1")
+    while node.log.last_index < 2:
+        for link, queue in sorted(cluster.links.items()):
+            if queue and link not in cluster.cuts:
+                cluster.deliver(link)
+    cluster.heal()
+    cluster.receive(late)
+    assert node.log.last_term == 2
+
+    # n3 hears that 2@2 is committed, but gets nothing of n1's term. Then somebody stands for the next one.
+    cluster.cut("n1", "n3")
+    cluster.settle()
+    cluster.links.clear()
+    leader = cluster.node("n1")
+    assert leader.commit_index == 3
+    for message, term in ((Heartbeat(Index(3), Index(2), 2), 5), (RequestVote(Index(0), Term(0), True), 6)):
+        cluster.heal()
+        cluster.receive(Envelope(GroupId(0), NodeId("n1"), NodeId("n3"), Term(term), message))
+    assert (node.commit_index, node.current_term) == (2, 6)
+    cluster.receive(late)
+    assert node.log.last_term == 2

@@ -1,0 +1,87 @@
+"""No entry visits all leases, whatever has happened to them. Counted in function calls."""
+
+from __future__ import annotations
+
+from cProfile import Profile
+from itertools import count
+
+from raftkv.kv.commands import etcd, steps
+from raftkv.kv.commands.commands import Etcd, encode
+from raftkv.kv.commands.results import EtcdResult
+from raftkv.kv.machine.restore import initial_chunks
+from raftkv.kv.machine.sharding.copying import read_rest
+from raftkv.kv.store.ring import SHARDS, shard_of
+from tests.support.kv.driven import Driven
+from tests.support.kv.encoded import (
+    encode_grant,
+    encode_keep_alive,
+    encode_put,
+    encode_revoke,
+    encode_step,
+    encode_tick,
+)
+from tests.unit.kv.test_snapshot import chunks_of, restored
+
+LEASES = range(1, 2_001)
+TTL_MS = 1_000
+MAX_CALLS = 200
+
+
+def _calls(driven: Driven, command: bytes) -> int:
+    with Profile() as profile:
+        driven.do(command)
+    return sum(each.callcount for each in profile.getstats())
+
+
+def _importing(driven: Driven) -> bytes:
+    """Import the leases. Returns the command that finishes it."""
+    numbers = count(1)
+
+    def part(content: etcd.ImportPart) -> bytes:
+        return encode(Etcd(etcd.EtcdImport(7, next(numbers), content)))
+
+    leases = [(lease, TTL_MS) for lease in LEASES]
+    for command in (part(etcd.BeginImport()), part(etcd.ImportLeases(leases)), part(etcd.FollowImport())):
+        assert isinstance(driven.do(command), EtcdResult)
+    return part(etcd.FinishImport())
+
+
+def test_the_end_of_an_import() -> None:
+    driven = Driven()
+    assert _calls(driven, _importing(driven)) < MAX_CALLS
+    assert driven.machine.due_ms == driven.time_ms + TTL_MS
+
+
+def test_a_backup_of_an_import_gives_each_lease_its_ttl() -> None:
+    driven = Driven()
+    driven.time_ms += 10 * TTL_MS
+    _importing(driven)
+    chunks = initial_chunks(chunks_of(driven.machine), driven.machine.store.revision + 1)
+    assert restored(chunks).due_ms == driven.time_ms + TTL_MS
+
+
+def test_the_steps_of_a_move() -> None:
+    driven, shard = Driven(), shard_of(b"{tag}")
+    driven.do(encode_step("home", steps.Begin, "g1", []))
+    for number in LEASES:
+        driven.do(encode_put(b"{tag}%d" % number, b"", ttl_ms=TTL_MS))
+    most = MAX_CALLS + 5 * SHARDS  # the state of all shards is written
+    assert _calls(driven, encode_step("home", steps.Freeze, shard, 2)) < most
+    assert not read_rest(driven.machine, {shard: 2}, driven.time_ms + 1).pieces, "they go with their keys"
+    driven.time_ms += TTL_MS // 2
+    assert _calls(driven, encode_step("home", steps.Thaw, shard, 2)) < most
+    driven.time_ms += TTL_MS - 1
+    driven.do(encode_tick())
+    assert (len(driven.machine.leases), driven.machine.due_ms) == (len(LEASES), driven.time_ms + 1)
+
+
+def test_the_time_at_which_renewed_and_revoked_leases_would_have_expired() -> None:
+    driven = Driven()
+    for lease in LEASES:
+        driven.do(encode_grant(TTL_MS, lease))
+    driven.time_ms += TTL_MS // 2
+    for lease in LEASES:
+        driven.do(encode_keep_alive(lease) if lease % 2 else encode_revoke(lease))
+    driven.time_ms += TTL_MS // 2
+    assert _calls(driven, encode_tick()) < MAX_CALLS
+    assert len(driven.machine.leases) == len(LEASES) // 2

@@ -1,0 +1,77 @@
+"""Memory is freed in small steps, and as fast as it is used. Freeing a gigabyte at once takes 100 ms."""
+
+from __future__ import annotations
+
+import tracemalloc
+from collections.abc import Iterator
+
+import pytest
+
+from raftkv.kv.machine.sharding.copying import read_left
+from raftkv.kv.store import history
+from raftkv.kv.store.ring import shard_of
+from tests.support.kv.driven import Driven
+from tests.support.kv.encoded import (
+    encode_batch_of,
+    encode_compact,
+    encode_delete_range,
+    encode_put,
+    encode_tick,
+)
+
+MIB = 1 << 20
+VALUES = 60
+
+
+@pytest.fixture(autouse=True)
+def tracing() -> Iterator[None]:
+    tracemalloc.start()
+    yield
+    tracemalloc.stop()
+
+
+def _used_mib_after(driven: Driven, command: bytes) -> float:
+    driven.do(command)
+    driven.log.clear()
+    return tracemalloc.get_traced_memory()[0] / MIB
+
+
+def _with_large_values() -> Driven:
+    driven = Driven()
+    for number in range(VALUES):
+        _used_mib_after(driven, encode_put(b"{tag}%d" % number, bytes(MIB)))
+    for command in (encode_compact(driven.machine.store.revision), *[encode_tick()] * VALUES):
+        driven.do(command)  # now only the store has them
+    return driven
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("later_puts", [0, 1, 10_000])
+def test_deleted_values_are_freed_in_steps(later_puts: int) -> None:
+    """``later_puts``: the deletion is the last compacted revision, in the last block, or in another one."""
+    driven = _with_large_values()
+    driven.do(encode_delete_range(b"{", b"}"))
+    for start in range(0, later_puts, 1_000):
+        driven.do(encode_batch_of([encode_put(b"k", b"")] * min(1_000, later_puts - start)))
+    used_mib = _used_mib_after(driven, encode_tick())
+    assert used_mib > VALUES
+    for command in (encode_compact(driven.machine.store.revision), *[encode_tick()] * VALUES):
+        before_mib, used_mib = used_mib, _used_mib_after(driven, command)
+        assert before_mib - used_mib < 17
+    assert used_mib < 4  # msgpack keeps its buffer
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value_bytes", [15_000, 150_000], ids=["default limits", "larger limits"])
+def test_freeing_keeps_up_with_large_entries(monkeypatch: pytest.MonkeyPatch, value_bytes: int) -> None:
+    monkeypatch.setattr(history, "MAX_BYTES", 2 * MIB)
+    driven, batch = Driven(), encode_batch_of([encode_put(b"k", bytes(value_bytes))] * 100)
+    used_mib = [_used_mib_after(driven, batch) for _ in range(15)]
+    assert used_mib[-1] < used_mib[4] + 1
+
+
+def test_a_shard_that_has_left_is_swept_in_steps() -> None:
+    shard = shard_of(b"{tag}")
+    found, after = read_left(_with_large_values().machine, {shard}, b"")
+    assert len(found[shard]) == 16
+    assert after == found[shard][-1] + b"\0"

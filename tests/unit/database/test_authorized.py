@@ -1,0 +1,212 @@
+"""Every public operation of a database checks the user's permissions, or is listed here as open to all."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from math import inf
+from typing import Any
+
+import pytest
+
+from raftkv.consensus.types import NodeId, Remove
+from raftkv.database import Consistency, Database, NodeInterface, QueueRequest
+from raftkv.database.auth.permissions import Access, Action, Permission
+from raftkv.database.auth.sessions import Session
+from raftkv.database.authorized import UserDatabase
+from raftkv.database.batches import BatchPart, apply_batch
+from raftkv.database.history.reading import KeyQuestion, WindowQuestion
+from raftkv.database.locks import Locks
+from raftkv.errors import PermissionDenied, Unauthenticated
+from raftkv.kv.commands.commands import AsUser, Batch, encode
+from raftkv.kv.commands.operations import Put
+from raftkv.kv.store.locks import LOCK, Queue
+from tests.support.api.node import FakeService
+from tests.support.kv.encoded import encode_delete, encode_put
+
+TOKEN = "0123456789abcdef0123"
+PUT = Put(b"k", b"v")
+JOB = Queue(LOCK, b"job")
+SOON = {"deadline": inf}
+# The arguments of each operation. None: it is open to all users, as it shows and changes nothing.
+DATABASE: dict[str, Any] = {
+    "accounts": (),
+    "admit_moved": (1, inf),
+    "authorize": (PUT,),
+    "check_watches": None,
+    "close_watches": (),
+    "compact": (1, SOON),
+    "delete": (b"k", SOON),
+    "delete_range": (b"a", None, SOON),
+    "etcd": None,  # its operations check for themselves
+    "etcd_logins": (),
+    "execute": (PUT, SOON),
+    "get": (b"k", SOON),
+    "grant_lease": (1000, SOON),
+    "has_applied": None,
+    "item": (b"k",),
+    "key_changes": (KeyQuestion(b"k", None, 2), inf),
+    "lease": (1,),
+    "leased_keys": (1,),
+    "leases": (0, 9),
+    "other_groups": (),
+    "put": (b"k", b"v", SOON),
+    "queues": None,
+    "quota_bytes": (),
+    "refresh": None,
+    "renew_lease": (1, SOON),
+    "require_history": None,
+    "require_room": (1, inf, None),
+    "revision": None,
+    "revoke_lease": (1, SOON),
+    "service": None,
+    "session": None,
+    "shard_admin": (),
+    "shard_load": (),
+    "sharding": None,
+    "statistics": (),
+    "transact": (PUT, {"adds_bytes": 1, **SOON}),
+    "user": None,
+    "view": (b"a", None),
+    "wait_for_change": (b"k", 0, {"until": inf}),
+    "watch": (b"k", b"l"),
+    "watch_shares": (),
+    "window": (WindowQuestion(b"a", None, (), 1), inf),
+}
+LOCKS: dict[str, Any] = {
+    "acquire": (JOB, QueueRequest(ttl_ms=1000), {"wait_ms": 0, "timeout_ms": 1000}),
+    "places": (JOB,),
+    "proclaim": (JOB, 1, b"", SOON),
+    "release": (JOB, {"lease": 1, **SOON}),
+    "require_room": (JOB, b"", b""),
+}
+SERVICE: dict[str, Any] = {
+    "backup": (),
+    "barrier": None,
+    "brief_status": (),
+    "change_members": (Remove(NodeId("n2")), {"force": False, **SOON}),
+    "client_url": None,
+    "cluster_id": None,
+    "cluster_time": None,
+    "confirmed_age_ms": None,
+    "histograms": (),
+    "leader": None,
+    "members": (),
+    "node_id": None,
+    "peers": (),
+    "previous_cluster_ids": None,
+    "propose": (PUT, inf),
+    "reached": None,
+    "require": None,
+    "staleness_ms": None,
+    "status": (),
+    "stopping": None,
+    "is_log_stuck": None,
+    "take_snapshot": (inf,),
+    "read_log": (0, inf),
+    "term": None,
+    "transfer": (None, inf),
+}
+
+
+def public(kind: object) -> set[str]:
+    return {name for name in dir(kind) if not name.startswith("_")}
+
+
+def test_every_operation_is_listed() -> None:
+    assert public(Database) == set(DATABASE)
+    assert public(Locks) == set(LOCKS)
+    assert public(NodeInterface) == set(SERVICE)
+
+
+@pytest.mark.parametrize(
+    ("part", "name"),
+    [
+        (part, name)
+        for part, operations in (("", DATABASE), ("queues", LOCKS), ("service", SERVICE))
+        for name, arguments in operations.items()
+        if arguments is not None
+    ],
+)
+@pytest.mark.parametrize("is_valid", [True, False])
+async def test_every_operation_checks(part: str, name: str, is_valid: bool) -> None:
+    """... both the user's permissions, and that its credentials are still valid."""
+    service = FakeService(root_token=TOKEN)
+    session = Session(service.database.accounts, "nobody", "the password", lambda: is_valid)
+    database = UserDatabase(service.database, session)
+    *arguments, options = [*(DATABASE | LOCKS | SERVICE)[name], {}]
+    if arguments and isinstance(arguments[-1], dict):
+        options = arguments.pop()
+
+    async def call() -> None:
+        found = getattr(getattr(database, part) if part else database, name)
+        result = found(*arguments, **options)
+        if inspect.isawaitable(result):
+            await result
+
+    with pytest.raises(PermissionDenied if is_valid else Unauthenticated):
+        await call()
+    assert service.commands == []
+    assert not service.machine.store.revision
+
+
+def test_a_service_has_only_what_is_listed() -> None:
+    service = FakeService()
+    known = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True)).service
+    assert {name for name in dir(service) if name[0] != "_" and hasattr(known, name)} == set(SERVICE)
+
+
+def database_of(service: FakeService, *permissions: Permission) -> UserDatabase:
+    """That of a user with ``permissions``."""
+    session = Session(service.database.accounts, "ada", "", lambda: True)
+    service.database.accounts._access["ada"] = Access(permissions)
+    return UserDatabase(service.database, session)
+
+
+ON_K = Permission(frozenset({Action.WRITE}), b"k", b"k\0")
+
+
+async def test_a_put_without_options_names_its_user() -> None:
+    """For the history. etcd's API sends such puts."""
+    service = FakeService(root_token=TOKEN)
+    await database_of(service, ON_K).put(b"k", b"v", deadline=inf)
+    assert service.commands == [encode(AsUser("ada", PUT))]
+
+
+async def test_a_batch_is_checked_as_a_whole() -> None:
+    """... also if it is applied in parts."""
+    service = FakeService(root_token=TOKEN)
+    parts = [BatchPart(Batch([Put(key, b"v")]), 1) for key in (b"k", b"x")]
+    with pytest.raises(PermissionDenied, match="ada lacks the permission write:x"):
+        await apply_batch(database_of(service, ON_K), parts, deadline=inf, adds_bytes=4)
+    assert service.commands == []
+
+
+async def test_a_lease_is_revoked_with_all_keys_that_it_has_anywhere() -> None:
+    """This node doesn't know of the last one yet."""
+    service = FakeService(root_token=TOKEN)
+    lease = (await service.database.grant_lease(1000, deadline=inf)).lease
+    await service.propose(encode_put(b"k", b"v", lease=lease))
+    database, barrier = database_of(service, ON_K), service.barrier
+
+    async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
+        await service.propose(encode_put(b"x", b"v", lease=lease))
+        await barrier(deadline)
+
+    service.barrier = catch_up  # type: ignore[method-assign]
+    with pytest.raises(PermissionDenied, match=f"write on all keys of lease {lease}"):
+        await database.revoke_lease(lease, deadline=inf)
+    service.barrier = barrier  # type: ignore[method-assign]
+    await service.propose(encode_delete(b"x"))
+    assert (await database.revoke_lease(lease, deadline=inf)).deleted == 1
+
+
+async def test_all_other_attributes_are_missing() -> None:
+    """The wrapper inherits nothing, so it has only what is listed."""
+    service = FakeService()
+    database = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True))
+    assert public(database) == set(DATABASE)
+    assert public(database.queues) == set(LOCKS)
+    assert (
+        await database.refresh(Consistency(), asyncio.get_running_loop().time() + 1)
+    ).level == "linearizable"

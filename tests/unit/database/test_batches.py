@@ -1,0 +1,54 @@
+"""Two attempts of a batch overlap: its client has asked a second node, because the first was slow."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Any, cast
+
+import pytest
+
+from raftkv.database import Database
+from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, apply_batch, apply_in_shards
+from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.operations import Get, Increment
+from raftkv.kv.commands.results import MAX_KEPT_BYTES
+from tests.support.api.node import FakeService
+from tests.support.virtual_time import advance, in_connected_time
+
+PARTS = [BatchPart(Batch([Get(b"large"), Increment(b"n", 1)]), PART_OPERATIONS)] * 5
+
+
+class AtNode:
+    """``database`` at a node that learns of each result after ``delay_s``."""
+
+    def __init__(self, database: Database, delay_s: float) -> None:
+        self.authorize, self._transact, self._delay_s = database.authorize, database.transact, delay_s
+
+    async def transact(self, command: bytes, **options: Any) -> Any:
+        result = await self._transact(command, **options)
+        await advance(self._delay_s * 1000)
+        return result
+
+
+async def in_one_group(database: Database) -> bool:
+    done = await apply_batch(database, PARTS, deadline=inf, adds_bytes=0, idempotency_key="key")
+    return done.results is not None
+
+
+async def in_shards(database: Database) -> bool:
+    key = BatchKey("key", bytes(16), {})
+    results, _ = await apply_in_shards(database, {0: PARTS}, deadline=inf, adds_bytes=0, key=key)
+    return None not in results[0]
+
+
+@pytest.mark.parametrize("has_results", [in_one_group, in_shards])
+@in_connected_time
+async def test_one_of_them_gets_all_results(has_results: Callable[[Database], Awaitable[bool]]) -> None:
+    """Both have waited for an election, and the second one is at the faster node."""
+    database = FakeService().database
+    await database.put(b"large", bytes(2 * MAX_KEPT_BYTES), deadline=inf)
+    nodes = [cast(Database, AtNode(database, delay_s)) for delay_s in (0.02, 0.01)]
+    assert await asyncio.gather(*map(has_results, nodes)) == [True, False]
+    assert getattr(database.item(b"n"), "value", None) == b"5"

@@ -1,0 +1,314 @@
+"""What a move copies: in pieces that fit into the target's log, with the time that everything had left."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.errors import NoQuorum, ShardMoved
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.operations import Put, Txn
+from raftkv.kv.idempotency.keys import KEPT_MS
+from raftkv.kv.machine.sharding import copying
+from tests.support.api.node import FakeService
+from tests.support.database.sharded import ShardedStore
+from tests.support.kv.encoded import encode_step, encode_tick
+from tests.support.virtual_time import in_virtual_time, settle
+from tests.unit.database.test_kept_promises import KEY, SHARD, before_each, move, restored
+
+PIECE_BYTES = 4_000
+CLIENT = f"client:{'0' * 32}"
+
+
+async def begun() -> ShardedStore:
+    store = ShardedStore((HOME, "g2"))
+    await store.begin()
+    return store
+
+
+async def pass_time(store: ShardedStore, name: str, ms: int) -> None:
+    service = store.services[name]
+    service.time_ms += ms
+    await service.propose(encode_tick())
+
+
+def remaining_ms(store: ShardedStore, name: str, lease: int) -> int | None:
+    state = store.services[name].database.lease(lease)
+    return None if state is None else state.remaining_ms
+
+
+# -- pieces --------------------------------------------------------------------------------------------------
+
+
+@pytest.fixture
+def small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(copying, "PIECE_BYTES", PIECE_BYTES)
+    monkeypatch.setattr(copying, "_PAGE_BYTES", 3 * PIECE_BYTES)
+    for module in (copying, steps):
+        monkeypatch.setattr(module, "MAX_SWEPT", 50)
+
+
+async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = "freeze") -> None:
+    """``await during()`` once, before the source's call ``before``. The source must be left empty."""
+    source, target = store.services[HOME], store.services["g2"]
+    waiting = [during] if during else []
+
+    async def once(*_: Any) -> None:
+        while waiting:
+            await waiting.pop()()
+            source.commands.clear()
+
+    before_each(store, HOME, before, once)
+    source.commands.clear()
+    target.commands.clear()
+    await move(store, "g2")
+    assert store.table.owners[SHARD].epoch == 2, "at the first attempt"
+    steps = [each for each in source.commands + target.commands if b"shards/table" not in each]
+    assert max(map(len, steps)) < 2 * PIECE_BYTES
+    assert (source.machine.store.count(b"{job}", b"{job}~"), len(source.machine.leases)) == (0, 0)
+
+
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize("before", ["changes", "freeze"])
+@pytest.mark.parametrize("is_recreated", [False, True], ids=["one revision", "small changes of large keys"])
+@in_virtual_time
+async def test_large_values_that_are_written_during_the_copy(before: str, is_recreated: bool) -> None:
+    store, keys, value = await begun(), [b"{job}%d" % number for number in range(30)], bytes(1_000)
+    for key in keys:
+        await store.call("put", key, b"")
+
+    async def write() -> None:
+        if is_recreated:
+            await store.call("delete_range", b"{job}", b"{job}~")
+            for key in keys:
+                await store.call("put", key, value)
+        else:
+            await store.call("execute", Txn([], [Put(key, value) for key in keys], []))
+
+    await move_in_pieces(store, write, before)
+    assert [(await store.call("get", key)).value for key in keys] == [value] * len(keys)
+
+
+@pytest.mark.usefixtures("small_pieces")
+@in_virtual_time
+async def test_long_keys_are_copied_deleted_and_swept() -> None:
+    store, keys = await begun(), [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
+    for key in keys:
+        await store.call("put", key, b"")
+    await move_in_pieces(store, lambda: store.call("delete_range", keys[0], keys[20]))
+    assert [key for key in keys if await store.call("get", key)] == keys[20:]
+
+
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize(
+    "pattern", ["user's %d", f"{CLIENT}:%d:1", "client:%032x:1:1"], ids=["users", "one client", "clients"]
+)
+@in_virtual_time
+async def test_many_idempotency_keys(pattern: str) -> None:
+    store, tokens = await begun(), [pattern % number for number in range(1, 400)]
+    results = [await store.call("put", KEY, b"", idempotency_key=token) for token in tokens]
+    await move_in_pieces(store)
+    assert [await store.call("put", KEY, b"", idempotency_key=token) for token in tokens] == results
+
+
+@pytest.mark.usefixtures("small_pieces")
+@in_virtual_time
+async def test_many_leases_without_keys() -> None:
+    store = await begun()
+    leases = [(await store.call("grant_lease", 3_600_000, key=KEY)).lease for _ in range(1_500)]
+    await move_in_pieces(store)
+    assert store.services["g2"].machine.leases.of_shard(SHARD) == leases
+
+
+@pytest.mark.usefixtures("small_pieces")
+@in_virtual_time
+async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> None:
+    store, keys = await begun(), list[bytes]()
+
+    async def write(*_: Any) -> None:
+        assert len(keys) < 2_000, "it never catches up"
+        for _ in range(6 if store.owners(SHARD) else 0):
+            keys.append(b"{job}%d" % len(keys))
+            await store.call("put", keys[-1], bytes(1_000))
+
+    before_each(store, HOME, "changes", write)
+    await move(store, "g2")
+    assert store.services["g2"].machine.store.count(b"{job}", b"{job}~") == len(keys) > 0
+
+
+@in_virtual_time
+async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
+    """One has found the shard empty. Before it freezes the shard, another copies a row that changes again."""
+    store, others = await begun(), [0]
+
+    async def interfere(*_: Any) -> None:
+        if others and not others.pop():
+            await store.call("put", KEY, b"old")
+            store.fails = lambda: bool(store.services["g2"].machine.store.row(KEY))
+            with pytest.raises(NoQuorum):
+                await store.mover().round()
+            store.fails = lambda: False
+            await store.call("put", KEY, b"new")
+
+    before_each(store, HOME, "freeze", interfere)
+    await move(store, "g2")
+    assert (await store.call("get", KEY)).value == b"new"
+
+
+# -- room in the target ------------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("small_pieces")
+@pytest.mark.parametrize("before", ["rows", "freeze"])
+@in_virtual_time
+async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None:
+    """The target's clients can write meanwhile."""
+    store, keys = ShardedStore((HOME, "g2")), [b"{job}%d" % number for number in range(100)]
+    store.start("g2", target := FakeService(cluster_id="small", quota_bytes=100_000))
+    await store.begin()
+    waiting, sizes_bytes = keys.copy(), []
+
+    async def write(*_: Any) -> None:
+        while waiting:
+            await store.call("put", waiting.pop(), bytes(1_000))
+
+    async def measure(*_: Any) -> None:
+        sizes_bytes.append(target.machine.store.size_bytes)
+
+    before_each(store, HOME, before, write)
+    before_each(store, "g2", "steps", measure)
+    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    await store.settle()
+    assert store.owners(SHARD) == [HOME]
+    assert "g2 would be too near its quota" in store.table.owners[SHARD].refusal
+    assert 80_000 < max(sizes_bytes) < 91_000
+    assert target.machine.store.count(b"{job}", b"{job}~") == 0
+
+    await store.call("delete_range", b"{job}5", b"{job}~")
+    await move(store, "g2")
+    assert store.table.owners[SHARD].refusal == ""
+
+
+@in_virtual_time
+async def test_a_move_to_full_disks_is_refused() -> None:
+    store = await begun()
+    await store.call("put", KEY, b"")
+    store.services["g2"].database.write_space.renew(0, 1, 0, is_freeing=False)
+    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    await store.settle()
+    assert store.owners(SHARD) == [HOME]
+    assert "the disks of g2 are nearly full" in store.table.owners[SHARD].refusal
+
+
+# -- lifetimes -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("clocks_ms", [(0, 900_000), (900_000, 0)], ids=["later clock", "earlier clock"])
+@in_virtual_time
+async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]) -> None:
+    store = await begun()
+    for name, ms in zip((HOME, "g2"), clocks_ms, strict=True):
+        await pass_time(store, name, ms)
+    leases = [(await store.call("grant_lease", 10_000, key=KEY)).lease for _ in range(3)]
+    _without_keys, with_key, renewed = leases
+    await store.call("put", b"{job}a", b"", lease=with_key)
+    await store.call("put", b"{job}b", b"", lease=renewed)
+    await pass_time(store, HOME, 3_000)
+
+    async def renew(*_: Any) -> None:
+        await pass_time(store, HOME, 1_000)
+        await store.call("renew_lease", renewed)
+        await pass_time(store, HOME, 500)
+
+    async def be_slow(*_: Any) -> None:
+        if not store.owners(SHARD):  # so no client can renew a lease
+            for name in store.services:
+                await pass_time(store, name, 60_000)
+
+    before_each(store, HOME, "freeze", renew)
+    before_each(store, "g2", "steps", be_slow)
+    await move(store, "g2")
+    assert [remaining_ms(store, "g2", lease) for lease in leases] == [5_500, 5_500, 9_500]
+    await pass_time(store, "g2", 500)
+    await move(store, HOME)
+    await pass_time(store, HOME, 4_999)
+    machine = store.services[HOME].machine
+    assert list(restored(machine).leases.rows()) == list(machine.leases.rows())
+    assert [remaining_ms(store, HOME, lease) for lease in leases] == [1, 1, 4_001]
+    await pass_time(store, HOME, 1)
+    assert [remaining_ms(store, HOME, lease) for lease in leases] == [None, None, 4_000]
+    assert await store.call("get", b"{job}a") is None
+
+
+async def abort_when_frozen(store: ShardedStore, frozen_ms: int = 0) -> None:
+    """Begin to move the shard to g2, and abort that when the source has stopped serving it."""
+    await store.admins[HOME].move(SHARD, "g2", store.deadline)
+    store.fails = lambda: not store.owners(SHARD)
+    with pytest.raises(NoQuorum):
+        await store.settle()
+    store.fails = lambda: False
+    await pass_time(store, HOME, frozen_ms)
+    await store.admins[HOME].abort(SHARD, store.deadline)
+    await store.settle()
+    assert store.owners(SHARD) == [HOME]
+
+
+@in_virtual_time
+async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
+    store = await begun()
+    lease = (await store.call("put", KEY, b"", ttl_ms=10_000)).lease
+    await pass_time(store, HOME, 7_000)
+    await abort_when_frozen(store, 60_000)
+    assert remaining_ms(store, HOME, lease) == 3_000
+
+
+@in_virtual_time
+async def test_an_idempotency_key_keeps_its_age() -> None:
+    store = await begun()
+    first = await store.call("put", KEY, b"", idempotency_key="once")
+    await pass_time(store, HOME, KEPT_MS - 2_000)
+    await store.call("put", KEY, b"", idempotency_key="newer, and copied first")
+    await pass_time(store, HOME, 1_000)
+    await move(store, "g2")
+    await pass_time(store, "g2", 999)
+    assert await store.call("put", KEY, b"", idempotency_key="once") == first
+    assert restored(store.services["g2"].machine).knows("", "once")
+    await pass_time(store, "g2", 1)
+    second = await store.call("put", KEY, b"", idempotency_key="once")
+    assert second.revision > first.revision
+    await move(store, HOME)  # which still has the first result
+    assert await store.call("put", KEY, b"", idempotency_key="once") == second
+
+
+# -- reads that are under way --------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> None:
+    """It is read in several steps, and the rows may be swept between them."""
+    store = await begun()
+    await store.call("put", b"{job}a", b"")
+    view = store.services[HOME].database.view(b"{job}", b"{job}~")
+    await move(store, "g2")
+    with pytest.raises(ShardMoved):
+        await view.page(10)
+    await move(store, HOME)
+    with pytest.raises(ShardMoved):
+        await view.count()
+
+
+@in_virtual_time
+async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.kv.store.watch._LOOKED_AT", 0)  # as if each turn had thousands of changes
+    store = await begun()
+    home = store.services[HOME]
+    polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))
+    await settle()
+    await home.propose(encode_step(home.cluster_id, steps.Freeze, SHARD, 2))
+    await settle()
+    assert polling.done()
+    assert isinstance(polling.exception(), ShardMoved)

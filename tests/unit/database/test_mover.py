@@ -1,0 +1,230 @@
+"""Shards move with everything that belongs to them, while clients read and write."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections import Counter
+from random import Random
+
+import pytest
+
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.machine.sharding.owners import Group
+from raftkv.kv.store.locks import LOCK, Queue
+from raftkv.kv.store.ring import shard_of
+from tests.support.database.sharded import ShardedStore
+from tests.support.kv.encoded import encode_step
+from tests.support.scale import scaled, spread
+from tests.support.virtual_time import in_virtual_time
+
+GROUPS = (HOME, "g2", "g3")
+
+
+async def pause(duration_s: float) -> None:
+    await asyncio.sleep(duration_s)
+
+
+@pytest.mark.slow
+@in_virtual_time
+async def test_a_store_grows_and_shrinks() -> None:
+    store = ShardedStore()
+    written = {}
+    for number in range(500):
+        key = b"key%d" % number
+        written[key] = (
+            await store.services[HOME].database.put(key, b"%d" % number, deadline=store.deadline)
+        ).revision
+    await store.begin()
+    planned = (await store.admins[HOME].rebalance(store.deadline, dry_run=True)).owners
+    assert Counter(owner.wanted for owner in planned) == {HOME: 86, "g2": 85, "g3": 85}
+    assert {owner.wanted for owner in store.table.owners} == {""}
+    table = await store.admins[HOME].rebalance(store.deadline)
+    assert table.owners == planned
+    assert table == store.table, "with its version"
+    await store.settle()
+    assert sorted(Counter(owner.group for owner in store.table.owners).values()) == [85, 85, 86]
+    for key, revision in written.items():
+        item = await store.call("get", key)
+        assert item.mod_revision == revision  # entity tags stay valid
+        assert (await store.call("put", key, b"new")).revision > revision
+    assert sum(len(service.machine.store) for service in store.services.values()) < 520  # no copies are left
+
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    assert list(store.table.groups) == [HOME, "g3"]
+    assert all([(await store.call("get", key)).value == b"new" for key in written])
+    store.check()
+
+
+@in_virtual_time
+async def test_what_belongs_to_a_shard_moves_along() -> None:
+    store = ShardedStore()
+    await store.begin()
+    home, shard = store.services[HOME], shard_of(b"job")
+    home.time_ms = 1_000
+    lease = (await store.call("grant_lease", 10_000, key=b"job")).lease
+    token = (await store.call("put", b"job", b"1", lease=lease)).revision
+    added = await store.call("put", b"job", b"2", idempotency_key="once", lease=lease)
+    by_client = f"client:{'0' * 32}:5:5"
+    counted = await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease)
+    queue = Queue(LOCK, b"job")
+    await store.call("put", queue.key(b"1"), b"holder", ttl_ms=20_000)
+    home.time_ms = 9_000  # 2 s are left
+    await store.admins[HOME].move(shard, "g2", store.deadline)
+    await store.settle()
+    assert store.owners(shard) == ["g2"]
+
+    target = store.services["g2"]
+    assert target.database.item(b"job").mod_revision > token
+    assert [place.value for place in target.database.queues.places(queue)] == [b"holder"]
+    assert await store.call("put", b"job", b"2", idempotency_key="once", lease=lease) == added
+    assert await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease) == counted
+    assert target.database.item(b"job").value == b"3"
+    target.time_ms += 1_999
+    await store.call("put", b"other{job}", b"")
+    assert target.database.lease(lease) is not None
+    target.time_ms += 1
+    await store.call("put", b"other{job}", b"")
+    assert target.database.lease(lease) is None
+    assert target.database.item(b"job") is None
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", spread(range(scaled(6)), 6))
+@in_virtual_time
+async def test_moves_under_load_with_lost_connections(seed: int) -> None:
+    """Several movers, which lose connections and are replaced; clients that retry with idempotency keys."""
+    rng, store = Random(seed), ShardedStore()
+    await store.begin()
+    counts: Counter[bytes] = Counter()
+    revisions: dict[bytes, int] = {}
+    is_over = False
+
+    async def client(name: int) -> None:
+        number = 0
+        while not is_over:
+            key, number = b"{%d}" % rng.randrange(8), number + 1
+            while True:
+                try:
+                    found = await store.call("get", key)
+                    done = await store.call(
+                        "put",
+                        key,
+                        b"%d" % (int(found.value) + 1 if found else 1),
+                        if_revision=found.mod_revision if found else 0,
+                        idempotency_key=f"{name} {number}",
+                    )
+                except ShardMoved:
+                    await pause(0.01)
+                except RaftkvError:
+                    break  # another client was faster
+                else:
+                    assert done.revision > revisions.get(key, 0)
+                    revisions[key] = done.revision
+                    counts[key] += 1
+                    break
+            store.check()
+            await pause(rng.random() / 100)
+
+    async def move() -> None:
+        while not is_over:
+            mover = store.mover()
+            for _ in range(rng.randrange(1, 60)):
+                with contextlib.suppress(RaftkvError):
+                    await mover.round()
+                await pause(rng.random() / 50)
+
+    store.fails = lambda: rng.random() < 0.02
+    tasks = [asyncio.create_task(each) for each in (client(1), client(2), client(3), move(), move())]
+    for _ in range(12):
+        shard = shard_of(b"{%d}" % rng.randrange(8))
+        try:
+            if rng.random() < 0.2:
+                await store.admins[HOME].abort(shard, store.deadline)
+            else:
+                await store.admins[HOME].move(shard, rng.choice(GROUPS), store.deadline)
+        except RaftkvError:
+            pass
+        await pause(rng.random())
+    is_over, store.fails = True, lambda: False
+    await asyncio.gather(*tasks)
+    await store.settle()
+    for key, count in counts.items():
+        assert int((await store.call("get", key)).value) == count
+    assert len(store.owners(shard_of(b"{1}"))) == 1
+
+
+@in_virtual_time
+async def test_only_an_empty_cluster_joins() -> None:
+    store = ShardedStore()
+    await store.services["g2"].database.put(b"a", b"", deadline=store.deadline)
+    with pytest.raises(ChangeRefused, match="has keys"):
+        await store.begin()
+
+
+@in_virtual_time
+async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
+    """Otherwise, the group would never be removed."""
+    store, shard = ShardedStore(), shard_of(b"key")
+    await store.begin()
+    admin = store.admins[HOME]
+    await admin.move(shard, "g2", store.deadline)
+    await store.settle()
+    await admin.remove("g2", store.deadline)
+    with pytest.raises(ChangeRefused, match="is being removed"):
+        await admin.abort(shard, store.deadline)
+    await store.settle()
+    assert "g2" not in store.table.groups
+
+
+@in_virtual_time
+async def test_a_group_may_be_asked_to_join_again() -> None:
+    """... because the response was lost."""
+    own = ShardedStore().admins["g2"].own
+    for group, answer in (("g2", ""), ("g2", ""), ("g3", "this is group g2 already")):
+        step = encode(steps.Join(group, "store", "group", 0, 0))
+        assert await own.call("steps", "home", [step], deadline=asyncio.get_running_loop().time() + 60) == [
+            answer
+        ]
+
+
+@in_virtual_time
+async def test_a_transaction_across_shards() -> None:
+    store = ShardedStore()
+    await store.begin()
+    with pytest.raises(CrossShard, match="with a tag"):
+        await store.call("delete_range", b"a", b"b")
+    await store.call("delete_range", b"{a}", b"{a}z")
+
+
+@in_virtual_time
+async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
+    store = ShardedStore()
+    await store.begin()
+    await store.call("put", b"key", b"")
+    serving: list[list[str]] = []  # before and after each call of the mover
+
+    def note() -> bool:
+        serving.append(store.owners(shard_of(b"key")))
+        return False
+
+    store.fails = note
+    await store.admins[HOME].move(shard_of(b"key"), "g2", store.deadline)
+    await store.settle()
+    assert serving[0] == [HOME]
+    assert serving[-1] == ["g2"]
+    assert serving.count([]) == 2  # after the call that freezes it, and before the one that activates it
+
+
+@in_virtual_time
+async def test_a_store_never_has_shards_without_a_table() -> None:
+    """Its leader may die between any two commands."""
+    store = ShardedStore()
+    home = store.services[HOME]
+    await home.propose(encode_step(home.cluster_id, steps.Begin, HOME, ["http://n1:8001"]))
+    assert store.table.groups[HOME] == Group(home.cluster_id, home.cluster_id, ("http://n1:8001",))
+    assert {owner.group for owner in store.table.owners} == {HOME}

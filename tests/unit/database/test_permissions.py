@@ -1,0 +1,150 @@
+"""Permissions: which keys they cover, and which ones a command needs."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.database.auth.permissions import (
+    ADMIN,
+    Access,
+    Action,
+    KeySet,
+    Need,
+    Permission,
+    governing_keys,
+    needs_of,
+    permission_text,
+)
+from raftkv.kv.commands.commands import decode
+from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.store.row import FIRST_KEY
+from tests.support.kv import encoded
+from tests.support.scale import examples
+
+READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
+Range = tuple[bytes, bytes | None]
+KEYS = [b"a", b"b", b"c", b"d", b"e"]
+RANGES = st.tuples(st.sampled_from(KEYS), st.none() | st.sampled_from(KEYS))
+
+
+@given(ranges=st.lists(RANGES, max_size=4), asked=RANGES)
+@examples(300)
+def test_a_range_is_covered_if_all_its_keys_are(ranges: Sequence[Range], asked: Range) -> None:
+    """``a`` to ``e`` stand for all keys: nothing begins between them."""
+
+    def within(key: bytes, limits: Range) -> bool:
+        return key >= limits[0] and (limits[1] is None or key < limits[1])
+
+    keys = KeySet(ranges)
+    for key in KEYS:
+        assert (key in keys) == any(within(key, each) for each in ranges)
+    selected = [key for key in KEYS if within(key, asked)]
+    if selected:
+        assert keys.covers(*asked) == all(key in keys for key in selected)
+
+
+@pytest.mark.parametrize(
+    ("start", "end", "governing"),
+    [
+        (b"a", b"b", (b"a", b"b")),
+        (FIRST_KEY, None, (FIRST_KEY, None)),
+        (b"\0lock/job\0", b"\0lock/job\x01", (b"job", b"job\0")),
+        (b"\0lock/job\0r12", b"\0lock/job\0r12\0", (b"job", b"job\0")),
+        (b"\0election/a/b\0", b"\0election/a/b\x01", (b"a/b", b"a/b\0")),
+        (b"\0service/", b"\0service0", (FIRST_KEY, None)),
+        # For administrators only:
+        (b"", None, None),
+        (b"\0", FIRST_KEY, None),
+        (b"\0lock/job\0", None, None),
+        (b"\0lock/job\0", b"\0lock/joc", None),
+        (b"\0lock/a", b"\0lock/b", None),
+        (b"\0auth/user/a", b"\0auth/user/a\0", None),
+        (b"\0auth/token/", b"\0auth/token0", None),
+    ],
+)
+def test_reserved_keys_are_governed_by_names(
+    start: bytes, end: bytes | None, governing: Range | None
+) -> None:
+    assert governing_keys(start, end) == governing
+
+
+def test_what_is_not_granted_is_denied() -> None:
+    access = Access(
+        [Permission(frozenset({READ, WATCH}), b"app/", b"app0"), Permission(frozenset({WRITE}), b"k", b"k\0")]
+    )
+    assert access.permits_key(READ, b"app/x")
+    assert access.permits_key(WRITE, b"k")
+    assert access.permits(READ, b"app/a", b"app/b")
+    assert access.permits_key(READ, b"\0lock/app/x\0r1")
+    for action, key in (
+        (WRITE, b"app/x"),
+        (READ, b"app"),
+        (READ, b"k"),
+        (WRITE, b"k1"),
+        (READ, b""),
+        (READ, b"\0auth/x"),
+    ):
+        assert not access.permits_key(action, key)
+    assert not access.permits(READ, b"app/", None)
+    assert not access.is_admin
+    assert access.has_any(WRITE)
+    assert not Access([Permission(frozenset({READ}))]).has_any(WRITE)
+
+
+def test_an_administrator_may_do_everything() -> None:
+    access = Access([Permission(frozenset({Action.ADMIN}))])
+    assert access.permits(WRITE, b"", None)
+    assert access.permits_key(READ, b"\0auth/user/a")
+
+
+def test_permissions_as_text() -> None:
+    assert permission_text([Action.ADMIN]) == "admin"
+    assert permission_text([WRITE, READ], b"app/", b"app0") == "read,write:app/*"
+    assert permission_text([READ], FIRST_KEY, None) == "read:*"
+    assert permission_text([READ], b"k", b"k\0") == "read:k"
+    assert permission_text([WATCH], b"a", b"c") == "watch:a..c"
+
+
+PUT, GET = encoded.encode_put(b"p", b"v"), encoded.encode_get(b"g")
+NEEDS = [
+    (PUT, [Need(WRITE, b"p", b"p\0")]),
+    (encoded.encode_put(b"p", b"v", ttl_ms=5), [Need(WRITE, b"p", b"p\0")]),
+    (encoded.encode_put(b"p", b"v", lease=7), [Need(WRITE, b"p", b"p\0"), Need(WRITE, lease=7)]),
+    (encoded.encode_delete(b"d"), [Need(WRITE, b"d", b"d\0")]),
+    (encoded.encode_delete_range(b"a", None), [Need(WRITE, b"a", None)]),
+    (encoded.encode_delete_range(b"a", b"b", 9), [Need(WRITE, b"a", b"b")]),
+    (encoded.encode_increment(b"i", 1), [Need(READ, b"i", b"i\0"), Need(WRITE, b"i", b"i\0")]),
+    (encoded.encode_puts([(b"x", b""), (b"y", b"")]), [Need(WRITE, b"x", b"x\0"), Need(WRITE, b"y", b"y\0")]),
+    (encoded.encode_batch_of([PUT, GET]), [Need(WRITE, b"p", b"p\0"), Need(READ, b"g", b"g\0")]),
+    (
+        encoded.encode_txn(
+            [
+                Compare(b"c", Target.EXISTS, Relation.EQUAL, 1),
+                Compare(b"r", Target.EXISTS, Relation.EQUAL, 1, b"s"),
+                Compare(b"t", Target.EXISTS, Relation.EQUAL, 1, b""),
+            ],
+            [encoded.encode_range(b"a", b"b", 9)],
+            [encoded.encode_txn([], [], [PUT])],
+        ),
+        [
+            Need(READ, b"c", b"c\0"),
+            Need(READ, b"r", b"s"),
+            Need(READ, b"t"),
+            Need(READ, b"a", b"b"),
+            Need(WRITE, b"p", b"p\0"),
+        ],
+    ),
+    (encoded.encode_compact(3), [ADMIN]),
+    (encoded.encode_level(3), [ADMIN]),
+    (encoded.encode_once("a", b"", PUT), [ADMIN]),
+    (encoded.encode_custom(b"x"), [ADMIN]),
+]
+
+
+@pytest.mark.parametrize(("command", "needs"), NEEDS)
+def test_a_command_needs_permissions_for_all_it_may_do(command: bytes, needs: list[Need]) -> None:
+    assert list(needs_of(decode(command))) == needs

@@ -1,0 +1,574 @@
+"""Restored groups, copies of a store, and groups at new addresses (decision 48)."""
+
+from __future__ import annotations
+
+import asyncio
+from random import Random
+
+import pytest
+
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.machine.shards import GroupStatus, Stage
+from raftkv.kv.store.ring import SHARDS, shard_of
+from raftkv.kv.store.row import FIRST_KEY
+from tests.support.api.node import FakeService
+from tests.support.database.sharded import Backup, ShardedStore
+from tests.support.kv.encoded import encode_step
+from tests.support.scale import spread
+from tests.support.virtual_time import advance, in_virtual_time
+
+GROUPS = (HOME, "g2", "g3")
+COPIES = {"g2": ["copy of g2"], "g3": ["copy of g3"]}
+COPY = f"copy of {HOME}"
+
+
+async def started() -> ShardedStore:
+    """Each group has one key, which is its name."""
+    store = ShardedStore()
+    await store.begin()
+    for name in GROUPS:
+        await move(store, name.encode(), name)
+        await store.call("put", name.encode(), b"in the backup")
+    return store
+
+
+async def move(store: ShardedStore, key: bytes, to: str, home: str = HOME) -> None:
+    await store.admins[home].move(shard_of(key), to, store.deadline)
+    await store.settle(home)
+
+
+def backups(store: ShardedStore) -> dict[str, Backup]:
+    return {name: store.backup(name) for name in GROUPS}
+
+
+async def value(store: ShardedStore, address: str, key: bytes) -> bytes | None:
+    item = await store.services[address].database.get(key, deadline=store.deadline)
+    return None if item is None else item.value
+
+
+def status(store: ShardedStore, address: str) -> GroupStatus:
+    shards = store.services[address].machine.shards
+    assert shards is not None
+    return shards.affiliation.status
+
+
+def keys(store: ShardedStore, address: str) -> list[bytes]:
+    """Also those that it doesn't serve."""
+    return [key for key, _ in store.services[address].machine.store.rows(FIRST_KEY, None)]
+
+
+def revisions(store: ShardedStore) -> list[int]:
+    return [store.services[name].machine.store.revision for name in GROUPS]
+
+
+def assert_whole(store: ShardedStore, *addresses: str) -> None:
+    """These clusters serve each shard exactly once."""
+    assert [len(set(store.owners(shard)) & set(addresses)) for shard in range(SHARDS)] == [1] * SHARDS
+
+
+# -- a copy ------------------------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> None:
+    store = await started()
+    for name, backup in backups(store).items():
+        store.restore(f"copy of {name}", backup)
+    before = revisions(store)
+    store.fails = lambda: pytest.fail("a restored group has called another one")
+    await store.admins["copy of g2"].report()
+    with pytest.raises(ChangeRefused, match=r"nothing was changed.* add --group g3=URLS"):
+        await store.admins[COPY].confirm(store.deadline, addresses={"g2": COPIES["g2"]})
+    store.fails = lambda: False
+    await store.settle(COPY)
+    with pytest.raises(ChangeRefused, match=r"nothing was changed.* g3 of the running store"):
+        await store.admins[COPY].confirm(store.deadline, addresses=COPIES | {"g3": ["g3"]})
+    assert {status(store, f"copy of {name}") for name in GROUPS} == {GroupStatus.WAITING}
+
+    confirmed = await store.admins[COPY].confirm(store.deadline, addresses=COPIES)
+    assert confirmed.incomplete == []
+    assert confirmed.table.store_id != store.table.store_id
+    await move(store, b"g2", "g3", COPY)
+    await store.services["copy of g3"].database.delete(b"g2", deadline=store.deadline)
+    for admin in store.admins.values():
+        await admin.report()
+    await store.settle()
+    assert revisions(store) == before
+    assert await value(store, "g2", b"g2") == b"in the backup"
+    assert_whole(store, *GROUPS)
+    assert_whole(store, COPY, "copy of g2", "copy of g3")
+    live, copy = (store.services[address].database.sharding for address in ("g2", "copy of g3"))
+    live.check_sender(store.table.identity("g3"))
+    for receiver, sender in ((live, copy), (copy, live)):
+        with pytest.raises(NotInStore):
+            receiver.check_sender(sender.identity)
+
+
+@in_virtual_time
+async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> None:
+    store = await started()
+    saved = backups(store)
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    for name in (HOME, "g3"):
+        store.restore(name, saved[name])
+    with pytest.raises(ChangeRefused, match=r"nothing was changed.* g2 .*restore all groups"):
+        await store.admins[HOME].confirm(store.deadline)
+
+
+@in_virtual_time
+async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> None:
+    store = await started()
+    saved = backups(store)
+    store.restore("g2", saved["g2"])
+    claim = encode_step(store.table.author, steps.Follow, store.table.store_id, "", 0)
+    await store.services["g2"].propose(claim)
+    store.restore(COPY, saved[HOME])
+    store.restore("copy of g3", saved["g3"])
+    with pytest.raises(ChangeRefused, match="belongs to another store"):
+        await store.admins[COPY].confirm(store.deadline, addresses=COPIES | {"g2": ["g2"]})
+
+
+@in_virtual_time
+async def test_groups_that_are_named_wrongly_change_nothing() -> None:
+    store = await started()
+    for name, backup in backups(store).items():
+        store.restore(f"copy of {name}", backup)
+    swapped = {"g2": COPIES["g3"], "g3": COPIES["g2"]}
+    with pytest.raises(ChangeRefused, match="is not group g2 of this store"):
+        await store.admins[COPY].confirm(store.deadline, replace=True, addresses=swapped)
+    with pytest.raises(ChangeRefused, match="group g3 doesn't answer at nowhere"):
+        await store.admins[COPY].confirm(store.deadline, replace=True, addresses={"g3": ["nowhere"]})
+    with pytest.raises(ChangeRefused, match="send the command to the home cluster, with --group g2="):
+        await store.admins["copy of g2"].confirm(store.deadline, replace=True)
+    await store.settle()
+    assert_whole(store, *GROUPS)
+
+
+# -- a group is replaced -----------------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_a_group_comes_back_on_other_machines() -> None:
+    store = await started()
+    await move(store, b"leaves", "g2")
+    for key in (b"leaves", b"comes"):
+        await store.call("put", key, b"in the backup")
+    backup = store.backup("g2")
+    await store.call("put", b"leaves", b"newer")
+    await move(store, b"leaves", "g3")
+    await move(store, b"comes", "g2")
+    store.stop("g2")
+    store.restore("new", backup)
+    await store.settle()
+    assert store.owners(shard_of(b"g2")) == []
+    with pytest.raises(ChangeRefused, match="run raftkv shards confirm --replace --group g2=new"):
+        await store.admins[HOME].add("g2", ["new"], store.deadline)
+    with pytest.raises(ChangeRefused, match="add --replace"):
+        await store.admins[HOME].confirm(store.deadline, addresses={"g2": ["new"]})
+
+    confirmed = await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
+    assert confirmed.incomplete == [shard_of(b"comes")]
+    assert_whole(store, HOME, "new", "g3")
+    assert await value(store, "new", b"g2") == b"in the backup"
+    assert await value(store, "g3", b"leaves") == b"newer"
+    await store.settle()
+    assert keys(store, "new") == [b"g2"], "what it no longer owns is deleted"
+
+
+@pytest.mark.parametrize("name", [HOME, "g2"])
+@pytest.mark.parametrize("is_reached", [True, False])
+@in_virtual_time
+async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) -> None:
+    store = await started()
+    store.restore("new", store.backup(name))
+    store.cut_off = set() if is_reached else {name}
+    home, addresses = ("new", {}) if name == HOME else (HOME, {name: ["new"]})
+    await store.admins[home].confirm(store.deadline, replace=True, addresses=addresses)
+    assert status(store, name) is (GroupStatus.REPLACED if is_reached else GroupStatus.MEMBER)
+    with pytest.raises(NotInStore):
+        store.services["g3"].database.sharding.check_sender(store.services[name].database.sharding.identity)
+
+    store.cut_off = set()
+    await (store.settle() if name == HOME else store.admins[name].report())
+    assert status(store, name) is GroupStatus.REPLACED
+    with pytest.raises(ShardMoved, match="a restored one has replaced it"):
+        await value(store, name, name.encode())
+    with pytest.raises(ChangeRefused, match="replaced for good"):
+        await store.admins[HOME].confirm(
+            store.deadline, replace=True, addresses={} if name == HOME else {name: [name]}
+        )
+    assert_whole(store, *store.services)
+
+
+@in_virtual_time
+async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gone() -> None:
+    store = await started()
+    saved = backups(store)
+    store.stop(HOME)
+    store.restore(COPY, saved[HOME])
+    store.restore("copy of g2", saved["g2"])
+    store.cut_off = {"g2"}
+    await store.admins[COPY].confirm(store.deadline, replace=True, addresses={"g2": COPIES["g2"]})
+    await store.admins["g2"].report()
+    assert status(store, "g2") is GroupStatus.REPLACED
+
+
+@pytest.mark.parametrize("name", [HOME, "g2"])
+@in_virtual_time
+async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_place(name: str) -> None:
+    """None of the clusters that it knows is left."""
+    store = await started()
+    address = {each: "new" if each == name else each for each in GROUPS}
+    for each, backup in backups(store).items():
+        store.restore(address[each], backup)
+    store.cut_off = {name}
+    await store.admins[name].report()
+    assert status(store, name) is GroupStatus.MEMBER, "they aren't confirmed yet"
+    await store.admins[address[HOME]].confirm(store.deadline, replace=True, addresses={"g2": [address["g2"]]})
+    store.cut_off = set()
+    await store.admins[name].report()
+    assert status(store, name) is GroupStatus.REPLACED
+    assert_whole(store, *store.services)
+
+
+@pytest.mark.parametrize(("replace", "after"), [(True, GroupStatus.REPLACED), (False, GroupStatus.MEMBER)])
+@in_virtual_time
+async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
+    replace: bool, after: GroupStatus
+) -> None:
+    """Otherwise its shard would have two owners. A separate store at those addresses is no reason to."""
+    store = await started()
+    saved = backups(store)
+    store.start("g4", FakeService(cluster_id="cluster of g4"))
+    await store.admins[HOME].add("g4", ["g4"], store.deadline)
+    await move(store, b"g2", "g4")
+    for name, backup in saved.items():
+        store.restore(name, backup)
+    await store.admins[HOME].confirm(store.deadline, replace=replace)
+    await store.admins["g4"].report()
+    assert status(store, "g4") is after
+
+
+@in_virtual_time
+async def test_a_confirmation_waits_for_old_incarnations_that_are_slow() -> None:
+    """If all groups are replaced on other machines, the old ones never ask a new one."""
+    store = await started()
+    for name, backup in backups(store).items():
+        store.restore(f"copy of {name}", backup)
+        store.services[name].barrier = lambda deadline: advance(2_000)  # type: ignore[method-assign]
+    await store.admins[COPY].confirm(store.deadline, replace=True, addresses=COPIES)
+    assert {status(store, name) for name in GROUPS} == {GroupStatus.REPLACED}
+
+
+@in_virtual_time
+async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() -> None:
+    store = await started()
+    store.restore("new", store.backup("g2"))
+    store.cut_off = {"g2"}
+    await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    store.cut_off = set()
+    with pytest.raises(ChangeRefused, match="replaced for good"):
+        await store.admins[HOME].add("g2", ["g2"], store.deadline)
+
+
+@in_virtual_time
+async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
+    """Otherwise, the clients of g3 could still be served by the old one."""
+    store = await started()
+    store.restore("new", store.backup("g2"))
+    old = store.table
+
+    def cut_off_when_decided() -> bool:
+        store.cut_off = {"g2"} if store.table == old else {"g2", "g3"}
+        return False
+
+    store.fails = cut_off_when_decided
+    with pytest.raises(RaftkvError, match=r"as soon as all of them answer.* g3"):
+        await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["new"]})
+    await store.settle()
+    assert status(store, "new") is GroupStatus.WAITING
+    store.fails, store.cut_off = lambda: False, set()
+    await store.settle()
+    assert status(store, "new") is GroupStatus.MEMBER
+
+
+@pytest.mark.parametrize("name", [HOME, "g2"])
+@in_virtual_time
+async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_replaced(name: str) -> None:
+    """The lost group had just begun to serve it, and the live one still has its frozen copy."""
+    store = await started()
+    backup = store.backup(name)
+    await store.admins[HOME].move(shard_of(b"g3"), name, store.deadline)
+    mover = store.mover()
+    while store.owners(shard_of(b"g3")) != [name]:
+        await mover.round()
+    for _ in range(100):
+        token = (await store.call("put", b"g3", b"lost")).revision
+    lease = (await store.call("grant_lease", 60_000, key=b"g3")).lease
+    store.restore(name, backup)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await store.admins[HOME].abort(shard_of(b"g3"), store.deadline)
+    await store.settle()
+    assert await value(store, "g3", b"g3") == b"in the backup"
+    assert (await store.call("put", b"g3", b"new")).revision > token
+    assert (await store.call("grant_lease", 60_000, key=b"g3")).lease > lease
+
+
+@in_virtual_time
+async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
+    store = await started()
+    lease = (await store.call("grant_lease", 60_000, key=b"g2")).lease
+    token = (await store.call("put", b"g2", b"lost")).revision
+    store.start("g2", FakeService(cluster_id="empty"))
+    confirmed = await store.admins[HOME].confirm(store.deadline, replace=True)
+    assert confirmed.incomplete == [shard_of(b"g2")]
+    assert (await store.call("put", b"g2", b"new")).revision > token + 1_000_000
+    assert (await store.call("grant_lease", 60_000, key=b"g2")).lease > lease + 1_000_000
+
+
+# -- the home cluster is replaced --------------------------------------------------------------------------
+
+
+@in_virtual_time
+async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
+    store = await started()
+    await store.call("put", b"leaves", b"in the backup")
+    backup = store.backup(HOME)
+    store.start("g4", FakeService(cluster_id="cluster of g4"))
+    await store.admins[HOME].add("g4", ["g4"], store.deadline)
+    await move(store, b"leaves", "g4")
+    await store.call("put", b"leaves", b"newer")
+    store.restore(HOME, backup)
+    await store.settle()
+    assert store.owners(shard_of(b"g1")) == []
+    confirmed = await store.admins[HOME].confirm(store.deadline, replace=True)
+    assert confirmed.incomplete == []
+    await store.settle()
+    assert_whole(store, *store.services)
+    assert await value(store, HOME, b"g1") == b"in the backup"
+    assert await value(store, "g4", b"leaves") == b"newer"
+    assert keys(store, HOME) == [b"g1"]
+
+
+@in_virtual_time
+async def test_a_backup_that_is_older_than_the_shards_is_a_separate_store_until_it_takes_over() -> None:
+    store = ShardedStore()
+    for key in (b"stays", b"moves"):
+        await store.services[HOME].database.put(key, b"last night", deadline=store.deadline)
+    backup = store.backup(HOME)
+    await store.begin()
+    await move(store, b"moves", "g2")
+    await store.call("put", b"moves", b"today")
+    store.restore(HOME, backup)
+    with pytest.raises(ChangeRefused, match=r"of another store.* confirm --replace --group g2=g2"):
+        await store.admins[HOME].add("g2", ["g2"], store.deadline)
+    assert store.admins[HOME].table() is None
+    await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
+    await store.settle()
+    assert_whole(store, *GROUPS)
+    assert await value(store, "g2", b"moves") == b"today"
+    assert keys(store, HOME) == [b"stays"]
+
+
+@in_virtual_time
+async def test_an_unrelated_cluster_can_not_take_over() -> None:
+    store = await started()
+    store.start("other", FakeService(cluster_id="other"))
+    with pytest.raises(ChangeRefused, match="was not restored from the home cluster of these groups"):
+        await store.admins["other"].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
+
+
+@in_virtual_time
+async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
+    """It may have been on its way when the new one read what the groups have."""
+    store = await started()
+    old, g2 = store.table.author, store.admins["g2"].own
+    store.restore(HOME, store.backup(HOME))
+    await store.admins[HOME].confirm(store.deadline, replace=True)
+    (why,) = await g2.call("steps", old, [encode(steps.Freeze(shard_of(b"g2"), 9))], deadline=store.deadline)
+    assert "no member of a store with that home cluster" in why
+    assert store.owners(shard_of(b"g2")) == ["g2"]
+
+
+@in_virtual_time
+async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> None:
+    """The restored home cluster doesn't know of it. Its group could never be removed."""
+    store = await started()
+    backup, mover = store.backup(HOME), store.mover()
+    await store.admins[HOME].move(shard_of(b"g2"), "g3", store.deadline)
+    while store.owners(shard_of(b"g2")) != ["g3"]:
+        await mover.round()
+    store.restore(HOME, backup)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await move(store, b"g2", HOME)
+    assert keys(store, "g2") == []
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    assert status(store, "g2") is GroupStatus.REMOVED
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("calls", spread(range(4, 40, 3), 4))
+@in_virtual_time
+async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> None:
+    store = await started()
+    backup = store.backup(HOME)
+    await store.admins[HOME].move(shard_of(b"g2"), "g3", store.deadline)
+    left = iter(range(calls))
+    store.fails = lambda: next(left, None) is None
+    await asyncio.gather(store.settle(), return_exceptions=True)
+    store.fails = lambda: False
+    store.restore(HOME, backup)
+    await store.admins[HOME].confirm(store.deadline, replace=True)
+    await store.settle()
+    assert_whole(store, *GROUPS)
+    assert (await store.call("get", b"g2")).value == b"in the backup"
+    assert sorted(keys(store, "g2") + keys(store, "g3")) == [b"g2", b"g3"]
+    for name in GROUPS:
+        shards = store.services[name].machine.shards
+        assert shards is not None
+        assert shards.held[shard_of(b"g2")].stage not in (Stage.STAGING, Stage.FROZEN)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("replace", [True, False])
+@pytest.mark.parametrize("seed", spread(range(4), 4))
+@in_virtual_time
+async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -> None:
+    rng, store = Random(seed), await started()
+    for name, backup in backups(store).items():
+        store.restore(f"copy of {name}", backup)
+    store.fails = lambda: rng.random() < 0.03
+    while any(status(store, f"copy of {name}") is GroupStatus.WAITING for name in GROUPS):
+        confirming = store.admins[COPY].confirm(store.deadline, replace=replace, addresses=COPIES)
+        (result,) = await asyncio.gather(confirming, return_exceptions=True)
+        assert isinstance(result, RaftkvError | tuple)
+        assert "--replace" not in str(result)
+    assert_whole(store, COPY, "copy of g2", "copy of g3")
+
+
+@in_virtual_time
+async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> None:
+    """All groups are restored, each from another moment."""
+    store, saved = await started(), {}
+    for name in ("g3", "g2", HOME):
+        await move(store, b"key", name)
+        await store.call("put", b"key", name.encode())
+        saved[name] = store.backup(name)
+    for name, backup in saved.items():
+        store.restore(name, backup)
+    await store.admins[HOME].confirm(store.deadline)
+    assert store.owners(shard_of(b"key")) == [HOME]
+    assert await value(store, HOME, b"key") == HOME.encode()
+
+
+# -- accounts ----------------------------------------------------------------------------------------------
+
+
+def users(store: ShardedStore, address: str) -> list[str]:
+    return [user.name for user in store.services[address].database.accounts.users()]
+
+
+async def put_user(store: ShardedStore, name: str) -> None:
+    accounts = store.services[HOME].database.accounts
+    await accounts.put_user(name, roles=[], password="", deadline=store.deadline)
+
+
+@in_virtual_time
+async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> None:
+    store = await started()
+    await store.services[HOME].database.accounts.require_everywhere(store.deadline)
+    await put_user(store, "early")
+    await store.settle()
+    saved = backups(store)
+    await put_user(store, "late")
+    await store.settle()
+    assert users(store, "g3") == ["early", "late"]
+    for name in (HOME, "g2"):
+        store.restore(name, saved[name])
+    await store.admins[HOME].confirm(store.deadline, replace=True)
+    for name in GROUPS:
+        assert users(store, name) == ["early"]
+        assert store.services[name].database.accounts.required
+
+
+@in_virtual_time
+async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
+    store = await started()
+    await put_user(store, "shop")
+    assert await store.admins[HOME].copy_accounts(store.deadline) == []
+    store.cut_off = {"g3"}
+    await store.services[HOME].database.accounts.delete_user("shop", deadline=store.deadline)
+    assert await store.admins[HOME].copy_accounts(store.deadline) == ["g3"]
+    assert (users(store, "g2"), users(store, "g3")) == ([], ["shop"])
+    store.cut_off = set()
+    await store.settle()
+    assert users(store, "g3") == []
+
+
+@in_virtual_time
+async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed() -> None:
+    """The later one differs from what the group had only in another user."""
+    store, copies = await started(), []
+    home, g2 = store.admins[HOME].own, store.services["g2"]
+    for change in (put_user(store, "brief"), put_user(store, "other")):
+        await change
+        version, rows = await home.call("accounts", deadline=store.deadline)
+        copies.append((store.table._replace(accounts_version=version).encode(), rows))
+        await store.services[HOME].database.accounts.delete_user("brief", deadline=store.deadline)
+    propose = g2.propose
+
+    async def propose_later(command: bytes, deadline: float) -> object:
+        await asyncio.sleep(0)
+        return await propose(command, deadline)
+
+    g2.propose = propose_later
+    for order in (reversed(copies), copies):
+        own = store.admins["g2"].own
+        await asyncio.gather(*(own.call("keep", *copy, deadline=store.deadline) for copy in order))
+        assert users(store, "g2") == ["other"]
+
+
+# -- groups that leave, or move ----------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_reached", [True, False])
+@in_virtual_time
+async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reached: bool) -> None:
+    store = await started()
+    await move(store, b"g2", HOME)
+    store.cut_off = set() if is_reached else {"g2"}
+    await store.admins[HOME].remove("g2", store.deadline)
+    await store.settle()
+    assert list(store.table.groups) == [HOME, "g3"]
+    assert status(store, "g2") is (GroupStatus.REMOVED if is_reached else GroupStatus.MEMBER)
+    await store.admins["g2"].report()
+    sharding = store.services["g2"].database.sharding
+    assert not sharding.has_accounts
+    with pytest.raises(NotInStore, match="was removed from the store"):
+        sharding.require_member()
+
+    store.cut_off = set()
+    await put_user(store, "meanwhile")
+    await store.admins[HOME].add("g2", ["g2"], store.deadline)
+    sharding.require_member()
+    assert users(store, "g2") == ["meanwhile"]
+
+
+@pytest.mark.parametrize("name", [HOME, "g2"])
+@in_virtual_time
+async def test_a_group_is_found_at_its_new_addresses(name: str) -> None:
+    store = await started()
+    store.start("new", store.stop(name))
+    await store.admins["new"].report()
+    await store.settle("new" if name == HOME else HOME)
+    await store.settle("new" if name == HOME else HOME)
+    table = store.admins["g3"].table()
+    assert table is not None
+    assert table.groups[name].urls == ("new",)

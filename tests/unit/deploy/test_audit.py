@@ -1,0 +1,29 @@
+"""What ``scripts/lock --audit`` makes of pip-audit's answers."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from tools.audit import UNCHECKED, report
+
+SOUND = {"name": "click", "version": "8.5.1", "vulns": []}
+BAD = {"name": "idna", "version": "3.1", "vulns": [{"id": "CVE-1", "fix_versions": ["3.7"]}]}
+UNKNOWN = {"name": "rich", "skip_reason": "not found"}
+
+
+@pytest.mark.parametrize(
+    ("packages", "code", "said"),
+    [
+        ([SOUND, SOUND], 0, "No known vulnerabilities in 2 packages"),
+        ([SOUND, BAD, UNKNOWN], 1, "idna 3.1: CVE-1, fixed in 3.7"),
+        ([SOUND, UNKNOWN], UNCHECKED, "The vulnerability database doesn't know rich"),
+        ([UNKNOWN], UNCHECKED, "The vulnerability database doesn't know any package"),
+    ],
+)
+def test_report(
+    packages: list[dict[str, Any]], code: int, said: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert report(packages) == code
+    assert capsys.readouterr().out == f"{said}\n"

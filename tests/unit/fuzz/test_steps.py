@@ -1,0 +1,82 @@
+"""Commands of moves with wrong values: no node stops, and all can start again from a snapshot."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftkv.kv.commands import steps
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.idempotency.numbers import ClientRow, pack_client
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.sharding.owners import Group, Owner, Table
+from raftkv.kv.store.ring import SHARDS, shard_of
+from raftkv.kv.store.row import pack_row
+from tests.support.kv.encoded import encode_delete, encode_grant, encode_level, encode_put, encode_step
+from tests.support.scale import scaled
+
+KEY = b"k"
+SHARD = shard_of(KEY)
+LEASE = 300 * SHARDS + SHARD
+ROW = pack_row(b"v", 1, 1, 1, None, LEASE)
+CLIENT = pack_client(ClientRow("0" * 32, 5, 1, ()))
+TABLE = Table("g1", {"g1": Group("group", "former", ())}, [Owner("g1")] * SHARDS, "store", SHARDS)
+NUMBERS = (-1, 0, 1, 2, SHARDS, 1 << 62, (1 << 64) - 1, 1.5, float("inf"), float("nan"))
+WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY, None], {}, b"\x09" * SHARDS)
+
+
+def step_of(rng: Random, changed_at: int) -> list[Any]:
+    """Usually one that is possible, and often with a wrong value."""
+    epoch, piece = rng.randrange(1, 4), rng.randrange(1, 3)
+    leases, results = [[LEASE, 1_000, 500, False]], [["once", 9, b"f" * 17, b"r"]]
+    step: list[Any] = rng.choice(
+        [
+            [steps.Begin, "g1", []],
+            [steps.Join, "g2", "store", "group", SHARDS, rng.choice([0, 9])],
+            [steps.TakeOver, TABLE.encode()],
+            [steps.Follow, "another store", "home", 9],
+            [steps.Leave, changed_at],
+            [steps.Confirm, changed_at, [1] * SHARDS, b"\x04" * SHARDS],
+            [steps.Import, SHARD, epoch, piece, 5, [[KEY, ROW]], leases, results, [list(CLIENT)]],
+            [steps.Import, SHARD, epoch, piece, 5, None, leases, [], []],
+            [steps.Activate, SHARD, epoch, piece, 9, rng.choice([0, 10**9]), 400 * SHARDS],
+            [steps.Sweep, SHARD, epoch, rng.choice([[], [KEY]])],
+            [steps.Confirm, changed_at, [1] * SHARDS, b"\x02" * SHARDS],
+            *(
+                [each, SHARD, epoch]
+                for each in (steps.Prepare, steps.Freeze, steps.Refuse, steps.Thaw, steps.Drop)
+            ),
+        ]
+    )
+    if rng.random() < 0.01:
+        return [steps.Fence]
+    if rng.random() < 0.5:
+        values, at = step, rng.randrange(1, len(step))
+        while isinstance(values[at], list) and values[at] and rng.random() < 0.8:
+            values, at = values[at], rng.randrange(len(values[at]))
+        values[at] = rng.choice(WRONG)
+    return step
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", range(scaled(20)))
+def test_wrong_steps_do_no_harm(seed: int) -> None:
+    rng = Random(seed)
+    others = [encode_put(KEY, b"v"), encode_put(KEY, b"v", ttl_ms=1_000), encode_delete(KEY)]
+    others += [encode_put(KEY, b"v", lease=LEASE), encode_grant(1_000, 0, KEY)]
+    for _ in range(20):
+        machine, command = KvMachine(), encode_level(FEATURE_LEVEL)
+        for seq in range(1, 40):
+            machine.apply(seq * 700, machine.encode_batch(BatchId("n1", 1, seq, seq), [command]))
+            changed_at = 0 if machine.shards is None else machine.shards.affiliation.changed_at
+            command = (
+                encode_step("home", *step_of(rng, changed_at)) if rng.random() < 0.8 else rng.choice(others)
+            )
+        chunks = list(machine.export())
+        restoring = KvMachine().restorer()
+        for chunk in chunks:
+            restoring.feed(chunk)
+        assert list(restoring.finish().export()) == chunks

@@ -1,0 +1,64 @@
+"""What is said of a snapshot's chunks without a machine."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgpack
+import pytest
+
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import VERSION, SnapshotChecker, UnknownVersion
+from tests.support.kv.encoded import encode_put
+from tests.unit.kv.test_snapshot import chunks_of, filled
+
+
+def sample() -> KvMachine:
+    """With sessions of two nodes, one of which is in its ninth life."""
+    machine = filled(3_000)
+    for node, incarnation in (("n1", 9), ("n2", 1)):
+        machine.apply(
+            0, machine.encode_batch(BatchId(node, incarnation, 1, 1), [encode_put(b"last", node.encode())])
+        )
+    return machine
+
+
+def surveyed(chunks: list[bytes]) -> SnapshotChecker:
+    survey = SnapshotChecker()
+    for chunk in chunks:
+        survey.feed(chunk)
+    survey.finish()
+    return survey
+
+
+def test_it_says_what_there_is() -> None:
+    machine = sample()
+    survey = surveyed(chunks_of(machine))
+    assert (survey.revision, survey.keys) == (machine.store.revision, 3_001)
+
+
+def without_a_row(chunks: list[bytes]) -> list[bytes]:
+    return [*chunks[:-1], msgpack.packb(msgpack.unpackb(chunks[-1])[:-2])]
+
+
+def newer(chunks: list[bytes]) -> list[bytes]:
+    return [msgpack.packb([VERSION + 1, *msgpack.unpackb(chunks[0])[1:]]), *chunks[1:]]
+
+
+@pytest.mark.parametrize(
+    ("spoil", "error", "message"),
+    [
+        (without_a_row, ValueError, "only 3000 of 3001 keys were found"),
+        (lambda chunks: chunks[:-1], ValueError, "keys were found"),
+        (lambda chunks: chunks[:2], ValueError, "only 1 of 2 sessions"),
+        (lambda chunks: [*chunks, chunks[-1]], ValueError, "more than 3001 keys"),
+        (lambda chunks: [*chunks[:-2], chunks[-1], chunks[-2]], ValueError, "keys are out of order"),
+        (newer, UnknownVersion, f"version {VERSION + 1}"),
+    ],
+)
+def test_it_refuses_what_no_machine_can_be_restored_from(
+    spoil: Callable[[list[bytes]], list[bytes]], error: type[ValueError], message: str
+) -> None:
+    with pytest.raises(error, match=message):
+        surveyed(spoil(chunks_of(sample())))

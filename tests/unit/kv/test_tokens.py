@@ -1,0 +1,148 @@
+"""Idempotency keys: those of users last their hour, those of clients as long as the client needs them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.kv.commands import results
+from raftkv.kv.commands.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
+from raftkv.kv.idempotency import keys as idempotency_keys
+from raftkv.kv.idempotency import numbers as idempotency_numbers
+from raftkv.kv.idempotency.numbers import client_token, parse_token
+from raftkv.kv.store.row import Item
+from tests.support.kv.driven import Driven, chunks_of, restored
+from tests.support.kv.encoded import encode_get, encode_increment, encode_once, encode_put, encode_txn
+
+COUNT = encode_txn([], [encode_increment(b"n", 1)], [])
+ONE, OTHER = "0123456789abcdef" * 2, "f" * 32
+
+
+def once(driven: Driven, key: str, command: bytes = COUNT) -> Any:
+    return driven.do(encode_once(key, b"print", command))
+
+
+def counted(driven: Driven) -> int:
+    item = driven.machine.store.get(b"n")
+    return 0 if item is None else int(item.value)
+
+
+def reason_of(result: Any) -> Reason | None:
+    return result.reason if isinstance(result, Rejected) else None
+
+
+def test_whatever_others_do_a_key_lasts_its_hour(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 5_000)
+    driven = Driven()
+    first = once(driven, "payment")
+    results = []
+    for number in range(100):
+        driven.time_ms += 1_000
+        results.append(reason_of(once(driven, f"other {number}")))
+    assert results[0] is None
+    assert results[-1] is Reason.TOO_MANY_KEYS
+    done = results.count(None)
+    assert results == [None] * done + [Reason.TOO_MANY_KEYS] * (100 - done)
+    driven.time_ms = idempotency_keys.KEPT_MS - 1
+    assert once(driven, "payment") == first
+    assert counted(driven) == 1 + done, "what is rejected isn't done"
+    driven.time_ms = idempotency_keys.KEPT_MS
+    assert reason_of(once(driven, "late")) is None, "there is room again"
+
+
+def test_a_large_result_is_kept_as_done() -> None:
+    driven = Driven()
+    driven.do(encode_put(b"big", b"v" * 5_000))
+    command = encode_txn([], [encode_increment(b"n", 1), encode_get(b"big")], [])
+    first = once(driven, "key", command)
+    driven.machine = restored(driven.machine)
+    again = once(driven, "key", command)
+    assert len(first.results) == 2
+    assert again == TxnResult(True, None, first.revision)
+    assert counted(driven) == 1
+    assert sum(map(len, chunks_of(driven.machine))) < 3 * 5_000, "the value is there once, and in the history"
+
+
+def test_a_clients_keys_are_released_by_its_next_write() -> None:
+    driven = Driven()
+    first = once(driven, client_token(ONE, 1, 1))
+    assert once(driven, client_token(ONE, 1, 1)) == first
+    assert reason_of(once(driven, client_token(ONE, 2, 1))) is None  # both are on their way
+    assert once(driven, client_token(ONE, 1, 1)) == first
+    driven.machine = restored(driven.machine)
+    assert reason_of(once(driven, client_token(ONE, 3, 3))) is None
+    assert [len(row.outcomes) for row in driven.machine.client_tokens.rows()] == [1]
+    for late in (1, 2):  # a copy that was held up, or a write that the client has given up
+        assert reason_of(once(driven, client_token(ONE, late, 1))) is Reason.KEY_RELEASED
+    assert counted(driven) == 3
+
+
+def test_a_write_that_was_given_up_before_it_arrived_is_never_applied() -> None:
+    driven = Driven()
+    once(driven, client_token(ONE, 6, 6))
+    assert reason_of(once(driven, client_token(ONE, 5, 5))) is Reason.KEY_RELEASED
+    assert counted(driven) == 1
+
+
+def test_clients_and_users_have_room_of_their_own(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idempotency_keys, "MAX_BYTES", 1)
+    monkeypatch.setattr(idempotency_numbers, "MAX_CLIENTS", 1)
+    driven = Driven()
+    assert reason_of(once(driven, "a user's")) is None
+    assert reason_of(once(driven, "another user's")) is Reason.TOO_MANY_KEYS
+    for number in range(1, 1_000):  # however many one client writes
+        assert reason_of(once(driven, client_token(ONE, number, number))) is None
+    assert reason_of(once(driven, client_token(OTHER, 1, 1))) is Reason.TOO_MANY_CLIENTS
+    driven.time_ms = idempotency_numbers.KEPT_MS  # it died without a word
+    assert reason_of(once(driven, client_token(OTHER, 1, 1))) is None
+
+
+def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
+    driven = Driven()
+    results = [reason_of(once(driven, client_token(ONE, number, 1))) for number in range(1, 50)]
+    assert results[0] is None
+    assert results[-1] is Reason.TOO_MANY_CLIENTS
+    assert reason_of(once(driven, client_token(ONE, 50, 50))) is None, "it has released them"
+
+
+@pytest.mark.parametrize(
+    "key",
+    [
+        "client:",
+        f"client:{ONE}:1",
+        f"client:{ONE[1:]}:1:1",
+        f"client:{ONE.upper()}:1:1",
+        f"client:{ONE}:0:0",
+        f"client:{ONE}:1:2",
+        f"client:{ONE}:x:1",
+        f"client:{ONE}:{10**15}:{10**15}",
+        f"client:{ONE}:{idempotency_numbers.MAX_SPAN + 1}:1",
+    ],
+)
+def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
+    assert parse_token(key) is None
+    driven = Driven()
+    once(driven, key)
+    once(driven, key)
+    assert counted(driven) == 1
+    assert len(driven.machine.tokens) == 1
+
+
+def test_a_result_is_stored_in_full_if_it_fits() -> None:
+    for size_bytes in range(results.MAX_KEPT_BYTES - 30, results.MAX_KEPT_BYTES + 2):
+        result = GetResult(Item(bytes(size_bytes), 1, 1, 1, None), 1)
+        fits = len(results.pack_result(result)) <= results.MAX_KEPT_BYTES
+        assert results.unpack_result(results.pack_for_retry(result, 1)) == (result if fits else Done(1))
+
+
+@pytest.mark.parametrize(("rows", "size_bytes"), [(2_000, 0), (1, 1 << 20)])
+def test_a_large_result_is_not_packed_in_vain(
+    monkeypatch: pytest.MonkeyPatch, rows: int, size_bytes: int
+) -> None:
+    found = RangeResult(((b"k", Item(bytes(size_bytes), 1, 1, 1, None)),) * rows, False, 1)
+    packed: list[Any] = []
+    monkeypatch.setattr(results, "pack_result", packed.append)
+    results.pack_for_retry(TxnResult(True, (found,), 1), 1)
+    assert packed == [TxnResult(True, None, 1)]

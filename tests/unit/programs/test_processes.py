@@ -1,0 +1,313 @@
+"""What happens to simulated processes, and what makes a test fail."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import sys
+import weakref
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from raftkv import AsyncClient, RaftkvError, verify
+from raftkv.cli import main
+from raftkv.sim.programs import faults
+from raftkv.testing import Sim, SimulationFailed, simulate
+from raftkv.verify.history import Item, Read
+from tests.support.scale import scaled
+
+without_faults = simulate(replay="0:none", duration=4)
+
+
+def only(monkeypatch: pytest.MonkeyPatch, occasion: str, kind: str) -> None:
+    """Each seed has one fault, at the first such occasion."""
+    monkeypatch.setattr(faults, "_KINDS", {occasion: (kind,)})
+    monkeypatch.setattr(faults, "_COUNTS", (1,))
+    monkeypatch.setattr(faults, "_LAST_OCCASIONS", (1,))
+
+
+def test_a_killed_process_never_cleans_up_and_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:
+    only(monkeypatch, "step", "kill")
+    cleaned, clients = [], []
+
+    @contextmanager
+    def plain() -> Iterator[None]:
+        try:
+            yield
+        finally:
+            cleaned.append("with")
+
+    @asynccontextmanager
+    async def awaited() -> AsyncIterator[None]:
+        try:
+            yield
+        finally:
+            cleaned.append("async with")
+
+    async def worker(client: AsyncClient) -> None:
+        clients.append(weakref.ref(client))
+        gc.collect()
+        try:
+            async with awaited():
+                with plain():
+                    await asyncio.sleep(1)
+        finally:
+            cleaned.append("finally")
+
+    @simulate(seeds=1)
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker)
+
+    run()
+    gc.collect()
+    assert cleaned == ["with", "async with", "finally"]  # of the second start
+    assert [each() for each in clients] == [None, None]
+
+
+@pytest.mark.parametrize("error", [RaftkvError("x"), ExceptionGroup("tasks", [RaftkvError("x")])])
+@without_faults
+async def test_a_process_that_crashes_is_restarted(sim: Sim, error: Exception) -> None:
+    starts = []
+
+    async def worker(client: AsyncClient) -> None:
+        starts.append(client)
+        if len(starts) < 3:
+            raise error
+
+    sim.process("a", worker)
+    sim.eventually(lambda: len(set(starts)) == 3)
+
+
+async def divide() -> float:
+    return 1 / 0
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("act", "told"),
+    [
+        (lambda sim: 1 / 0, "a raises ZeroDivisionError"),
+        (lambda sim: asyncio.ensure_future(divide()), "A task of a raises ZeroDivisionError"),
+        (lambda sim: asyncio.get_running_loop().call_soon(lambda: 1 / 0), "a raises ZeroDivisionError"),
+        (lambda sim: pytest.fail("no"), "a raises Failed: no"),
+        (lambda sim: sys.exit(3), "a raises SystemExit: 3"),
+        (lambda sim: sim.always(lambda: {}.get("missing")), "returns None"),
+        (lambda sim: sim.always(divide), "use sim.eventually"),
+        (lambda sim: sim.always(True), "expected a function"),
+        (lambda sim: sim.eventually(lambda: False), "is false"),
+        (lambda sim: sim.eventually(divide), "raises ZeroDivisionError"),
+        (lambda sim: sim.eventually(asyncio.Event().wait), "hasn't returned"),
+        (lambda sim: sim.process("n1", divide), "is in use"),
+        (lambda sim: sim.process("b", id), "async def"),
+    ],
+)
+def test_what_fails_a_test(act: Any, told: str) -> None:
+    @without_faults
+    async def run(sim: Sim) -> None:
+        async def worker(client: AsyncClient) -> None:
+            act(sim)
+            await asyncio.sleep(1)
+
+        sim.process("a", worker)
+
+    with pytest.raises(SimulationFailed, match=told):
+        run()
+
+
+def test_always_is_checked_between_two_tasks() -> None:
+    @without_faults
+    async def run(sim: Sim) -> None:
+        state: list[int] = []
+        sim.always(lambda: not state)
+        asyncio.get_running_loop().call_soon(state.append, 1)
+        asyncio.get_running_loop().call_soon(state.clear)
+
+    with pytest.raises(SimulationFailed, match=r"with state = \[1\]"):
+        run()
+
+
+@without_faults
+async def test_eventually_waits_for_slow_processes(sim: Sim) -> None:
+    done = []
+
+    async def worker(client: AsyncClient) -> None:
+        done.append(await asyncio.sleep(100))
+
+    sim.process("a", worker)
+    sim.eventually(lambda: done)
+
+
+def test_a_retry_after_an_outage_between_commit_and_response_counts_twice(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    only(monkeypatch, "commit", "outage")
+
+    async def worker(client: AsyncClient) -> None:
+        assert (await client.increment("n")).value == 1
+
+    @simulate(seeds=20)
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker)
+
+    with pytest.raises(SimulationFailed, match=r"(?s)n3 is killed.*outcome unknown.*→ 2"):
+        run()
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("kind", sorted({*faults._KINDS["step"], *faults._KINDS["commit"]}))
+def test_each_fault_delays_requests(monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    only(monkeypatch, "step", kind)
+    limit_s = 0.03 if kind in ("kill_node", "kill_leader") else 0.2
+
+    @simulate(seeds=20)
+    async def run(sim: Sim) -> None:
+        async def worker(client: AsyncClient, began_s: float) -> None:
+            await client.put("k", "v")
+            assert sim.now - began_s < limit_s
+
+        sim.process("a", worker, sim.now)
+
+    with pytest.raises(SimulationFailed, match="with 1 fault"):
+        run()
+
+
+@without_faults
+async def test_a_lock_that_expired_during_a_pause_is_not_acquired(sim: Sim) -> None:
+    first, seen = sim.client().lock("x"), []
+    await first.acquire()
+
+    async def worker(client: AsyncClient) -> None:
+        seen.append(asyncio.get_running_loop())
+        async with client.lock("x", ttl=2) as lock:
+            seen.append(lock.lost)
+
+    sim.process("a", worker)
+    await asyncio.sleep(0.8)
+    seen[0].pause()
+    await first.release()  # the response waits in its socket
+    await asyncio.sleep(5)
+    seen[0].resume()
+    sim.always(lambda: True not in seen)
+    sim.eventually(lambda: False in seen)
+
+
+def test_the_history_can_be_verified(tmp_path: Path) -> None:
+    @simulate(seeds=scaled(10), record=tmp_path)
+    async def run(sim: Sim) -> None:
+        async def worker(client: AsyncClient) -> None:
+            for _ in range(2):
+                with suppress(RaftkvError):
+                    item = await client.get("k")
+                    await client.put("k", str(sim.rng.random()), if_revision=item.mod_revision if item else 0)
+                    await client.increment("n")
+                    await client.get("n")
+            await client.delete("k")
+
+        for name in "ab":
+            sim.process(name, worker)
+
+        @sim.eventually
+        async def is_linearizable() -> None:
+            await sim.client().get("k")
+            *earlier, last = sim.history
+            assert {each.key for each in earlier} == {b"k"}
+            assert verify.check([*earlier, last])
+            assert not verify.check([*earlier, replace(last, result=Read(Item(b"never written")))])
+
+    run()
+    assert (
+        ": linearizable" in CliRunner().invoke(main, ["verify", str(tmp_path / "run.history.jsonl")]).stdout
+    )
+
+
+def test_state_from_earlier_seeds_is_pointed_out() -> None:
+    seeds = []
+
+    @simulate(seeds=5)
+    async def run(sim: Sim) -> None:
+        seeds.append(sim.seed)
+        assert len(seeds) != 2
+
+    with pytest.raises(SimulationFailed, match="Create all state within"):
+        run()
+
+
+async def deadlock(client: AsyncClient) -> None:
+    async with client.lock("x"), client.lock("x"):
+        pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("worker", "replay", "told"),
+    [
+        (lambda client: client.delete_range(), "0:none", "keeps crashing even without faults: BadRequest"),
+        (lambda client: asyncio.sleep(86_400), "0:none", "what follows isn't tested"),
+        (deadlock, "0:none", "deadlock"),
+        (lambda client: client.get("k"), "0:99", "didn't strike"),
+    ],
+)
+def test_a_pass_that_proves_nothing_is_pointed_out(worker: Any, replay: str, told: str) -> None:
+    @simulate(replay=replay)
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker)
+
+    with pytest.warns(UserWarning, match=told):
+        run()
+
+
+def test_a_run_lasts_for_the_period_of_its_program() -> None:
+    async def worker(client: AsyncClient) -> None:
+        await asyncio.sleep(200)
+        await divide()
+
+    @simulate(replay="0:none")
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker)
+
+    with pytest.raises(SimulationFailed, match="ZeroDivisionError"):
+        run()
+
+
+@without_faults
+async def test_processes_share_events_and_see_only_their_own_tasks(sim: Sim) -> None:
+    ready, tasks = asyncio.Event(), []
+
+    async def worker(client: AsyncClient) -> None:
+        await ready.wait()
+        tasks.append(len(asyncio.all_tasks()))
+
+    for name in "ab":
+        sim.process(name, worker)
+    asyncio.get_running_loop().call_later(1, ready.set)
+    sim.eventually(lambda: tasks == [1, 1])
+
+
+@without_faults
+async def test_the_cluster_takes_megabytes_and_snapshots(sim: Sim) -> None:
+    for _ in range(4):
+        await sim.client().put("k", b"v" * 900_000)
+    await sim.client().take_snapshot()
+
+
+def test_a_replay_needs_its_version_of_python() -> None:
+    with pytest.raises(ValueError, match=r"from Python 3\.1,"):
+        simulate(replay="3:1@python3.1")
+
+
+def test_each_run_is_freed_before_the_next() -> None:
+    loops: weakref.WeakSet[object] = weakref.WeakSet()
+
+    @simulate(seeds=3)
+    async def run(sim: Sim) -> None:
+        assert len(loops) == 0
+        loops.add(asyncio.get_running_loop())
+        sim.process("a", lambda client: client.put("k", "v"))
+
+    run()

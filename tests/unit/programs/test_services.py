@@ -1,0 +1,81 @@
+"""Fakes behave as if they were behind a network."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.testing import ServiceError, Sim, simulate
+from tests.unit.programs.test_processes import only, without_faults
+
+
+class Table:
+    def __init__(self) -> None:
+        self.rows: list[dict[str, int]] = []
+
+    async def add(self, row: dict[str, int]) -> None:
+        await asyncio.sleep(5)
+        self.rows.append(row)
+
+    async def count(self) -> int:
+        return len(self.rows)
+
+    def first(self) -> dict[str, int]:
+        return self.rows[0]
+
+
+@without_faults
+async def test_arguments_and_results_are_copied_also_by_parts_of_a_service(sim: Sim) -> None:
+    table = Table()
+    db, row = sim.service("db", SimpleNamespace(users=table, open=lambda: table)), {"n": 1}
+    await db.users.add(row)
+    row["n"] = 2
+    (await (await db.open()).first())["n"] = 3
+    assert table.rows == [{"n": 1}]
+
+
+@without_faults
+async def test_checks_call_methods_directly(sim: Sim) -> None:
+    table = sim.service("table", Table())
+    sim.always(lambda: table.count() in (0, 1))
+    await table.add({"n": 1})
+    sim.eventually(lambda: table.first() == {"n": 1})
+
+
+def test_a_call_is_executed_even_if_its_process_has_ended() -> None:
+    table = Table()
+
+    async def worker(client: AsyncClient, add: Any) -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(add({}), 1)
+
+    @without_faults
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker, sim.service("add", table.add))
+
+    run()
+    assert table.rows == [{}]
+
+
+@pytest.mark.parametrize(("kind", "executed"), [("lose_request", []), ("lose_response", [1])])
+def test_a_failed_call_of_a_service_may_have_been_executed(
+    monkeypatch: pytest.MonkeyPatch, kind: str, executed: list[int]
+) -> None:
+    only(monkeypatch, "request", kind)
+    fake: list[int] = []
+
+    async def worker(client: AsyncClient, service: Any) -> None:
+        with pytest.raises(ServiceError):
+            await service.append(1)
+
+    @simulate(seeds=1)
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker, sim.service("list", fake))
+
+    run()
+    assert fake == executed

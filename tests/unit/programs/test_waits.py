@@ -1,0 +1,287 @@
+"""The recipes that wait, after waits of hours, with all faults of ``simulate`` and behind its proxies."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import suppress
+from typing import get_args
+
+import pytest
+
+from raftkv import AsyncClient, LockHeld, NoQuorum, Unreachable
+from raftkv.sim.programs.sockets import Manner, Proxy
+from raftkv.testing import Sim, SimulationFailed, simulate
+from tests.support.scale import scaled, spread_rows
+
+HOUR_S = 3600
+TTL_S = 10
+OUTAGES_S = 180  # more than the faults that a seed has at one time
+SOON_S = 10  # without faults, or with a single one that the cluster tolerates
+
+without_faults = simulate(replay="0:none", duration="1h")
+behind_proxies = pytest.mark.parametrize(
+    ("idle_s", "manner"),
+    spread_rows([(idle_s, manner) for idle_s in (2, 15) for manner in get_args(Manner)], 4),
+)
+
+
+def use_proxy(sim: Sim, idle_s: float, manner: Manner) -> None:
+    sim._run.sockets.proxy = Proxy(sim._run.processes, idle_s * 1000, manner)
+
+
+async def restart_one_by_one(sim: Sim) -> None:
+    for server in sim._run.cluster.servers.values():
+        sim._run.world.after(0.0, server.kill)
+        sim._run.world.after(1000.0, server.start)
+        await asyncio.sleep(6)
+
+
+async def within(limit_s: float, condition: Callable[[], object]) -> None:
+    for _ in range(round(limit_s * 10)):
+        if not condition():
+            await asyncio.sleep(0.1)
+    assert condition(), f"not within {limit_s} s"
+
+
+def queue_up(sim: Sim, names: str, **options: float) -> list[str]:
+    """Processes that ask for a lock, in this order. Returns those that have got it so far."""
+    got: list[str] = []
+
+    async def waiter(client: AsyncClient, name: str) -> None:
+        await asyncio.sleep(7 * names.index(name))
+        async with client.lock("job", ttl=30, **options):
+            got.append(name)
+
+    for name in names:
+        sim.process(name, waiter, name)
+    return got
+
+
+# -- with the faults of seeds --------------------------------------------------------------------------------
+
+
+@pytest.mark.deep
+@simulate(seeds=scaled(2), duration="2h")
+async def test_standbys_take_over_after_hours(sim: Sim) -> None:
+    led_s: list[float] = []
+
+    async def host(client: AsyncClient) -> None:
+        async with client.campaign("report", ttl=TTL_S) as leadership:
+            led_s.append(sim.now)
+            while sim.now < 2 * HOUR_S:
+                await asyncio.sleep(30)
+                leadership.check()
+                led_s.append(sim.now)
+
+    for name in "ab":
+        sim.process(name, host)
+    sim.always(lambda: len(led_s) < 2 or led_s[-1] - led_s[-2] < 30 + OUTAGES_S)
+    sim.eventually(lambda: sum(at_s > 2 * HOUR_S for at_s in led_s) >= 2)
+
+
+@pytest.mark.deep
+@simulate(seeds=scaled(2), duration="80m")
+async def test_followers_see_a_change_after_an_hour_without_any(sim: Sim) -> None:
+    seen_s: dict[str, float] = {}
+
+    async def follow(client: AsyncClient, how: str) -> None:
+        await FOLLOWERS[how](client)
+        seen_s[how] = sim.now
+
+    for how in FOLLOWERS:
+        sim.process(how, follow, how)
+    await asyncio.sleep(HOUR_S)
+    await change_everything(sim.client())
+    changed_s = sim.now
+    sim.eventually(lambda: len(seen_s) == len(FOLLOWERS) and max(seen_s.values()) < changed_s + OUTAGES_S)
+
+
+async def by_watch(client: AsyncClient) -> None:
+    await anext(aiter(client.watch("config/k", from_revision=1)))
+
+
+async def by_view(client: AsyncClient) -> None:
+    async with client.view("config/") as view:
+        while not view:
+            await view.changed()
+
+
+async def by_poll(client: AsyncClient) -> None:
+    assert await client.poll("config/k", since=0, wait="3h") is not None
+
+
+async def by_observing(client: AsyncClient) -> None:
+    leaders = client.observe("boss")
+    assert await anext(leaders) or await anext(leaders), "a state was repeated"
+
+
+async def by_instances(client: AsyncClient) -> None:
+    instances = client.follow_instances("web")
+    assert await anext(instances) or await anext(instances), "a state was repeated"
+
+
+FOLLOWERS = {
+    "watch": by_watch,
+    "view": by_view,
+    "poll": by_poll,
+    "observe": by_observing,
+    "instances": by_instances,
+}
+
+
+async def change_everything(client: AsyncClient) -> None:
+    await client.put("config/k", "v")
+    await client.campaign("boss", ttl="10m").acquire()
+    await client.register("web", "10.0.0.7:80", ttl="10m").start()
+
+
+# -- with chosen faults --------------------------------------------------------------------------------------
+
+
+@behind_proxies
+@without_faults
+async def test_waiters_keep_their_places_through_proxies_and_restarts(
+    sim: Sim, idle_s: float, manner: Manner
+) -> None:
+    use_proxy(sim, idle_s, manner)
+    async with sim.client().lock("job", ttl=60) as lock:
+        got = queue_up(sim, "abc")
+        await asyncio.sleep(40)
+        await restart_one_by_one(sim)
+        await asyncio.sleep(11)
+        assert (await sim.client().lock_info("job")).waiters == 3
+        # The token of a place is the revision that made it, and waiting writes nothing.
+        assert (await sim.client().read("k")).revision == lock.fencing_token + 3
+    await within(3 * SOON_S, lambda: got == ["a", "b", "c"])
+
+
+@pytest.mark.deep
+@without_faults
+async def test_a_waiter_is_not_overtaken_however_long_it_waits(sim: Sim) -> None:
+    async with sim.client().lock("job", ttl=60):
+        got = queue_up(sim, "abc")
+        await asyncio.sleep(603)  # nodes limit the wait of one request
+    await within(SOON_S, lambda: got == ["a", "b", "c"])
+
+
+@pytest.mark.parametrize("fault", ["hangs", "is cut off from the others"])
+@without_faults
+async def test_a_waiter_learns_of_its_turn_although_its_node_does_not(sim: Sim, fault: str) -> None:
+    cluster, got = sim._run.cluster, list[int]()
+    node = next(each for each in cluster.servers.values() if not each.leads)
+    others = [url for url in cluster.endpoints if node.name not in url]
+
+    async def waiter(_: AsyncClient) -> None:
+        client = AsyncClient([f"http://{node.name}:2", *others], learn=False)
+        async with client.lock("job", ttl=TTL_S) as lock:
+            got.append(lock.fencing_token)
+
+    async with AsyncClient(others, learn=False).lock("job", ttl=60):
+        sim.process("waiter", waiter)
+        await asyncio.sleep(21)
+        if fault == "hangs":
+            node.pause()
+        else:
+            cluster.network.cut(cluster.network.links_of(node.name))
+    await within(SOON_S, lambda: got)
+
+
+@behind_proxies
+@without_faults
+async def test_a_limited_wait_ends_in_time_and_leaves_the_queue(
+    sim: Sim, idle_s: float, manner: Manner
+) -> None:
+    waited_s = []
+
+    async def waiter(client: AsyncClient) -> None:
+        began_s = sim.now
+        with suppress(LockHeld):
+            await client.lock("job", wait=40).acquire()
+        waited_s.append(sim.now - began_s)
+
+    use_proxy(sim, idle_s, manner)
+    async with sim.client().lock("job", ttl=60):
+        sim.process("waiter", waiter)
+        await within(40 + SOON_S, lambda: waited_s)
+        assert waited_s[0] >= 40
+        assert (await sim.client().lock_info("job")).waiters == 0
+
+
+@without_faults
+async def test_a_waiter_outlasts_an_outage_that_its_lease_does(sim: Sim) -> None:
+    world = sim._run.world
+    async with sim.client().lock("job", ttl=60) as lock:
+        got = queue_up(sim, "a")
+        await asyncio.sleep(21)
+        for server in sim._run.cluster.servers.values():
+            world.after(0.0, server.kill)
+            world.after(15_000.0, server.start)
+        await asyncio.sleep(25)
+        assert (await sim.client().read("k")).revision == lock.fencing_token + 1
+    await within(SOON_S, lambda: got)
+
+
+@behind_proxies
+@without_faults
+async def test_followers_go_on_through_proxies_and_restarts(sim: Sim, idle_s: float, manner: Manner) -> None:
+    done = set()
+
+    async def follow(client: AsyncClient, how: str) -> None:
+        try:
+            await FOLLOWERS[how](client)
+        except (Unreachable, NoQuorum) as error:
+            pytest.fail(f"{how} has given up: {error}")
+        done.add(how)
+
+    use_proxy(sim, idle_s, manner)
+    for how in FOLLOWERS:
+        sim.process(how, follow, how)
+    await asyncio.sleep(30)
+    await restart_one_by_one(sim)
+    assert not done
+    await change_everything(sim.client())
+    # A stream that was dropped is noticed by its missing heartbeats.
+    await within(SOON_S + (30 if manner == "drops" else 0), lambda: done == set(FOLLOWERS))
+    await end_leases(sim.client())
+
+
+async def end_leases(client: AsyncClient) -> None:
+    for lease in await client.leases():
+        await client.revoke(lease.lease)
+
+
+@without_faults
+async def test_a_poll_from_now_sees_a_change_between_two_of_its_requests(sim: Sim) -> None:
+    found = []
+
+    async def poller(client: AsyncClient) -> None:
+        found.append(await client.poll("k", wait=120))
+
+    use_proxy(sim, 2, "drops")
+    sim.process("poller", poller)
+    await asyncio.sleep(3)
+    put = await sim.client().put("k", "v")
+    await within(SOON_S, lambda: found)
+    assert found[0] is not None
+    assert found[0].revision == put.revision
+
+
+# -- the fault -----------------------------------------------------------------------------------------------
+
+
+def test_seeds_have_proxies_that_end_idle_connections() -> None:
+    @simulate(seeds=30, duration=1)
+    async def test(sim: Sim) -> None:
+        async def idle(_: AsyncClient) -> None:
+            proxy = sim._run.sockets.proxy
+            if proxy is not None and proxy.manner == "answers":
+                reader, writer = await asyncio.open_connection("n1", 2)
+                writer.write(b"GET /v1/kv/k?wait=60s HTTP/1.1\r\nHost: n1\r\n\r\n")
+                assert b"<html>" not in await reader.read(1000)
+
+        sim.process("a", idle)
+        await asyncio.sleep(0 if sim._run.faults._due.get(("start", 1)) is None else 61)
+
+    with pytest.raises(SimulationFailed, match=r"(?s)with 1 fault.*A proxy answers 504 on connections"):
+        test()

@@ -1,0 +1,149 @@
+"""A large batch is sent again only after seconds, so a healthy cluster must not drop it, or forget it."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.config import MAX_BODY_BYTES
+from raftkv.consensus.messages import AppendEntries, Envelope, Propose, TimeoutNow
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import Limits, Mark
+from raftkv.errors import Outcome, TimedOut
+from raftkv.kv.commands.results import PutResult
+from raftkv.transport.limits import LinkLimits
+from raftkv.transport.wire.codec import encode_envelope
+from tests.support.replica.harness import Cluster, Server
+
+LARGE = b"x" * (1 << 20)  # a follower sends it again after 8 s
+
+
+def full_leader(max_backlog_batches: int = 16) -> tuple[Cluster, Server]:
+    """Nothing is committed until ``cluster.drop`` is cleared."""
+    cluster = Cluster(node_limits=Limits(max_pending_bytes=100, max_backlog_batches=max_backlog_batches))
+    leader = cluster.elect()
+    cluster.drop = {AppendEntries}
+    leader.put(b"first", b"x" * 200)
+    cluster.settle()
+    return cluster, leader
+
+
+def backlog(leader: Server) -> list[str]:
+    role = leader.replica.node.role
+    assert isinstance(role, Leader)
+    return [sender for sender, _ in role.backlog]
+
+
+def test_a_large_value_is_appended_as_soon_as_the_leader_has_room() -> None:
+    """Seed 719879 of the simulator."""
+    cluster, _ = full_leader()
+    follower = cluster.followers[0]
+    follower.put(b"large", LARGE)
+    cluster.advance(100)
+    cluster.drop = set()
+    cluster.advance(1000)
+    assert isinstance(follower.answer(b"large"), PutResult)
+
+
+def test_a_large_value_is_appended_as_soon_as_a_transfer_has_failed() -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    target, follower = cluster.followers
+    cluster.drop = {TimeoutNow}
+    leader.replica.transfer(target.replica.node.node_id, "transfer", cluster.now_ms + 100)
+    cluster.settle()
+    follower.put(b"large", LARGE)
+    cluster.settle()
+    assert backlog(leader) == [follower.name]
+    cluster.advance(2000)
+    assert cluster.leader is leader
+    assert isinstance(follower.answer(b"large"), PutResult)
+
+
+def test_writes_keep_the_order_of_their_arrival_also_those_of_the_leader() -> None:
+    cluster, leader = full_leader()
+    writers = [cluster.followers[1], leader, cluster.followers[0]]
+    for writer in writers:
+        writer.put(writer.name.encode(), b"x" * 200)
+        cluster.settle()
+    cluster.drop = set()
+    cluster.advance(1000)
+    assert [each.answer(each.name.encode()) for each in writers] == [PutResult(n, 1) for n in (2, 3, 4)]
+
+
+def test_copies_take_no_room_in_the_backlog() -> None:
+    cluster, leader = full_leader()
+    follower = cluster.followers[0]
+    follower.put(b"small")
+    cluster.advance(2000)
+    assert backlog(leader) == [follower.name]
+
+
+def test_each_member_has_a_limited_share_of_the_backlog() -> None:
+    """Members give batches up when their requests time out, and then send new ones."""
+    cluster, leader = full_leader(max_backlog_batches=2)
+    busy, other = cluster.followers
+    for number in range(5):
+        for writer in (busy, leader):
+            writer.put(b"%d" % number, timeout_ms=10)
+        cluster.advance(20)
+    other.put(b"other")
+    cluster.settle()
+    assert sorted(backlog(leader)) == sorted([busy.name, leader.name] * 2 + [other.name])
+
+
+def test_batches_that_were_given_up_make_room_for_a_new_one() -> None:
+    cluster, _ = full_leader(max_backlog_batches=2)
+    follower = cluster.followers[0]
+    for number in range(2):
+        follower.put(b"%d" % number, timeout_ms=10)
+        cluster.advance(20)
+    follower.put(b"large", LARGE)
+    cluster.settle()
+    cluster.drop = set()
+    cluster.advance(1000)
+    assert isinstance(follower.answer(b"large"), PutResult)
+
+
+def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
+    cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
+    leader = cluster.elect()
+    persisted, marks = leader.replica.node.persisted, list[Mark]()
+    monkeypatch.setattr(leader.replica.node, "persisted", marks.append)
+    leader.put(b"first", b"x" * 200)
+    cluster.settle()
+    cluster.followers[0].put(b"second")
+    cluster.settle()
+    assert backlog(leader)
+    assert persisted(marks[-1])
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("value_bytes", [4 << 20, (8 << 20) - 1000, MAX_BODY_BYTES])
+def test_a_follower_forwards_no_more_than_its_send_queue_holds(value_bytes: int) -> None:
+    cluster, sent = Cluster(), list[Envelope]()
+    cluster.elect()
+    follower = cluster.followers[0]
+    cluster.send = sent.append  # type: ignore[assignment]
+    for number in range((48 << 20) // value_bytes):
+        follower.put(b"%d" % number, bytes(value_bytes))
+        follower.turn()
+    sizes = [len(encode_envelope(each)) for each in sent if isinstance(each.message, Propose)]
+    assert value_bytes < sum(sizes) < LinkLimits().max_queue_bytes
+
+
+def test_a_large_batch_that_returns_in_a_snapshot_is_answered_soon() -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    follower = cluster.followers[0]
+    follower.put(b"large", LARGE, timeout_ms=30_000)
+    follower.turn()
+    cluster.cut = {follower.name}
+    cluster.advance(10)
+    leader.take_snapshot()
+    cluster.cut = set()
+    cluster.advance(120)
+    follower.receive_snapshot(leader)
+    cluster.advance(1000)
+    answer = follower.answer(b"large")
+    assert isinstance(answer, TimedOut)
+    assert (answer.outcome, "snapshot" in answer.detail) == (Outcome.UNKNOWN, True)

@@ -1,0 +1,64 @@
+"""No entry is appended that couldn't be replicated, and the largest one can."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.config import MAX_BODY_BYTES
+from raftkv.consensus.messages import AppendEntries, Envelope, Propose
+from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, InvariantBroken, Term
+from raftkv.errors import Outcome, TooLarge
+from raftkv.kv.commands.results import PutResult
+from raftkv.kv.machine.sharding.copying import PIECE_BYTES
+from raftkv.replica.waiting import ReplicaLimits
+from raftkv.replica.writes import MAX_COMMAND_BYTES
+from raftkv.transport.limits import LinkLimits
+from raftkv.transport.wire.codec import encode_envelope
+from tests.support.kv.encoded import encode_put
+from tests.support.replica.harness import Cluster
+
+VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 << 16))  # the largest
+
+
+@pytest.mark.parametrize("is_leader", [True, False])
+def test_a_command_that_is_too_large_is_rejected(is_leader: bool) -> None:
+    cluster = Cluster()
+    leader = cluster.elect()
+    server, last_index = leader if is_leader else cluster.followers[0], leader.replica.node.log.last_index
+    with pytest.raises(TooLarge, match="Split it") as raised:
+        server.put(b"k", bytes(VALUE_BYTES + 1))
+    cluster.settle()
+    assert (raised.value.outcome, leader.replica.node.log.last_index) == (Outcome.NOT_APPLIED, last_index)
+
+
+def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
+    cluster = Cluster()
+    leader, follower = cluster.elect(), cluster.followers[0]
+    node = leader.replica.node
+    last_index, proposal = node.log.last_index, Propose((bytes(MAX_ENTRY_BYTES + 1),))
+    cluster.send(Envelope(node.group, follower.name, leader.name, node.current_term, proposal))
+    cluster.settle()
+    assert node.log.last_index == last_index
+
+
+def test_an_entry_of_any_kind_that_is_too_large_is_a_broken_invariant() -> None:
+    node = Cluster().elect().replica.node
+    with pytest.raises(InvariantBroken, match="couldn't be replicated"):
+        node._replication.append(node._core.role, EntryKind.CONFIG, bytes(MAX_ENTRY_BYTES + 1))
+
+
+def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:
+    cluster = Cluster()
+    leader, follower = cluster.elect(), cluster.followers[0]
+    follower.put(b"before")
+    follower.put(b"k", bytes(VALUE_BYTES))
+    cluster.advance(100)
+    assert isinstance(follower.answer(b"k"), PutResult)
+    message = AppendEntries(Index(1), Term(1), (leader.entries[-1],), Index(1))
+    size_bytes = len(encode_envelope(Envelope(GroupId(0), leader.name, follower.name, Term(1), message)))
+    assert MAX_COMMAND_BYTES < size_bytes < LinkLimits().max_frame_bytes
+    assert size_bytes + ReplicaLimits().max_inflight_bytes < LinkLimits().max_queue_bytes
+
+
+def test_the_largest_value_can_be_written_and_moved() -> None:
+    assert MAX_BODY_BYTES + 2 * PIECE_BYTES < MAX_COMMAND_BYTES

@@ -1,0 +1,95 @@
+"""Leases over several leaders: none ends before its time, and each ends."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.consensus.roles import Leader
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.results import Done, LeaseResult, PutResult
+from tests.support.kv.encoded import encode_grant, encode_keep_alive, encode_level, encode_put, encode_tick
+from tests.support.replica.harness import Cluster, Server
+from tests.support.scale import scaled
+
+TTL_MS = 3_000
+STEP_MS = 10.0
+KEY = b"attached"
+
+
+def ask(cluster: Cluster, server: Server, command: bytes, ticket: str) -> object:
+    server.replica.writes.propose(command, ticket, cluster.now_ms + 5000)
+    cluster.advance(100, STEP_MS)
+    return server.answer(ticket)
+
+
+def keep_house(cluster: Cluster) -> None:
+    """As ``server/monitors/housekeeping.py`` does: who leads says when a lease is due."""
+    for server in cluster.living:
+        now_ms = server.replica.node.cluster_time_ms
+        if now_ms is not None and server.machine.due_ms <= now_ms:
+            server.replica.writes.propose(encode_tick(), f"tick {cluster.now_ms}", cluster.now_ms + 5000)
+
+
+def has_it(server: Server) -> bool:
+    return server.machine.store.get(KEY) is not None
+
+
+@pytest.mark.parametrize("seed", range(scaled(4)))
+def test_no_leader_shortens_a_lease_and_none_keeps_it_for_ever(seed: int) -> None:
+    cluster = Cluster(seed=seed)
+    leader = cluster.elect()
+    assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), Done)
+    granted_ms = cluster.now_ms
+    assert ask(cluster, cluster.followers[0], encode_grant(TTL_MS, 7), "grant") == LeaseResult(
+        7, TTL_MS, dict(leader.machine.leases.rows())[7].expires_ms
+    )
+    assert isinstance(ask(cluster, leader, encode_put(KEY, b"v", lease=7), "put"), PutResult)
+    changes = 0
+    lost_at_ms = [granted_ms + TTL_MS * share for share in (0.2, 0.5, 0.8)]
+    renews_at_ms = granted_ms + TTL_MS * 0.35 if seed % 2 else float("inf")
+    dead: Server | None = None
+    while any(map(has_it, cluster.living)):
+        if lost_at_ms and cluster.now_ms >= lost_at_ms[0] and any(map(_leads, cluster.living)):
+            del lost_at_ms[0]
+            if dead is not None:
+                dead.start()
+            dead = cluster.leader
+            cluster.kill(dead)
+            changes += 1
+        if cluster.now_ms >= renews_at_ms and any(map(_leads, cluster.living)):
+            renewed_ms, renews_at_ms = cluster.now_ms, float("inf")
+            if isinstance(ask(cluster, cluster.leader, encode_keep_alive(7), "renewed"), LeaseResult):
+                granted_ms = renewed_ms
+        keep_house(cluster)
+        cluster.advance(STEP_MS, STEP_MS)
+        assert cluster.now_ms < granted_ms + TTL_MS + 200 + changes * 1000, "it doesn't end"
+    assert cluster.now_ms >= granted_ms + TTL_MS
+    if dead is not None:
+        dead.start()
+    cluster.advance(500, STEP_MS)
+    assert not any(map(has_it, cluster.living))
+    assert len({server.machine.checksum for server in cluster.living}) == 1
+
+
+def test_a_lease_ends_in_an_idle_cluster_whose_leader_changes_all_the_time() -> None:
+    """A key of its own is all that was ever written, and no leader lasts as long as it."""
+    cluster = Cluster()
+    leader = cluster.elect()
+    assert isinstance(ask(cluster, leader, encode_level(FEATURE_LEVEL), "level"), Done)
+    put_ms = cluster.now_ms
+    assert isinstance(ask(cluster, leader, encode_put(KEY, b"v", ttl_ms=TTL_MS), "put"), PutResult)
+    leaders = set()
+    while any(map(has_it, cluster.living)):
+        leader = cluster.leader
+        leaders.add((leader.name, leader.replica.node.current_term))
+        leader.replica.transfer(None, cluster.now_ms, cluster.now_ms + 1000)
+        for _ in range(50):
+            keep_house(cluster)
+            cluster.advance(STEP_MS, STEP_MS)
+        assert cluster.now_ms < put_ms + TTL_MS * 1.5, "it doesn't end"
+    assert len(leaders) >= 5
+    assert cluster.now_ms >= put_ms + TTL_MS
+
+
+def _leads(server: Server) -> bool:
+    return isinstance(server.replica.node.role, Leader)

@@ -1,0 +1,75 @@
+"""A replica goes on with consensus between the slices of a large command."""
+
+from __future__ import annotations
+
+from raftkv.kv.commands.results import LeaseResult
+from tests.support.kv.driven import chunks_of
+from tests.support.kv.encoded import (
+    encode_delete_range,
+    encode_grant,
+    encode_keep_alive,
+    encode_puts,
+    encode_tick,
+)
+from tests.support.replica.harness import Cluster
+from tests.unit.replica.test_work import ask, costly, upgraded
+
+KEYS, TTL_MS, SLICE_MS = 300, 1_000, 10
+
+
+def deleting() -> Cluster:
+    """Each server has begun to delete the keys, and applies one slice every ``SLICE_MS``."""
+    cluster = upgraded()
+    ask(cluster.leader, "fill", encode_puts([(b"k%d" % number, b"") for number in range(KEYS)]))
+    ask(cluster.leader, "grant", encode_grant(TTL_MS, 7))
+    cluster.advance(50)
+    for server in cluster.living:
+        server.machine.store.slice_rows, server.stops_after_a_slice = 1, True
+    ask(cluster.leader, "delete", encode_delete_range(b"k", b"l"), 60_000)
+    cluster.advance(100, SLICE_MS)
+    assert all(server.replica.is_within_entry for server in cluster.living)
+    return cluster
+
+
+def test_it_costs_no_election_and_no_lease() -> None:
+    cluster = deleting()
+    leader, term, began_ms = cluster.leader, cluster.leader.replica.node.current_term, cluster.now_ms
+    while "delete" not in leader.answers:
+        cluster.advance(SLICE_MS, SLICE_MS)
+    assert cluster.now_ms - began_ms > 2 * TTL_MS
+    assert (leader.answer("delete").deleted, cluster.leader.replica.node.current_term) == (KEYS, term)
+    ask(leader, "renew", encode_keep_alive(7))
+    cluster.advance(TTL_MS + 100, SLICE_MS)
+    assert isinstance(leader.answer("renew"), LeaseResult)
+    ask(leader, "tick", encode_tick())
+    cluster.advance(100, SLICE_MS)
+    assert leader.machine.leases.get(7) is None, "cluster time runs again"
+
+
+def test_a_snapshot_from_the_leader_ends_it() -> None:
+    cluster = deleting()
+    leader, (slow, other) = cluster.leader, cluster.followers
+    leader.stops_after_a_slice = other.stops_after_a_slice = False
+    cluster.cut.add(slow.name)
+    leader.put(b"k1")
+    cluster.advance(100, SLICE_MS)
+    leader.take_snapshot()
+    assert slow.replica.is_within_entry
+    slow.receive_snapshot(leader)
+    cluster.cut.clear()
+    leader.put(b"k2")
+    cluster.advance(1_000, SLICE_MS)
+    assert chunks_of(slow.machine) == chunks_of(leader.machine)
+    assert len(slow.machine.store) == 2
+
+
+def test_a_renewal_behind_costly_commands_is_not_postponed() -> None:
+    cluster = upgraded()
+    leader = cluster.leader
+    ask(leader, "grant", encode_grant(TTL_MS, 7))
+    cluster.settle()
+    for ticket in ("first", "second"):
+        ask(leader, ticket, costly())
+    ask(leader, "renew", encode_keep_alive(7))
+    cluster.advance(100)
+    assert list(leader.answers)[-3:] == ["first", "renew", "second"]

@@ -1,0 +1,106 @@
+"""Background tasks of a node: a failure is logged, counted and followed by a restart."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftkv import Node
+from raftkv.consensus.types import InvariantBroken
+from raftkv.errors import StartError
+from raftkv.server.background import BackgroundTasks
+from raftkv.server.monitors.housekeeping import Housekeeping
+from tests.support.logs import capture_logs
+from tests.support.virtual_time import advance, in_virtual_time
+from tests.system.server.test_embedding import DEADLINE_S, configs
+from tests.unit.kv.test_hosted import Words
+
+
+class Work:
+    """Raises ``errors`` one after the other, each ``after_ms`` after it was called. Then it returns."""
+
+    def __init__(self, *errors: BaseException, after_ms: float = 0) -> None:
+        self.called_s: list[float] = []
+        self.failures: dict[str, int] = {}
+        self.fatal: list[InvariantBroken] = []
+        self._errors, self._after_ms = list(errors), after_ms
+        self.tasks = BackgroundTasks(self.failures, self.fatal.append)
+        self.tasks.start("work", self._run)
+
+    async def _run(self) -> None:
+        self.called_s.append(asyncio.get_running_loop().time())
+        await advance(self._after_ms)
+        if self._errors:
+            raise self._errors.pop(0)
+
+    @property
+    def intervals_s(self) -> list[float]:
+        return [round(later - earlier, 2) for earlier, later in pairwise(self.called_s)]
+
+
+@pytest.mark.parametrize("error", [TypeError("a bug"), asyncio.CancelledError()])
+@in_virtual_time
+async def test_a_task_that_fails_is_logged_counted_and_restarted(error: BaseException) -> None:
+    with capture_logs() as lines:
+        work = Work(error)
+        assert work.failures == {"work": 0}
+        await advance(60_000)
+    assert (len(work.called_s), work.failures, work.fatal) == (2, {"work": 1}, [])
+    assert [(line["log_level"], line["task"], line["exc_info"]) for line in lines] == [
+        ("error", "work", True)
+    ]
+
+
+@in_virtual_time
+async def test_the_backoff_grows_only_while_a_task_fails_at_once() -> None:
+    at_once, seldom = Work(*[KeyError()] * 8), Work(*[KeyError()] * 3, after_ms=10_000)
+    await advance(60_000)
+    assert at_once.intervals_s == [0.1, 0.2, 0.4, 0.8, 1.6, 3.2, 5, 5]
+    assert seldom.intervals_s == [10.1] * 3
+
+
+@pytest.mark.parametrize("stop_ms", [500, 1_050], ids=["running", "before its restart"])
+@in_virtual_time
+async def test_a_stopped_task_is_not_restarted(stop_ms: int) -> None:
+    work = Work(KeyError(), after_ms=1_000)
+    await advance(stop_ms)
+    work.tasks.stop()
+    await advance(60_000)
+    assert (len(work.called_s), work.failures) == (1, {"work": stop_ms // 1_000})
+
+
+async def test_a_node_restarts_its_tasks_and_has_a_metric(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    errors, restarted = [TypeError("a bug")], asyncio.Event()
+
+    async def run(*_: object) -> None:
+        if errors:
+            raise errors.pop()
+        restarted.set()
+
+    monkeypatch.setattr(Housekeeping, "run", run)
+    (config,) = configs(tmp_path, 1)
+    async with asyncio.timeout(DEADLINE_S), Node(config, Words()), aiohttp.ClientSession() as session:
+        await restarted.wait()
+        async with session.get(f"{config.client_url}/metrics") as response:
+            lines = (await response.text()).splitlines()
+    assert 'raftkv_task_failures_total{task="housekeeping"} 1.0' in lines
+    assert 'raftkv_task_failures_total{task="mover"} 0.0' in lines
+
+
+async def test_a_broken_invariant_in_a_task_stops_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def run(*_: object) -> None:
+        raise InvariantBroken("two leaders")
+
+    monkeypatch.setattr(Housekeeping, "run", run)
+    (config,) = configs(tmp_path, 1)
+    with pytest.raises(StartError, match="a broken invariant: two leaders"):
+        async with asyncio.timeout(DEADLINE_S), Node(config, Words()) as node:
+            await node.wait()

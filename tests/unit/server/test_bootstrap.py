@@ -1,0 +1,334 @@
+"""How initial members create a cluster, in virtual time: with real directories and logs on simulated disks,
+and messages that are delivered directly. Whatever restarts or loses its disk, there is never a second
+cluster.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+from collections.abc import Callable
+from random import Random
+
+import pytest
+
+from raftkv.config import Address, Config
+from raftkv.consensus.log import Log
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Run
+from raftkv.errors import StartError
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.server.bootstrap.initial_members import Bootstrap
+from raftkv.server.bootstrap.rules import (
+    InitialMember,
+    admission,
+    decode_answer,
+    encode_answer,
+)
+from raftkv.sim.world.files import SimFiles
+from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity, write_starting_data
+from raftkv.storage.identity import NodeIdentity, random_id
+from raftkv.storage.start import open_storage
+from tests.support.scale import scaled
+from tests.support.storage.samples import DIRECTORY, G0
+from tests.support.virtual_time import advance, in_virtual_time
+from tests.unit.storage.test_bootstrap import META, machine
+
+NAMES = ("n1", "n2", "n3")
+
+
+async def travel() -> None:
+    """A millisecond on the way; whoever waits may be cancelled."""
+    with contextlib.suppress(TimeoutError):
+        async with asyncio.timeout(0.001):
+            await asyncio.Event().wait()
+
+
+class Machine:
+    """One initial member: its disk, and its process while it runs."""
+
+    def __init__(
+        self, name: str, network: dict[str, Machine], initial_members: tuple[str, ...] = NAMES
+    ) -> None:
+        self.name = NodeId(name)
+        self.network = network
+        network[f"{name}:1"] = self
+        cluster = {NodeId(each): Address(each, 1) for each in initial_members}
+        self.config = Config(self.name, DIRECTORY, Address("h", 1), Address("h", 2), cluster)
+        self.seed = Random(name)
+        self.bootstrap: Bootstrap | None = None
+        self.task: asyncio.Task[NodeIdentity] | None = None
+        self.begins: Callable[[], None] = lambda: None  # called before its log begins
+        self.lose_disk()
+
+    def lose_disk(self) -> None:
+        self.files = SimFiles(Random(self.seed.random()))
+        self.files.make_directory(DIRECTORY)
+
+    @property
+    def identity(self) -> NodeIdentity:
+        return open_identity(self.files, DIRECTORY, self.name)
+
+    def start(self) -> None:
+        identity = self.identity
+        if identity.cluster_id:
+            return
+
+        async def begin(beginning: NewCluster) -> NodeIdentity:
+            self.begins()
+            return begin_log(self.files, DIRECTORY, identity, beginning)
+
+        self.bootstrap = Bootstrap(
+            self.config,
+            identity,
+            ask=self.ask,
+            begin=begin,
+            new_id=lambda: random_id(self.files),
+        )
+        self.task = asyncio.create_task(self.bootstrap.run())
+
+    async def stop(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
+            await asyncio.gather(self.task, return_exceptions=True)
+        self.bootstrap = self.task = None
+
+    async def ask(self, address: str, question: bytes) -> bytes:
+        await travel()
+        answer = self.network[address].answer(question)
+        await travel()
+        if answer is None:
+            raise ConnectionRefusedError("nobody listens there")
+        return answer
+
+    def answer(self, question: bytes) -> bytes | None:
+        if self.task is not None and not self.task.done():
+            assert self.bootstrap is not None
+            return self.bootstrap.answer(question)
+        asked, identity = decode_answer(question), self.identity
+        if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMember):
+            return None
+        log = Log(self.log)  # as a member that runs
+        members = decode_membership(log.slice(Index(1), 1 << 20)[0].data)
+        answer = admission(
+            asked, [members], identity.cluster_id, client_url="http://n", has_started=False, log=log
+        )
+        return None if answer is None else encode_answer(answer)
+
+    @property
+    def log(self) -> tuple[Entry, ...]:
+        opened = open_storage(self.files, DIRECTORY, self.identity.cluster_id, self.name)
+        opened.wal.close()
+        return tuple(opened.recovery.groups[G0].entries)
+
+    @property
+    def failure(self) -> StartError | None:
+        if self.task is None or not self.task.done():
+            return None
+        error = self.task.exception()
+        assert error is None or isinstance(error, StartError)
+        return error
+
+
+def machines(*names: str) -> list[Machine]:
+    network: dict[str, Machine] = {}
+    return [Machine(name, network, names or NAMES) for name in names or NAMES]
+
+
+def check_one_cluster(*all_machines: Machine) -> None:
+    """All that belong to one belong to the same, and their logs begin alike."""
+    members = [each for each in all_machines if each.identity.cluster_id]
+    assert len({each.identity.cluster_id for each in members}) <= 1
+    assert len({each.log for each in members}) <= 1
+
+
+@in_virtual_time
+async def test_a_cluster_is_created_once_all_initial_members_have_answered() -> None:
+    n1, n2, n3 = machines()
+    n1.start()
+    n2.start()
+    await advance(60_000)
+    for each in (n1, n2):
+        assert each.bootstrap is not None
+        assert each.bootstrap.waiting_for == {"n3": "nobody listens there"}
+        assert not each.identity.cluster_id
+    n3.start()
+    await advance(20)  # it isn't waited for the next regular question
+    check_one_cluster(n1, n2, n3)
+    ids = [each.identity.cluster_id for each in (n1, n2, n3)]
+    assert "" not in ids
+    members = decode_membership(n3.log[0].data)
+    assert members.cluster_ids == (ids[0],)
+    assert dict(members.runs) == {each.name: Run(each.identity.directory, 0, "") for each in (n1, n2, n3)}
+    assert members.addresses == (("n1", "n1:1"), ("n2", "n2:1"), ("n3", "n3:1"))
+
+
+@in_virtual_time
+async def test_a_cluster_of_one_begins_at_once_at_the_newest_level() -> None:
+    (one,) = machines("n1")
+    one.start()
+    await advance(1)
+    assert one.identity.cluster_id
+    machine = KvMachine()
+    for entry in one.log:
+        if entry.kind is EntryKind.BATCH:
+            machine.apply(entry.time_ms, entry.data)
+    assert (machine.level, machine.store.revision) == (FEATURE_LEVEL, 0)
+
+
+@in_virtual_time
+@pytest.mark.parametrize("seed", range(scaled(24)))
+async def test_initial_members_that_restart_or_lose_disks_never_create_two_clusters(seed: int) -> None:
+    random = Random(seed)
+    all_machines = machines()
+    lost: list[str] = []  # disks that were lost after a cluster had been created
+    for _ in range(30):
+        each = random.choice(all_machines)
+        match random.randrange(4):
+            case 0:
+                await each.stop()
+            case 1 if not lost:
+                await each.stop()
+                if any(other.identity.cluster_id for other in all_machines):
+                    lost.append(each.name)
+                each.lose_disk()
+            case _:
+                if each.task is None:
+                    each.start()
+        await advance(random.choice([0, 1, 2, 3, 10, 1_500]))
+        check_one_cluster(*all_machines)
+    for each in all_machines:
+        if each.task is None or each.task.done():
+            await each.stop()
+            each.start()
+            each.task = each.task or asyncio.create_task(asyncio.sleep(0))
+    await advance(10_000)
+    check_one_cluster(*all_machines)
+    for each in all_machines:
+        if each.name in lost:
+            continue
+        assert each.identity.cluster_id, f"{each.name} waits for ever: {each.failure}"
+    for each in all_machines:
+        await each.stop()
+
+
+@in_virtual_time
+async def test_an_initial_member_that_crashed_before_it_was_told_is_let_in_later() -> None:
+    n1, n2, n3 = machines()
+    for each in (n1, n2, n3):
+        each.start()
+
+    def crash() -> None:
+        n3.answer = lambda question: None  # type: ignore[method-assign]
+
+    n1.begins = crash
+    await advance(100)
+    assert n1.identity.cluster_id == n2.identity.cluster_id != ""
+    directory = n3.identity.directory
+    await n3.stop()
+    await n1.stop()  # the creator isn't needed any more
+    n3.start()
+    await advance(3_000)
+    check_one_cluster(n1, n2, n3)
+    assert (n3.identity.cluster_id, n3.identity.directory) == (n2.identity.cluster_id, directory)
+
+
+@in_virtual_time
+async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_stops() -> None:
+    n1, n2, n3 = machines()
+    answer, stopped = n2.answer, []
+
+    def answer_and_stop(question: bytes) -> bytes | None:
+        if isinstance(decode_answer(question), NewCluster):
+            assert n2.task is not None
+            try:
+                return answer(question)
+            finally:
+                stopped.append(n2.task.cancel())
+        return answer(question)
+
+    n2.answer = answer_and_stop  # type: ignore[method-assign]
+    for each in (n1, n2, n3):
+        each.start()
+    await advance(100)
+    assert stopped == [True]
+    assert n2.task is not None
+    assert n2.task.cancelled()
+    assert n3.identity.cluster_id
+
+
+@in_virtual_time
+async def test_an_initial_member_whose_disk_was_lost_is_told_what_to_do() -> None:
+    n1, n2, n3 = machines()
+    for each in (n1, n2, n3):
+        each.start()
+    await advance(100)
+    await n3.stop()
+    n3.lose_disk()
+    n3.start()
+    await advance(100)
+    assert n3.failure is not None
+    assert n3.failure.exit_code == 65
+    assert "raftkv member replace n3 n3-" in str(n3.failure)
+    assert not n3.identity.cluster_id
+
+
+@in_virtual_time
+async def test_restored_initial_members_must_have_the_same_data() -> None:
+    n1, n2, n3 = all_machines = machines()
+
+    def restore(each: Machine, keys: int) -> None:
+        chunks = machine(keys).export()
+        write_starting_data(
+            each.files, DIRECTORY, each.name, last=META, cluster_ids=("0123456789abcdef",), chunks=chunks
+        )
+
+    restore(n1, 30)
+    restore(n2, 29)
+    for each in all_machines:
+        each.start()
+    await advance(5_000)
+    assert n1.bootstrap is not None
+    assert sorted(n1.bootstrap.waiting_for) == ["n2", "n3"], "another backup, and none"
+    assert "restored data differs" in n1.bootstrap.waiting_for[n2.name]
+    for each in (n2, n3):
+        await each.stop()
+        each.lose_disk()
+        restore(each, 30)
+        each.start()
+    await advance(2_000)
+    check_one_cluster(*all_machines)
+    members = decode_membership(n2.log[0].data)
+    assert members.cluster_ids == (n1.identity.cluster_id, "0123456789abcdef")
+
+
+@in_virtual_time
+async def test_initial_members_with_other_lists_don_t_create_a_cluster() -> None:
+    network: dict[str, Machine] = {}
+    n1, n2 = Machine("n1", network, ("n1", "n2")), Machine("n2", network, ("n1", "n2", "n3"))
+    n3 = Machine("n3", network)
+    for each in (n1, n2, n3):
+        each.start()
+    await advance(5_000)
+    assert [each.identity.cluster_id for each in (n1, n2, n3)] == ["", "", ""]
+    assert n1.bootstrap is not None
+    assert "lists other members (n1, n2, n3)" in n1.bootstrap.waiting_for[n2.name]
+    for each in (n1, n2, n3):
+        await each.stop()
+
+
+@pytest.mark.parametrize("name", ["directory", "address"])
+def test_a_list_of_letters_is_no_text(name: str) -> None:
+    initial_member = {
+        "node": "n1",
+        "directory": "d",
+        "address": "a:1",
+        "initial_members": ["n1"],
+        "checksum": "",
+    }
+    answer = {"kind": "initial_member", "level": FEATURE_LEVEL, **initial_member}
+    assert isinstance(decode_answer(json.dumps(answer).encode()), InitialMember)
+    with pytest.raises(ValueError, match="text"):
+        decode_answer(json.dumps({**answer, name: ["a"]}).encode())

@@ -1,0 +1,179 @@
+"""An idle driver sleeps: it runs few turns, and none without a result."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+from typing import Any
+from unittest import mock
+
+from raftkv.consensus.messages import (
+    AppendEntriesReply,
+    ChangeMembers,
+    ChangeMembersReply,
+    Heartbeat,
+    HeartbeatReply,
+    PreVote,
+)
+from raftkv.consensus.types import ChangeStatus, Index, NodeId, Remove
+from tests.support.server.rig import Rig, append
+from tests.support.virtual_time import advance, after, in_virtual_time, settle, stand_still
+
+TEN_S = 10_000
+HEARTBEAT_MS = 50
+
+
+async def keep_leading(rig: Rig) -> None:
+    """Answer as two followers would, for ten seconds."""
+    for round_number in range(1, TEN_S // HEARTBEAT_MS + 1):
+        await advance(HEARTBEAT_MS)
+        for follower in ("n2", "n3"):
+            await rig.hear(follower, HeartbeatReply(round_number))
+
+
+@in_virtual_time
+async def test_an_idle_leader() -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.lead()
+    before = rig.replica.turns
+    await keep_leading(rig)
+    assert rig.driver_leads
+    heartbeats = len(rig.sent(Heartbeat)) // 2
+    assert 180 <= heartbeats <= 210
+    answers = heartbeats * 2
+    assert rig.replica.turns - before <= 2 * heartbeats + answers + 10
+
+
+@in_virtual_time
+async def test_an_idle_leader_of_one() -> None:
+    rig = Rig("n1")
+    await settle()
+    await rig.complete()
+    await rig.complete()
+    before = rig.replica.turns
+    await advance(TEN_S)
+    assert rig.driver_leads
+    assert rig.replica.turns - before <= 2 * TEN_S / HEARTBEAT_MS + 10
+
+
+@in_virtual_time
+async def test_an_idle_follower() -> None:
+    rig = Rig("n1", "n2", "n3")
+    before = rig.replica.turns
+    for round_number in range(TEN_S // HEARTBEAT_MS):
+        await rig.hear("n2", Heartbeat(Index(0), Index(0), round_number))
+        await advance(HEARTBEAT_MS)
+    assert rig.sent(PreVote) == []
+    assert rig.replica.turns - before <= TEN_S / HEARTBEAT_MS + 2, "no turn for a timer that was put off"
+
+
+@in_virtual_time
+async def test_a_node_that_is_cut_off() -> None:
+    rig = Rig("n1", "n2", "n3")
+    before = rig.replica.turns
+    await advance(TEN_S)
+    assert 10 <= len(rig.sent(PreVote)) // 2 <= 40, "it goes on asking"
+    assert rig.replica.turns - before <= 3 * TEN_S / 300 + 10
+
+
+@in_virtual_time
+async def test_a_waiting_request_costs_no_turns() -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.lead()
+    tickets: list[asyncio.Future[object]] = [rig.put(b"%d" % i, timeout_ms=2 * TEN_S) for i in range(100)]
+    await settle()
+    await rig.complete()  # its own disk works; the followers' don't
+    before = rig.replica.turns
+    await keep_leading(rig)
+    assert not any(ticket.done() for ticket in tickets)
+    heartbeats = TEN_S / HEARTBEAT_MS
+    resends = TEN_S / rig.replica._limits.resend_ms
+    assert rig.replica.turns - before <= 4 * heartbeats + 2 * resends + 10
+    await rig.hear("n2", AppendEntriesReply(Index(2)))
+    assert all(ticket.done() for ticket in tickets)
+
+
+@in_virtual_time
+async def test_what_is_due_at_once_stops_no_timer() -> None:
+    """A change that a leader accepted at an index which holds something else is asked for again, now."""
+    rig = Rig("n1", "n2", "n3")
+    await rig.hear("n2", append(1, 1, commit=1))
+    await rig.complete()
+    change = rig.driver.change_members(Remove(NodeId("n3")), force=False, deadline=after(TEN_S))
+    await advance(1)
+    (asked,) = rig.sent(ChangeMembers)
+    assert isinstance(asked, ChangeMembers)
+    await rig.hear("n2", ChangeMembersReply(asked.context, ChangeStatus.ACCEPTED, Index(1), ""))
+    await advance(1)
+    assert len(rig.sent(ChangeMembers)) == 2
+    await advance(TEN_S)
+    assert rig.sent(PreVote), "it still notices that its leader is silent"
+    assert change.done()
+    change.exception()
+
+
+@in_virtual_time
+async def test_a_write_is_durable_when_the_driver_hears_of_it() -> None:
+    """... not when it last had a turn: of the time in which it stood still, an election timeout counts."""
+    rig = Rig("n1")
+    await settle()
+    await rig.complete()
+    await rig.complete()
+    write = rig.put(timeout_ms=TEN_S * 10)
+    await settle()
+    before_ms = rig.replica.node.cluster_time_ms
+    assert before_ms is not None
+    await advance(200)
+    stand_still(60_000)
+    await rig.complete()
+    after_ms = rig.replica.node.cluster_time_ms
+    assert after_ms is not None
+    assert after_ms - before_ms <= 301
+    assert write.done()
+
+
+@in_virtual_time
+async def test_a_follower_that_stood_still_hears_its_leader_before_it_stands_for_election() -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.hear("n2", Heartbeat(Index(0), Index(0), 1))
+    await rig.complete()
+    for _ in range(5):
+        await advance(HEARTBEAT_MS)
+        stand_still(1_000)  # its process got no processor time
+        await settle()  # timers run now, before it has read what the leader sent
+        await advance(10)
+        assert rig.sent(PreVote) == []
+        await rig.hear("n2", Heartbeat(Index(0), Index(0), 2))
+    await advance(400)
+    assert len(rig.sent(PreVote)) == 2, "the leader's silence counts while this node runs"
+
+
+@in_virtual_time
+async def test_a_leader_that_stood_still_hears_its_followers_before_it_steps_down() -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.lead()
+    stand_still(1_000)
+    await settle()
+    await advance(10)
+    assert rig.driver_leads
+    await keep_leading(rig)
+    assert rig.driver_leads
+    await advance(400)
+    assert not rig.driver_leads, "no follower answers"
+
+
+@in_virtual_time
+async def test_a_timer_that_is_early_does_not_spin() -> None:
+    """uvloop rounds timers to milliseconds, so it runs those of less than half a millisecond at once."""
+    loop, timers, most = asyncio.get_running_loop(), itertools.count(), 100
+    call_at = loop.call_at
+
+    def early(when: float, *arguments: Any, **options: Any) -> asyncio.TimerHandle:
+        return call_at(when - 0.0004 * (next(timers) < most), *arguments, **options)
+
+    with mock.patch.object(loop, "call_at", early):
+        rig = Rig("n1")
+        await advance(1)
+        await rig.complete()
+        await advance(10 * HEARTBEAT_MS)
+    assert 10 < next(timers) < most

@@ -1,0 +1,37 @@
+"""The warning of a node that other machines can use although it isn't protected."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv.config import Address, Config
+from raftkv.consensus.types import NodeId
+from raftkv.server.monitors.exposure import warn_if_exposed
+from tests.support.logs import capture_logs
+
+
+def warnings(host: str, *, insecure: bool = False, requires_credentials: bool = False) -> list[str]:
+    address = Address(host, 8001)
+    config = Config(
+        NodeId("n1"), Path("data"), address, address, {NodeId("n1"): Address("kv1", 9001)}, insecure=insecure
+    )
+    with capture_logs() as lines:
+        warn_if_exposed(config, requires_credentials=requires_credentials)
+    return [line["event"] for line in lines]
+
+
+@pytest.mark.parametrize("host", ["0.0.0.0", "10.0.0.1", "::"])
+def test_other_machines_can_use_it(host: str) -> None:
+    (both,) = warnings(host)
+    assert both.startswith("NOT ENCRYPTED, AND NO CREDENTIALS REQUIRED")
+    assert "Set --tls-cert, --tls-key and --tls-ca, and --root-token-file, or --insecure" in both
+    (one,) = warnings(host, requires_credentials=True)
+    assert one.startswith("NOT ENCRYPTED: ")
+    assert "--root-token-file" not in one
+    assert warnings(host, insecure=True) == []
+
+
+def test_only_this_machine_can_use_it() -> None:
+    assert warnings("127.0.0.1") == warnings("localhost") == []

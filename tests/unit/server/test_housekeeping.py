@@ -1,0 +1,158 @@
+"""The leader's background tasks."""
+
+from __future__ import annotations
+
+import asyncio
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv.consensus.types import Membership, NodeId
+from raftkv.errors import NoQuorum
+from raftkv.kv.commands.commands import Level, Tick, Trim
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.environment import Intervals
+from raftkv.server.monitors.housekeeping import Housekeeping
+from tests.support.database.table import Table
+from tests.support.kv.encoded import encode_compact, encode_put, encode_tick
+from tests.support.virtual_time import advance, in_virtual_time
+
+NEXT_LEVEL = FEATURE_LEVEL + 1
+CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
+
+
+def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> Housekeeping:
+    """Of n1, one of n1 and n2, which proposes to ``table``."""
+    now_ms = round(asyncio.get_running_loop().time() * 1000) if leads else None
+    node = SimpleNamespace(node_id=NodeId("n1"), cluster_time_ms=now_ms, membership=Membership.of("n1", "n2"))
+    core: Any = SimpleNamespace(
+        config=CONFIG,
+        replica=SimpleNamespace(node=node),
+        machine=table.machine,
+        driver=table,
+        network=SimpleNamespace(views=lambda: peers),
+    )
+    return Housekeeping(core)
+
+
+@pytest.fixture
+def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.server.monitors.housekeeping.FEATURE_LEVEL", NEXT_LEVEL)
+
+
+@pytest.mark.usefixtures("next_release")
+@pytest.mark.parametrize(("level", "raised"), [(NEXT_LEVEL, True), (FEATURE_LEVEL, False), (None, False)])
+def test_the_level_rises_when_all_members_understand_it(level: int | None, raised: bool) -> None:
+    @in_virtual_time
+    async def run() -> None:
+        table = Table()
+        status = None if level is None else {"supported_level": level}
+        peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
+        command = housekeeping(table, peer)._next_command()
+        assert command == (Level(NEXT_LEVEL) if raised else None)
+
+    run()
+
+
+@pytest.mark.usefixtures("next_release")
+@in_virtual_time
+async def test_leases_expire_during_an_upgrade() -> None:
+    table = Table()
+    table.grant(1000)
+    await advance(1001)
+    assert housekeeping(table)._next_command() == Tick()
+
+
+@in_virtual_time
+async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
+    table = Table()
+    table.grant(1000)
+    assert housekeeping(table)._next_command() is None
+    await advance(1001)
+    assert housekeeping(table, leads=False)._next_command() is None
+    running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
+    table.failure = NoQuorum("no leader")
+    await advance(500)
+    table.failure = None
+    await advance(150)
+    assert table.commands[:1] == [encode_tick()]
+    assert dict(table.machine.leases.rows()) == {}
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+@in_virtual_time
+async def test_an_idle_follower_frees_compacted_history() -> None:
+    table = Table()
+    for command in (encode_put(b"key", b"old"), encode_put(b"key", b"new"), encode_compact(2)):
+        await table.propose(command, float("inf"))
+    history = table.machine.store.history
+    assert history is not None
+    assert history._gone
+    running = asyncio.create_task(housekeeping(table, leads=False).run(Intervals().housekeeping_s))
+    await advance(150)
+    assert not history._gone
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+@in_virtual_time
+async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> None:
+    table = Table()
+    for _ in range(2_000):
+        table.grant(1000)
+    await advance(6_000)
+    running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
+    await advance(1000 * Intervals().housekeeping_s + 1)
+    assert dict(table.machine.leases.rows()) == {}
+    assert len(table.commands) > 2
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+
+
+@pytest.mark.parametrize(("ttl_ms", "due_ms"), [(4_000, 1_000), (3_600_000, 10_000), (None, None)])
+def test_while_there_are_leases_the_log_is_told_the_time(ttl_ms: int | None, due_ms: int | None) -> None:
+    """An outage of all nodes forgets the time since the last entry."""
+
+    @in_virtual_time
+    async def run() -> None:
+        table = Table()
+        if ttl_ms is None or due_ms is None:
+            await advance(900)
+            assert housekeeping(table)._next_command() is None
+            return
+        table.grant(ttl_ms)
+        await advance(due_ms - 1)
+        assert housekeeping(table)._next_command() is None
+        await advance(1)
+        assert housekeeping(table)._next_command() == Tick()
+
+    run()
+
+
+@pytest.mark.parametrize(("others_disk", "forgotten_after_ms"), [("there", 0), ("away", 30_000)])
+def test_the_past_goes_where_disks_are_full_but_not_for_a_restart(
+    others_disk: str, forgotten_after_ms: int
+) -> None:
+    @in_virtual_time
+    async def run() -> None:
+        table = Table()
+        table.apply(encode_put(b"key", b"value"))
+        looks = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
+        looks.note_disk_space(is_short=True)
+        if forgotten_after_ms:
+            assert looks._next_command() is None
+            await advance(forgotten_after_ms - 1)
+            looks.note_disk_space(is_short=True)
+            assert looks._next_command() is None
+            await advance(1)
+            looks.note_disk_space(is_short=True)
+        assert looks._next_command() == Trim(1)
+        looks.note_disk_space(is_short=False)
+        assert looks._next_command() is None
+        looks.note_disk_space(is_short=True)
+        assert (looks._next_command() is None) == bool(forgotten_after_ms)
+
+    run()

@@ -1,0 +1,186 @@
+"""Which cluster a node belongs to: that of its data directory, a new one, or the one in ``--join``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+import pytest
+from aiohttp import web
+
+from raftkv.config import Address, Config, parse_cluster
+from raftkv.consensus.types import GroupId, HardState, NodeId, Term, Write
+from raftkv.errors import StartError
+from raftkv.launcher import free_ports
+from raftkv.server.bootstrap import joining
+from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.server.bootstrap.joining import read_cluster
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.identity import NodeIdentity
+from raftkv.storage.wal import Wal
+from tests.support.logs import capture_logs
+
+CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002"
+CLUSTER_ID = "0123456789abcdef"
+ANSWER = {
+    "cluster_id": CLUSTER_ID,
+    "members": [{"node": "n1", "peer_address": "a:1"}, {"node": "n4", "peer_address": "d:4"}],
+}
+NOWHERE = "http://127.0.0.1:1"
+DEADLINE_S = 30.0
+
+
+def config(directory: Path, **fields: Any) -> Config:
+    sound: dict[str, Any] = {
+        "node_id": NodeId("n1"),
+        "data_dir": directory,
+        "listen": Address("127.0.0.1", 8001),
+        "peer_listen": Address("127.0.0.1", 9001),
+        "cluster": parse_cluster(CLUSTER),
+    }
+    return Config(**{**sound, **fields})
+
+
+async def enter(config: Config) -> NodeIdentity:
+    return await joining.enter(config, OsFiles(), http_discovery(config))
+
+
+def joiner(directory: Path, *urls: str) -> Config:
+    return config(directory, node_id=NodeId("n4"), cluster={}, join=urls)
+
+
+@asynccontextmanager
+async def member(*answers: Any) -> AsyncIterator[tuple[str, list[str]]]:
+    """Gives ``answers`` one after the other, the last one for ever; its URL, and what it was asked."""
+    asked: list[str] = []
+    left = list(answers)
+
+    async def answer(request: web.BaseRequest) -> web.Response:
+        asked.append(f"{request.method} {request.rel_url}")
+        now = left.pop(0) if len(left) > 1 else left[0]
+        if isinstance(now, int):
+            return web.Response(status=now)
+        return web.Response(text=now) if isinstance(now, str) else web.json_response(now)
+
+    runner = web.ServerRunner(web.Server(answer))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", 0).start()
+    try:
+        yield f"http://127.0.0.1:{runner.addresses[0][1]}", asked
+    finally:
+        await runner.cleanup()
+
+
+async def test_a_lone_initial_member_creates_its_cluster_once(tmp_path: Path) -> None:
+    lone = parse_cluster("n1=127.0.0.1:9001")
+    identity = await enter(config(tmp_path, cluster=lone))
+    assert len(identity.cluster_id) == 16
+    assert (identity.node_id, identity.contacts) == ("n1", {"n1": "127.0.0.1:9001"})
+    for options in (
+        {"cluster": lone},
+        {"cluster": parse_cluster(CLUSTER)},
+        {"cluster": {}, "join": (NOWHERE,)},
+    ):
+        assert await enter(config(tmp_path, **options)) == identity
+    with pytest.raises(StartError, match="this data directory belongs to node 'n1'") as refused:
+        await enter(config(tmp_path, node_id=NodeId("n2")))
+    assert refused.value.exit_code == 78
+
+
+async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_they_wait_for(
+    tmp_path: Path,
+) -> None:
+    ports = free_ports(4)
+    cluster = parse_cluster(f"n1=127.0.0.1:{ports[0]},n2=127.0.0.1:{ports[1]}")
+    files, waiting = OsFiles(), asyncio.Event()
+
+    def initial_member(node: str, number: int) -> asyncio.Task[NodeIdentity]:
+        directory = tmp_path / node
+        directory.mkdir()
+        own = config(
+            directory,
+            node_id=NodeId(node),
+            cluster=cluster,
+            listen=Address("127.0.0.1", ports[2 + number]),
+            peer_listen=cluster[NodeId(node)],
+        )
+        return asyncio.create_task(joining.enter(own, files, http_discovery(own), lambda _: waiting.set()))
+
+    first = initial_member("n1", 0)
+    await waiting.wait()
+    url = f"http://127.0.0.1:{ports[2]}"
+    async with aiohttp.ClientSession() as session:
+        async with session.get(f"{url}/readyz") as answer:
+            assert answer.status == 503
+            assert list((await answer.json())["waiting_for"]) == ["n2"]
+        async with session.get(f"{url}/v1/status") as answer:
+            assert (answer.status, (await answer.json())["cluster_id"]) == (200, "")
+        async with session.get(f"{url}/livez") as answer:
+            assert answer.status == 200
+        async with session.put(f"{url}/v1/kv/a", data=b"x") as answer:
+            problem = await answer.json(content_type=None)
+            assert (answer.status, problem["outcome"]) == (503, "not_applied")
+            assert "waiting for n2" in problem["detail"]
+    async with asyncio.timeout(DEADLINE_S):
+        one, two = await asyncio.gather(first, initial_member("n2", 1))
+    assert one.cluster_id == two.cluster_id != ""
+
+
+async def test_a_joiner_asks_until_it_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(joining, "_PAUSE_S", 0.0)
+    with capture_logs() as lines:
+        async with member(503, 503, "<html>", {**ANSWER, "members": []}, ANSWER) as (url, asked):
+            identity = await enter(joiner(tmp_path, NOWHERE, url))
+    assert (identity.cluster_id, identity.node_id, identity.contacts) == (CLUSTER_ID, "n4", {"n1": "a:1"})
+    assert asked == ["GET /v1/cluster"] * 5
+    reasons = [
+        line["reason"] for line in lines if line["event"] == "Can't reach the cluster to join, retrying"
+    ]
+    assert len(reasons) == 4  # nobody there; 503, once; no JSON; nobody
+    assert reasons[1] == "answered HTTP 503"
+    assert await enter(joiner(tmp_path, NOWHERE)) == identity
+
+
+async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Path) -> None:
+    files = OsFiles()
+    async with member(ANSWER) as (url, _):
+        first = await enter(joiner(tmp_path, url))
+    assert await enter(joiner(tmp_path, NOWHERE)) == first
+    moved = {**ANSWER, "members": [{"node": "n1", "peer_address": "b:2"}]}
+    async with member(moved) as (url, _):
+        again = await enter(joiner(tmp_path, url))
+    assert again == replace(first, contacts={"n1": "b:2"})
+    async with member({**ANSWER, "cluster_id": "f" * 16}) as (url, _):
+        other = await enter(joiner(tmp_path, url))
+        assert (other.cluster_id, other.contacts) == ("f" * 16, {"n1": "a:1"})
+        assert other.directory != first.directory
+        wal, _ = Wal.open(files, tmp_path, other.cluster_id, other.node_id)
+        wal.commit([Write(GroupId(0), HardState(Term(1), None), ())])
+        wal.close()
+    async with member(ANSWER) as (url, asked):
+        assert await enter(joiner(tmp_path, url)) == other
+        assert asked == [], "it has voted, or could have"
+
+
+@pytest.mark.parametrize(
+    "raw",
+    [
+        b"",
+        b"[]",
+        b"{}",
+        b'{"cluster_id": "c1", "members": [{"node": "n1", "peer_address": "a:1"}]}',
+        b'{"cluster_id": "0123456789abcdef", "members": [{"node": "n1"}]}',
+        b'{"cluster_id": "0123456789abcdef", "members": [{"node": "n1", "peer_address": null}]}',
+        b'{"cluster_id": "0123456789abcdef", "members": [{"node": "n1", "peer_address": "a"}]}',
+        b'{"cluster_id": "0123456789abcdef", "members": 5}',
+        b'{"cluster_id": 5, "members": [{"node": "n1", "peer_address": "a:1"}]}',
+    ],
+)
+def test_what_is_no_answer(raw: bytes) -> None:
+    with pytest.raises(ValueError, match=r"."):
+        read_cluster(raw)

@@ -1,0 +1,104 @@
+"""A log whose entries aren't committed is stuck. A busy or idle one isn't."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any, cast
+
+import aiohttp
+import pytest
+
+from raftkv import Node
+from raftkv.consensus.messages import AppendEntries, Envelope
+from raftkv.server.monitors import log_monitor
+from raftkv.server.monitors.log_monitor import LogMonitor
+from raftkv.transport.network import PeerNetwork
+from tests.support.replica.harness import Cluster, Server
+from tests.support.server.lone import until
+from tests.system.server.test_embedding import configs, propose
+from tests.unit.kv.test_hosted import Words
+
+INTERVAL_S = 0.25
+
+
+def monitored_leader() -> tuple[Cluster, Server, LogMonitor]:
+    cluster = Cluster()
+    leader = cluster.elect()
+    return cluster, leader, LogMonitor(cast(Any, SimpleNamespace(replica=leader.replica, network=None)))
+
+
+def stuck_checks(cluster: Cluster, monitor: LogMonitor, checks: int) -> int:
+    """Let so many intervals pass. Returns after how many of them the log was stuck."""
+    stuck = 0
+    for _ in range(checks):
+        cluster.advance(INTERVAL_S * 1000, step_ms=25)
+        monitor.check(INTERVAL_S)
+        stuck += monitor.is_stuck
+    return stuck
+
+
+def test_it_is_stuck_after_five_seconds_and_until_an_entry_is_applied() -> None:
+    cluster, leader, monitor = monitored_leader()
+    cluster.drop = {AppendEntries}
+    assert stuck_checks(cluster, monitor, 30) == 0, "nothing waits"
+    leader.put(b"k")
+    assert stuck_checks(cluster, monitor, 19) == 0
+    assert stuck_checks(cluster, monitor, 30) == 30, "although the write has timed out"
+    cluster.drop = set()
+    cluster.advance(500)
+    assert not monitor.is_stuck
+
+
+def test_slow_progress_is_progress() -> None:
+    """Entries wait at every check, each for four seconds."""
+    cluster, leader, monitor = monitored_leader()
+    for number in range(4):
+        cluster.drop = {AppendEntries}
+        leader.put(b"%d" % number)
+        assert stuck_checks(cluster, monitor, 16) == 0
+        cluster.drop = set()
+        cluster.advance(500)
+
+
+def test_a_follower_believes_only_its_leader_in_this_term() -> None:
+    cluster = Cluster()
+    leader, (follower, other) = cluster.elect(), cluster.followers
+    term, view = follower.replica.node.current_term, SimpleNamespace()
+    network = SimpleNamespace(views=lambda: [view])
+    monitor = LogMonitor(cast(Any, SimpleNamespace(replica=follower.replica, network=network)))
+    for sender, of_term, is_stuck in ((leader, term, True), (leader, term - 1, False), (other, term, False)):
+        view.node, view.status = sender.name, {"log_stuck": True, "term": of_term}
+        assert monitor.is_stuck is is_stuck
+
+
+@pytest.mark.slow
+async def test_no_node_is_ready_while_the_log_is_stuck(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The followers don't even get the entry."""
+    send, lost = PeerNetwork.send, list[type]()
+
+    def send_some(network: PeerNetwork, envelopes: Sequence[Envelope]) -> None:
+        send(network, [each for each in envelopes if type(each.message) not in lost])
+
+    monkeypatch.setattr(PeerNetwork, "send", send_some)
+    monkeypatch.setattr(log_monitor, "_MIN_STUCK_S", 0)
+    members = configs(tmp_path, 3)
+    async with AsyncExitStack() as stack:
+        nodes = [await stack.enter_async_context(Node(config, Words())) for config in members]
+        session = await stack.enter_async_context(aiohttp.ClientSession())
+        await propose(nodes[0], b"one")
+        services = [node._started.database.service for node in nodes]
+        lost.append(AppendEntries)
+        writing = asyncio.create_task(nodes[0].propose(b"two", timeout=600))
+        await until(lambda: all(service.is_log_stuck for service in services))
+        for config in members:
+            async with session.get(f"{config.client_url}/readyz") as response:
+                assert response.status == 503
+        lost.clear()
+        await writing
+        await until(lambda: not any(service.status()["log_stuck"] for service in services))

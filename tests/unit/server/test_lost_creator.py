@@ -1,0 +1,42 @@
+"""A creator that loses its disk while it creates the cluster must not create a second one."""
+
+from __future__ import annotations
+
+from raftkv.server.bootstrap.rules import encode_answer, make_beginning, own_initial_member
+from tests.support.virtual_time import advance, in_virtual_time
+from tests.unit.server.test_bootstrap import machines
+
+
+@in_virtual_time
+async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more() -> None:
+    """Else a creator that loses its disk right then would create a second cluster."""
+    n1, n2, n3 = machines()
+    for each in (n1, n2, n3):
+        each.start()
+    answers: list[bytes | None] = []
+
+    def ask() -> None:
+        assert n2.bootstrap is not None
+        answers.append(n2.bootstrap.answer(encode_answer(own_initial_member(n1.config, n1.identity))))
+
+    n2.begins = ask
+    await advance(100)
+    assert n2.identity.cluster_id
+    assert answers == [None]
+
+
+@in_virtual_time
+async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late() -> None:
+    n1, n2, n3 = machines()
+    n2.start()
+    initial_members = [own_initial_member(each.config, each.identity) for each in (n1, n2, n3)]
+    late = encode_answer(make_beginning(initial_members, "1" * 16, ()))
+    n1.lose_disk()
+    assert n2.bootstrap is not None
+    n2.bootstrap.answer(encode_answer(own_initial_member(n1.config, n1.identity)))
+    n2.bootstrap.answer(late)
+    n1.answer = lambda question: late  # type: ignore[method-assign]
+    await advance(10_000)
+    assert not n2.identity.cluster_id
+    assert n2.bootstrap.waiting_for["n1"] == "it has another data directory now"
+    await n2.stop()

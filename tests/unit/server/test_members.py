@@ -1,0 +1,328 @@
+"""How a node reacts to membership changes: its connections, its own address, and its removal."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+from raftkv.consensus.log import Log
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.progress import Progress
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.types import (
+    NO_MEMBERS,
+    AddLearner,
+    Change,
+    Entry,
+    EntryKind,
+    Index,
+    Learner,
+    Membership,
+    NodeId,
+    RegisterRun,
+    Run,
+    Term,
+    Timing,
+)
+from raftkv.errors import ChangeRefused
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.monitors.eviction import committed_members
+from raftkv.server.monitors.members import MemberTracker
+from raftkv.storage.identity import NodeIdentity
+from raftkv.transport.hello import CloseCode
+from tests.support.logs import capture_logs
+from tests.support.server.lone import lone
+from tests.support.virtual_time import advance, after, in_virtual_time, settle
+
+N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
+DISK, START = "0123456789abcdef", "fedcba9876543210"
+RUN = Run(DISK, 3, START)
+AT = {"n1": "a:1", "n2": "b:2", "n3": "c:3"}
+THREE = Membership.of("n1", "n2", "n3", addresses=AT)
+WITHOUT_ME = Membership.of("n2", "n3", addresses={"n2": "b:2", "n3": "c:3"})
+
+
+def listed(*nodes: NodeId) -> dict[NodeId, str]:
+    return {node: AT[node] for node in nodes}
+
+
+class Process:
+    """n1's ``MemberTracker`` among fakes that remember what they were told."""
+
+    def __init__(
+        self,
+        membership: Membership,
+        *,
+        at: str = "a:1",
+        log: Log | None = None,
+    ) -> None:
+        self.node = SimpleNamespace(
+            node_id=N1,
+            membership=membership,
+            membership_since=Index(0),
+            is_repairing=False,
+            possible_memberships=[membership],
+            leader=N2,
+            commit_index=Index(0),
+            role=None,
+            timing=Timing(),
+            log=log or Log(),
+            may_stand=N1 in membership.electorate,
+        )
+        self.replica: Any = SimpleNamespace(node=self.node, last_applied=Index(0))
+        self.linked: list[tuple[Mapping[NodeId, str], str]] = []
+        self.refusing: str | None = None
+        self.asked: list[Change] = []
+        self.move_error: ChangeRefused | None = None
+        self.ended = 0
+        self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
+        self.statuses: dict[NodeId, dict[str, Any]] = {}
+        core: Any = SimpleNamespace(
+            config=SimpleNamespace(peer_address=at),
+            identity=NodeIdentity(N1, DISK, "0" * 16, listed(N2), {3: START}),
+            replica=self.replica,
+            driver=self,
+            network=self,
+            memory_bytes=0,
+        )
+        self.members = MemberTracker(core, self._on_removed)
+
+    def set_peers(self, peers: Mapping[NodeId, str], own_address: str, runs: Mapping[NodeId, Run]) -> None:
+        self.linked.append((dict(peers), own_address))
+        self.runs = runs
+
+    def views(self) -> list[PeerView]:
+        return [PeerView(node, "a:1", True, None, status, 0.0) for node, status in self.statuses.items()]
+
+    def rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
+        return self.rejecting
+
+    def refuse(self, detail: str | None) -> None:
+        self.refusing = detail
+
+    async def change_members(self, change: Change, *, force: bool, deadline: float) -> Index:
+        assert not force
+        self.asked.append(change)
+        if self.move_error is not None:
+            raise self.move_error
+        return Index(9)
+
+    def _on_removed(self) -> None:
+        self.ended += 1
+
+    def turn(self, membership: Membership, since: int) -> None:
+        """A turn in which ``membership`` came into force."""
+        self.node.membership, self.node.membership_since = membership, Index(since)
+        self.node.may_stand = N1 in membership.electorate
+        self.members.after_turn(SimpleNamespace(membership=membership))  # type: ignore[arg-type]
+
+    async def look_for(self, seconds: float) -> None:
+        for _ in range(round(seconds / 0.25)):
+            self.members.check()
+            await advance(250)
+
+
+@in_virtual_time
+async def test_links_follow_the_membership_in_force() -> None:
+    process = Process(THREE)
+    process.members.start()
+    process.members.after_turn(SimpleNamespace(membership=None))  # type: ignore[arg-type]
+    process.turn(Membership.of("n1", "n2", addresses={"n1": "a:1", "n2": "b:9"}), 5)
+    assert process.linked == [(listed(N2, N3), "a:1"), ({N2: "b:9"}, "a:1")]
+
+
+@in_virtual_time
+async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() -> None:
+    """Else it would reject the new one for ever, which may lead."""
+    runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
+    process = Process(replace(THREE, runs=runs))
+    process.members.start()
+    for index, directories in ((0, {N3: "new"}), (7, {N2: "disk2", N3: 7}), (7, {N2: "disk2", N3: "new"})):
+        assert process.runs == dict(runs)
+        process.statuses[N2] = {"members_index": index, "members": [], "directories": directories}
+        process.members.check()
+    assert process.runs == {N2: runs[0][1], N3: Run("new", 0, "")}
+    process.turn(THREE, 7)
+    process.members.check()
+    assert process.runs == {}
+
+
+@in_virtual_time
+async def test_one_that_counts_no_votes_hears_whoever_leads() -> None:
+    """A new member's log begins with lists from long ago, and all the others may have been replaced since."""
+    runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
+    process = Process(replace(WITHOUT_ME, runs=runs))
+    process.members.start()
+    assert process.runs == {}
+    process.turn(replace(THREE, runs=runs), 7)
+    assert process.runs == dict(runs)
+
+
+def test_learners_are_not_reported_as_replaced() -> None:
+    """One that is behind might vote for whoever was away, who would take it for the voter that had its id."""
+    runs = ((N1, RUN), (N2, Run("disk2", 4, START)))
+    membership = Membership((N1,), learners=(Learner(N2, True),), runs=runs)
+    node: Any = SimpleNamespace(committed_membership=(Index(7), membership))
+    assert committed_members(node)["directories"] == {N1: DISK}
+
+
+@in_virtual_time
+async def test_one_that_joins_looks_where_it_was_told() -> None:
+    process = Process(NO_MEMBERS)
+    with capture_logs() as lines:
+        process.members.start()
+    assert process.linked == [({N2: "b:2"}, "")]
+    assert [line["run"] for line in lines] == ["raftkv member add n1 a:1"]
+    assert not process.members.is_member
+
+
+@in_virtual_time
+async def test_a_removed_node_ends_once_that_is_applied_and_nothing_follows() -> None:
+    process = Process(THREE)
+    process.members.start()
+    process.turn(WITHOUT_ME, 7)
+    await process.look_for(3)  # in force, but not applied: it may be cut again
+    assert (process.refusing, process.ended) == (None, 0)
+    process.replica.last_applied = Index(7)
+    process.members.check()
+    assert process.refusing is not None
+    assert process.ended == 0
+    await process.look_for(0.75)
+    assert process.ended == 0
+    await process.look_for(1)
+    assert process.ended == 1
+    await process.look_for(3)
+    assert process.ended == 1
+
+
+@in_virtual_time
+async def test_one_that_comes_by_its_removal_while_catching_up_goes_on() -> None:
+    process = Process(THREE)
+    process.members.start()
+    process.turn(WITHOUT_ME, 7)
+    for applied in range(7, 27):  # there is more all the time
+        process.replica.last_applied = Index(applied)
+        await process.look_for(0.25)
+    assert process.ended == 0
+    process.turn(THREE, 27)
+    await process.look_for(3)
+    assert (process.refusing, process.ended) == (None, 0)
+
+
+@in_virtual_time
+async def test_one_that_is_to_be_added_does_not_end() -> None:
+    process = Process(NO_MEMBERS)
+    process.members.start()
+    process.turn(WITHOUT_ME, 7)  # of the log that it is sent, before it was added
+    process.replica.last_applied = Index(7)
+    await process.look_for(3)
+    assert (process.refusing, process.ended) == (None, 0)
+
+
+@in_virtual_time
+async def test_one_that_joined_and_was_removed_ends_after_a_restart_too() -> None:
+    log = Log()
+    for index, membership in ((1, THREE), (2, WITHOUT_ME)):
+        log.append(Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(membership)))
+    process = Process(WITHOUT_ME, log=log)
+    process.members.start()
+    await process.look_for(3)
+    assert process.ended == 1
+
+
+@in_virtual_time
+async def test_each_start_is_registered_with_where_it_is() -> None:
+    process = Process(THREE, at="new:1")
+    process.members.start()
+    process.node.leader = None
+    await process.look_for(1)
+    assert process.asked == []  # there is nobody to ask
+    process.node.leader = N2
+    process.move_error = ChangeRefused("another membership change is in progress")
+    with capture_logs() as lines:
+        await process.look_for(4)
+    assert process.asked[0] == RegisterRun(N1, "new:1", RUN)
+    assert 3 <= len(process.asked) <= 4
+    assert len(lines) == 1, "said once"
+    process.move_error = None
+    process.members.check()
+    await settle()
+    process.node.membership = Membership((N1, N2), addresses=((N1, "new:1"), (N2, "b:2")), runs=((N1, RUN),))
+    count = len(process.asked)
+    await process.look_for(3)
+    assert len(process.asked) == count
+    await process.members.stop()
+
+
+@in_virtual_time
+async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> None:
+    process = Process(THREE, at="")
+    process.members.start()
+    process.members.check()
+    await settle()
+    assert process.asked == [RegisterRun(N1, "a:1", RUN)]
+    await process.members.stop()
+
+
+@in_virtual_time
+async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
+    process = Process(THREE)
+    process.node.role = Leader.__new__(Leader)
+    process.node.role.progress = {node: Progress(Index(10), last_contact_ms=0.0) for node in (N2, N3)}
+    view = process.members.view({"last_index": 9}, [PeerView(N2, "b:2", False, None, {"last_index": 8}, 9e3)])
+    assert [each["match_index"] for each in view["members"]] == [9, 8, None]
+
+
+@in_virtual_time
+async def test_what_there_is_to_tell() -> None:
+    membership = Membership((N1, N2), (N1, N3), (Learner(NodeId("n4"), True, N2),), ((N1, "a:1"),))
+    process = Process(membership)
+    process.node.commit_index, process.node.leader = Index(9), N1
+    peers = [
+        PeerView(N2, "b:2", True, None, {"last_index": 9}, 100.0),
+        PeerView(N3, "c:3", True, None, {"last_index": "many"}, 3000.0),
+        PeerView(NodeId("n4"), "d:4", False, None, None, None),
+    ]
+    view = process.members.view({"last_index": 9}, peers)
+    rows = [
+        (each["id"], each["address"], each["role"], each["match_index"], each["lag"], each["healthy"])
+        for each in view["members"]
+    ]
+    assert rows == [
+        ("n1", "a:1", "leader", 9, 0, True),
+        ("n2", "b:2", "voter", 9, 0, True),
+        ("n3", "c:3", "leaving", None, None, False),
+        ("n4", "d:4", "learner", None, None, False),
+    ]
+    assert (view["members"][3]["promote"], view["members"][3]["replaces"]) == (True, "n2")
+    assert (view["joint"], view["committed"], view["leader"]) == (True, True, "n1")
+
+
+async def test_a_snapshot_says_who_the_members_are(tmp_path: Path) -> None:
+    """The entries that said it are gone from the log."""
+    async with lone(tmp_path) as node:
+        await node.driver.change_members(
+            AddLearner(N2, "b:2", promote=False), force=False, deadline=after(5000)
+        )
+        await node.fill(1, 20)
+        taken = await node.snapshots.take()
+        membership = node.replica.node.membership
+        assert membership.learner(N2) == Learner(N2)
+        assert taken.meta.index > node.replica.node.membership_since
+    async with lone(tmp_path) as node:
+        assert node.replica.node.log.boundary.index == taken.meta.index
+        assert node.replica.node.membership == membership
+
+
+@in_virtual_time
+async def test_an_empty_node_under_a_member_s_id_says_how_it_is_let_in() -> None:
+    process = Process(NO_MEMBERS)
+    with capture_logs() as lines:
+        await process.look_for(1)
+        assert lines == []
+        process.rejecting[N2] = (CloseCode.WRONG_DATA, "another data directory is registered for it")
+        await process.look_for(5)
+    assert [line["run"] for line in lines] == ["raftkv member remove n1; raftkv member add n1 a:1"]

@@ -1,0 +1,177 @@
+"""How a node finds its memory, and keeps the store, its history and the log within it."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import resource
+import tracemalloc
+from dataclasses import replace
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv.consensus.types import NodeId
+from raftkv.database.types import Quota
+from raftkv.errors import Overloaded, QuotaExceeded
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.replica.interfaces import PeerView
+from raftkv.server import memory
+from raftkv.server.monitors.housekeeping import Housekeeping
+from raftkv.server.monitors.memory import KEY_BYTES, LEASE_BYTES, MemoryMonitor
+from raftkv.server.os_environment import limits_of
+from raftkv.server.snapshots import snapshots
+from tests.support.api.node import FakeService
+from tests.support.kv.driven import Driven
+from tests.support.kv.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
+from tests.support.server.lone import Lone, Reluctant, config_of, lone, until
+from tests.support.virtual_time import advance, after, in_virtual_time
+
+MIB = 1 << 20
+NO_PEERS: Any = SimpleNamespace(views=list)
+V2 = "30 20 0:26 / /cg rw shared:4 - cgroup2 cgroup2 rw"
+V1 = "40 36 0:36 {} /cg/memory rw - cgroup cgroup rw,memory"
+
+
+@pytest.mark.parametrize(
+    ("groups", "mounts", "files", "found"),
+    [
+        ("0::/", V2, {"memory.max": "500"}, 500),
+        ("0::/", V2, {"memory.max": "max", "memory.high": "max"}, None),
+        ("0::/a/b", V2, {"a/b/memory.max": "900", "a/memory.max": "700", "c/memory.max": "1"}, 700),
+        ("0::/a", V2, {"a/memory.max": "900", "a/memory.high": "800"}, 800),
+        ("4:memory:/a\n1:cpu:/b\n0::/", V1.format("/"), {"memory/a/memory.limit_in_bytes": "600"}, 600),
+        ("4:cpu,memory:/docker/x", V1.format("/docker/x"), {"memory/memory.limit_in_bytes": "400"}, 400),
+    ],
+    ids=["container", "unlimited", "parent", "throttled", "version 1", "container of version 1"],
+)
+def test_limits_of_control_groups(
+    tmp_path: Path, groups: str, mounts: str, files: dict[str, str], found: int | None
+) -> None:
+    texts = {"proc/self/cgroup": groups, "proc/self/mountinfo": f"1 0 8:1 / / rw - ext4 sda rw\n{mounts}"}
+    for name, text in (texts | {f"cg/{name}": text for name, text in files.items()}).items():
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    assert (
+        min((size for size, source in memory.limits(tmp_path) if source == "cgroup"), default=None) == found
+    )
+
+
+def test_limits_of_the_process(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(resource, "getrlimit", lambda _: (1000 * MIB, resource.RLIM_INFINITY))
+    found = {source: size for size, source in memory.limits(tmp_path)}
+    assert found.pop("machine") > 0
+    assert found == {"ulimit -d": 936 * MIB, "ulimit -v": 250 * MIB}
+
+
+def test_a_small_node_buffers_less(tmp_path: Path) -> None:
+    sizes = [limits_of(config_of(tmp_path), mib * MIB).max_buffer_bytes for mib in (100, 576, 9000)]
+    assert sizes == [6 * MIB, 20 * MIB, 256 * MIB]
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 60_000])
+def test_tiny_keys_take_no_more_memory_than_is_counted(ttl_ms: int) -> None:
+    driven = Driven()
+    store, leases = driven.machine.store, driven.machine.leases
+    tracemalloc.start()
+    try:
+        for first in range(0, 3_000, 100):
+            puts = [encode_put(b"%d" % each, b"", ttl_ms=ttl_ms) for each in range(first, first + 100)]
+            driven.do(encode_batch_of(puts))
+        for command in (encode_compact(store.revision), *[encode_tick()] * 5):
+            driven.do(command)
+        driven.log.clear()
+        gc.collect()  # Python keeps freed tuples
+        used_bytes = tracemalloc.get_traced_memory()[0]
+    finally:
+        tracemalloc.stop()
+    assert len(store) == 3_000
+    assert used_bytes < store.size_bytes + KEY_BYTES * len(store) + LEASE_BYTES * len(leases) < 2 * used_bytes
+
+
+def test_a_restored_store_shares_its_rows_with_the_history() -> None:
+    driven, machine = Driven(), KvMachine()
+    driven.do(encode_put(b"k", b"value"))
+    restoring = machine.restorer()
+    for chunk in driven.machine.export():
+        restoring.feed(chunk)
+    restoring.finish()
+    assert machine.store.row(b"k") is next(machine.store.changes_since(0))[3]
+
+
+def monitor_of(node: Lone, memory_bytes: int, *peers: PeerView) -> MemoryMonitor:
+    network: Any = SimpleNamespace(views=lambda: peers)
+    core = replace(node.core, network=network, memory_bytes=memory_bytes)
+    monitor = MemoryMonitor(core, node.snapshots, Housekeeping(core))
+    monitor.check()
+    return monitor
+
+
+@pytest.mark.parametrize(("quota_bytes", "wanted"), [(0, Quota(MIB, "n1", KEY_BYTES)), (77, Quota(77))])
+async def test_the_option_overrides_the_default(tmp_path: Path, quota_bytes: int, wanted: Quota) -> None:
+    async with lone(tmp_path, quota_bytes=quota_bytes) as node:
+        await node.put("k")
+        assert monitor_of(node, 16 * MIB).quota == wanted
+
+
+async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
+    async with lone(tmp_path) as node:
+        await node.fill(1, 10, 300_000)
+        housekeeping, history = Housekeeping(node.core), node.machine.store.history
+        MemoryMonitor(
+            replace(node.core, memory_bytes=96 * MIB, network=NO_PEERS), node.snapshots, housekeeping
+        ).check()
+        running = asyncio.create_task(housekeeping.run(0.01))
+        await until(lambda: history.compacted)
+        running.cancel()
+        assert len(history) == 3  # a MiB
+
+
+async def test_a_full_log_is_reported_until_the_snapshot_is_done(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(snapshots, "_STALLED_S", 600)
+    files = Reluctant()
+    files.goes_on.clear()
+    async with lone(tmp_path, files) as node:
+        monitor = monitor_of(node, 24 * MIB)  # a MiB for the log
+        await node.fill(1, 4, 100_000)
+        assert node.snapshots.is_taking
+        assert monitor.report() == {}
+        await node.fill(5, 11, 100_000)
+        monitor.after_turn()
+        assert (monitor.report(), monitor.quota.is_log_full) == ({"log_full": True}, True)
+        with monkeypatch.context() as patch:
+            patch.setattr(snapshots, "_STALLED_S", 0)
+            assert monitor.report() == {}, "a disk that hangs must not stop the cluster"
+        files.goes_on.set()
+        await until(lambda: not monitor.report())
+
+
+@pytest.mark.parametrize(
+    ("connected", "age_ms", "waits"), [(True, 0, True), (False, 0, False), (True, 9e3, False)]
+)
+async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: float, waits: bool) -> None:
+    async with lone(tmp_path) as node:
+        peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_full": True}, age_ms)
+        assert monitor_of(node, 0, peer).quota.is_log_full == waits
+
+
+def test_writes_wait_while_a_log_is_full() -> None:
+    @in_virtual_time
+    async def run() -> None:
+        database = FakeService(quota_bytes=1000).database
+        database.quota.is_log_full = True
+        with pytest.raises(Overloaded):
+            await database.put(b"k", b"v", deadline=after(1000))
+        await database.delete(b"k", deadline=after(1000))
+        waiting = asyncio.ensure_future(database.put(b"k", b"v", deadline=after(1000)))
+        await advance(300)
+        assert not waiting.done()
+        database.quota.is_log_full = False
+        assert (await waiting).version == 1
+        database.quota.overhead_bytes = 990
+        with pytest.raises(QuotaExceeded):
+            await database.put(b"k", b"v", deadline=after(1000))

@@ -1,0 +1,43 @@
+"""What the log says about leaders."""
+
+from __future__ import annotations
+
+from raftkv.consensus.messages import RequestVote
+from raftkv.consensus.types import Index, Term
+from tests.support.logs import capture_logs
+from tests.support.server.rig import Rig, append
+from tests.support.virtual_time import advance, in_virtual_time
+
+
+@in_virtual_time
+async def test_each_long_time_without_a_leader_is_one_warning() -> None:
+    rig = Rig("n1", "n2", "n3")
+    for _ in range(2):
+        await rig.hear("n2", append(1, 1))
+        await rig.complete(len(rig.under_way))
+        with capture_logs() as lines:
+            await advance(2_000)
+            assert "Leader lost" in [line["event"] for line in lines]
+            assert [line for line in lines if line["log_level"] == "warning"] == []
+            await advance(20_000)
+        (warning,) = [line for line in lines if line["log_level"] == "warning"]
+        assert warning["event"].startswith("No quorum")
+
+
+@in_virtual_time
+async def test_a_transfer_is_not_logged_as_a_loss() -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.hear("n2", append(1, 1))
+    with capture_logs() as lines:
+        await rig.hear("n3", RequestVote(Index(1), Term(1), transfer=True), term=2)
+    assert [(line["event"], line["previous_leader"]) for line in lines] == [("An election has begun", "n2")]
+
+
+@in_virtual_time
+async def test_its_own_pause_is_no_time_without_a_leader() -> None:
+    observer = Rig("n1", "n2", "n3").driver._observer
+    observer.woke(0.0, late_ms=0.0)
+    with capture_logs() as lines:
+        observer.woke(60.0, late_ms=59_900.0)
+        observer.woke(60.1, late_ms=0.0)
+    assert [line["event"].partition(":")[0] for line in lines] == ["The event loop was blocked"]

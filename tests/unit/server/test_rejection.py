@@ -1,0 +1,145 @@
+"""When a node must stop because the majority rejects it, or because of its own data. In virtual time."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from raftkv.consensus.clock import LeaderClock
+from raftkv.consensus.log import Log
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.progress import Progress
+from raftkv.consensus.roles import Follower, Leader
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, Membership, NodeId, Run, Term
+from raftkv.errors import StartError
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.monitors.eviction import RejectionMonitor
+from raftkv.transport.hello import CloseCode
+from tests.support.virtual_time import advance, in_virtual_time
+
+N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
+WRONG_DATA = (CloseCode.WRONG_DATA, "older copy")
+
+
+class Process:
+    def __init__(self, *voters: str, node: ConsensusNode | None = None) -> None:
+        runs = tuple((NodeId(voter), Run(f"disk of {voter}", 1, "x")) for voter in sorted(voters))
+        membership = Membership(Membership.of(*voters).voters, runs=runs)
+        self.node: Any = node or SimpleNamespace(
+            node_id=N1, membership=membership, added_at=5, leader=None, role=Follower(None, 0.0)
+        )
+        self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
+        self.statuses: dict[NodeId, dict[str, Any]] = {}
+        self.failures: list[StartError] = []
+        self.removed = 0
+        core: Any = SimpleNamespace(replica=SimpleNamespace(node=self.node), network=self)
+        self.standing = RejectionMonitor(core, self.failures.append, self._on_removed)
+
+    def _on_removed(self) -> None:
+        self.removed += 1
+
+    def rejections(self) -> dict[NodeId, tuple[CloseCode, str]]:
+        return self.rejecting
+
+    def views(self) -> list[PeerView]:
+        return [PeerView(node, "a:1", True, None, status, 0.0) for node, status in self.statuses.items()]
+
+    async def look_for(self, seconds: float) -> None:
+        for _ in range(round(seconds / 0.25)):
+            self.standing.check()
+            await advance(250)
+
+
+@in_virtual_time
+async def test_one_of_three_can_t_end_a_node_and_two_can() -> None:
+    process = Process("n1", "n2", "n3")
+    process.rejecting[N2] = WRONG_DATA
+    await process.look_for(60)
+    assert (process.failures, process.standing.rejected_by) == ([], {"n2": "older copy"})
+    process.rejecting[N3] = WRONG_DATA
+    await process.look_for(1)
+    (failure,) = process.failures
+    assert failure.exit_code == 65
+    assert "raftkv member replace n1" in str(failure)
+
+
+@in_virtual_time
+async def test_nodes_of_another_cluster_and_no_members_can_t_end_a_node() -> None:
+    process = Process("n1", "n2", "n3")
+    process.rejecting = {
+        N2: (CloseCode.WRONG_CLUSTER, "of cluster c2"),
+        N3: WRONG_DATA,
+        NodeId("n9"): WRONG_DATA,
+    }
+    await process.look_for(5)
+    assert process.failures == []
+
+
+@in_virtual_time
+async def test_a_later_committed_list_without_it_is_evidence() -> None:
+    process = Process("n1", "n2", "n3")
+    process.statuses[N2] = {"members_index": 5, "members": ["n2", "n3"]}  # not later
+    await process.look_for(10)
+    process.statuses[N2] = {"members_index": 9, "members": ["n1", "n2"]}
+    await process.look_for(10)
+    process.statuses[N2] = {"members_index": 9, "members": ["n2", "n3"]}
+    process.statuses[N3] = {"members_index": 12, "members": ["n1", "n2", "n3"]}
+    await process.look_for(10)  # it was added again, and n2 is behind
+    del process.statuses[N3]
+    await process.look_for(2)
+    process.node.leader = N2  # it was added again, and is led
+    await process.look_for(10)
+    assert process.removed == 0
+    process.node.leader = None
+    await process.look_for(10)
+    assert (process.removed, process.failures) == (1, [])
+
+
+WITH, WITHOUT = Membership.of("n1", "n2", "n3"), Membership.of("n2", "n3")
+NAMESAKE = Membership(WITH.voters, runs=((N1, Run("lost", 1, "x")),))
+
+
+@pytest.mark.parametrize(
+    ("memberships", "removed"),
+    [
+        pytest.param([WITH, WITHOUT], 1, id="its removal, not known to be committed"),
+        pytest.param([WITH, WITH, WITH], 1, id="its own changes as a leader that was cut off"),
+        pytest.param([WITH, WITHOUT, WITH], 0, id="its return, which the peer doesn't know yet"),
+        pytest.param([NAMESAKE], 0, id="an earlier node with its id"),
+        pytest.param([WITHOUT], 0, id="nothing about it"),
+    ],
+)
+@in_virtual_time
+async def test_a_removal_is_noticed_whatever_the_log_ends_with(
+    memberships: list[Membership], removed: int
+) -> None:
+    entries = [
+        Entry(Index(index), Term(1), EntryKind.CONFIG, 0, encode_membership(membership))
+        for index, membership in enumerate(memberships, start=1)
+    ]
+    state = HardState(Term(1), None)
+    node = ConsensusNode(
+        N1, WITHOUT, uniform=min, now_ms=0, hard_state=state, log=Log(entries), directory="own"
+    )
+    process = Process("n1", node=node)
+    process.statuses[N2] = {"members_index": 2, "members": ["n2", "n3"]}
+    await process.look_for(10)
+    assert process.removed == removed
+
+
+@in_virtual_time
+async def test_what_followers_acknowledged_is_remembered_by_their_directories() -> None:
+    process = Process("n1", "n2", "n3")
+    progress = {N2: Progress(Index(1), last_contact_ms=0.0), N3: Progress(Index(1), last_contact_ms=0.0)}
+    progress[N2].match_index, progress[N3].match_index = Index(30), Index(10)
+    process.node.role = Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))
+    process.node.commit_index = Index(20)
+    process.standing.check()
+    process.node.role = Follower(None, 0.0)  # it leads no more, and knows it still
+    assert (process.standing.acknowledged(N2), process.standing.acknowledged(N3)) == (20, 10)
+    runs = ((N2, Run("new disk", 1, "x")),)
+    process.node.membership = Membership(process.node.membership.voters, runs=runs)
+    assert process.standing.acknowledged(N2) == 0

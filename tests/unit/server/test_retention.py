@@ -1,0 +1,112 @@
+"""The leader keeps the log in memory that slow members still need, as long as they make progress."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from raftkv.consensus.clock import LeaderClock
+from raftkv.consensus.progress import Progress
+from raftkv.consensus.roles import Follower, Leader
+from raftkv.consensus.types import Index, NodeId
+from raftkv.server.snapshots.retention import STALL_S, Retention
+from tests.support.logs import capture_logs
+from tests.support.server.lone import Lone, lone, until
+
+N2, N3 = NodeId("n2"), NodeId("n3")
+
+
+def behind(node: Lone, **members: int) -> None:
+    """Members that make progress, and have the log up to so far."""
+    progress = {
+        NodeId(name): Progress(Index(index + 1), 0.0, answered=True, match_index=Index(index))
+        for name, index in members.items()
+    }
+    role, needed_after = leader(**progress), node.snapshots.retention.needed_after
+    node.snapshots.retention.needed_after = lambda _, begin: needed_after(role, begin)  # type: ignore[method-assign]
+
+
+async def begin_after_snapshot(node: Lone, entries: int = 50) -> int:
+    """Where the log in memory begins after some more entries and a snapshot."""
+    await node.fill(1, entries)
+    await node.snapshots.take()
+    return node.replica.node.log.boundary.index
+
+
+async def test_what_follows_a_snapshot_stays_until_its_receiver_has_caught_up(tmp_path: Path) -> None:
+    """However many are taken meanwhile: else a member on a slow link would get one after the other."""
+    async with lone(tmp_path) as node:
+        sent = await begin_after_snapshot(node)
+        with node.snapshots.retention.sending(N2, Index(sent)):
+            for _ in range(3):
+                assert await begin_after_snapshot(node) == sent
+        assert await begin_after_snapshot(node) == sent, "it has yet to install what arrived"
+        behind(node, n2=sent + 20)
+        assert await begin_after_snapshot(node) == sent + 20, "it has yet to get the rest"
+
+
+async def test_the_disk_keeps_nothing_for_members_that_are_behind(tmp_path: Path) -> None:
+    async with lone(tmp_path) as node:
+        behind(node, n2=10)
+        segments = 0
+        for _ in range(4):
+            segments = max(segments, len(node.names("wal-*")))
+            assert await begin_after_snapshot(node, 100) == 10
+        await until(lambda: len(node.names("wal-*")) <= segments)
+
+
+async def test_beyond_the_limit_only_the_slowest_gets_a_snapshot(tmp_path: Path) -> None:
+    async with lone(tmp_path, max_kept_log_bytes=100_000) as node:
+        behind(node, n2=10, n3=250)
+        assert await begin_after_snapshot(node, 50) == 10
+        with capture_logs() as lines:
+            assert await begin_after_snapshot(node, 400) == 250
+        (line,) = [line for line in lines if "is too far behind" in line["event"]]
+        assert (line["peer"], line["max_kept_log_bytes"]) == (N2, 100_000)
+
+
+async def test_a_large_store_keeps_more_than_the_log_between_two_snapshots(tmp_path: Path) -> None:
+    """Else the next snapshot would waste a transfer that is under way, however little was written."""
+    async with lone(tmp_path, max_kept_log_bytes=10_000) as node:
+        await node.fill(1, 100, value_bytes=10_000)
+        sent = await begin_after_snapshot(node, 0)
+        with node.snapshots.retention.sending(N2, Index(sent)):
+            await node.fill(1, 30, value_bytes=10_000)
+            assert await begin_after_snapshot(node, 0) == sent
+
+
+def leader(**members: Progress) -> Leader:
+    progress = {NodeId(name): each for name, each in members.items()}
+    return Leader(progress, Index(1), 0.0, 0.0, LeaderClock(0.0, 0.0))
+
+
+def test_only_members_that_make_progress_count() -> None:
+    now_s = 0.0
+    retention = Retention(lambda: now_s)
+    moves, stands = (Progress(Index(6), 0.0, answered=True, match_index=Index(5)) for _ in range(2))
+    role = leader(n2=moves, n3=stands, n4=Progress(Index(6), 0.0, match_index=Index(5)))
+    assert retention.needed_after(role, Index(0)) == {N2: 5, N3: 5}, "n4 is disconnected"
+    now_s = STALL_S
+    moves.acknowledged(Index(7))
+    assert retention.needed_after(role, Index(0)) == {N2: 7}
+    assert retention.needed_after(role, Index(8)) == {}, "only a snapshot can help"
+    assert retention.needed_after(Follower(None, 0.0), Index(0)) == {}
+
+
+def test_a_snapshot_that_arrived_counts_until_it_must_be_installed() -> None:
+    now_s = 0.0
+    retention = Retention(lambda: now_s)
+    role = leader()
+    with retention.sending(N2, Index(9)):
+        now_s = 10 * STALL_S
+        assert retention.needed_after(role, Index(0)) == {N2: 9}
+    now_s += STALL_S / 2
+    assert retention.needed_after(role, Index(0)) == {N2: 9}
+    installed = Progress(Index(10), 0.0, match_index=Index(9))
+    assert retention.needed_after(leader(n2=installed), Index(0)) == {}, "n2 is disconnected since"
+    now_s += STALL_S
+    assert retention.needed_after(role, Index(0)) == {}
+    with pytest.raises(ConnectionError), retention.sending(N2, Index(9)):
+        raise ConnectionError
+    assert retention.needed_after(role, Index(0)) == {}

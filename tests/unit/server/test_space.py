@@ -1,0 +1,135 @@
+"""How a node reacts to a disk that is nearly full, and when a cluster rejects writes for this reason."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.consensus.types import NodeId
+from raftkv.errors import SnapshotFailed
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
+from raftkv.storage.files import Space
+from tests.support.kv.encoded import encode_compact, encode_delete
+from tests.support.server.lone import Lone, Reluctant, lone
+from tests.support.virtual_time import after
+
+FREE_BYTES = {"full": 0, "small": 10, "fine": 100}
+VOTERS = [NodeId(name) for name in ("n1", "n2", "n3")]
+
+
+def view(name: str, state: str) -> PeerView:
+    status: dict[str, Any] | None = {"disk_free_bytes": FREE_BYTES[state]} if state in FREE_BYTES else {}
+    if state == "unknown":
+        status = None
+    return PeerView(NodeId(name), "", state not in ("away", "unknown"), None, status, None)
+
+
+@pytest.mark.parametrize(
+    ("n1", "n2", "n3", "free"),
+    [
+        ("fine", "fine", "fine", 100),
+        ("full", "fine", "fine", 100),
+        ("fine", "fine", "full", 100),
+        ("full", "full", "fine", 0),
+        ("fine", "full", "full", 0),
+        ("full", "full", "full", 0),
+        ("full", "away", "fine", 0),  # two are needed, and one of those who are there is full
+        ("fine", "small", "small", 10),
+        ("small", "away", "fine", 10),
+        ("small", "fine", "fine", 10),  # its own disk will be full first, and then it doesn't count
+        ("fine", "away", "fine", 100),
+        ("fine", "away", "away", 100),  # that is no matter of disks
+        ("fine", "unknown", "unknown", 100),  # it has just started
+    ],
+)
+def test_clients_have_the_space_that_a_majority_has(n1: str, n2: str, n3: str, free: int) -> None:
+    views = [view("n2", n2), view("n3", n3)]
+    assert majority_free_bytes(VOTERS, NodeId("n1"), OwnSpace(FREE_BYTES[n1]), views) == free
+
+
+class Volume(Reluctant):
+    """Says that so much is free."""
+
+    free_bytes = 1 << 30
+
+    def space(self, path: Path) -> Space:
+        return Space(self.free_bytes, 1 << 20)
+
+    def allocate(self, path: Path, size_bytes: int) -> None:
+        """No reserve."""
+
+
+def watched(node: Lone, looks: list[bool]) -> DiskSpace:
+    core = replace(node.core, config=replace(node.core.config, min_free_disk=500_000))
+    return DiskSpace(core, node.snapshots, node.worker, lambda own: looks.append(own.is_short))
+
+
+async def look(space: DiskSpace) -> None:
+    await space.measure()
+    with suppress(SnapshotFailed):
+        await space.make_room()
+
+
+@pytest.mark.slow
+async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path: Path) -> None:
+    files, looks = Volume(), list[bool]()
+    async with lone(tmp_path, files, snapshot_margin_bytes=100_000) as node:
+        space = watched(node, looks)
+        for first in (1, 201):
+            await node.fill(first, first + 199, value_bytes=1_000)
+            await node.snapshots.take()
+        await look(space)
+        assert (looks, len(node.names())) == ([False], 2)
+        segments = len(node.names("*.log"))
+
+        files.free_bytes = 400_000
+        await look(space)
+        assert (looks[-1], len(node.names())) == (True, 1)
+        await node.worker.do(lambda: None)
+        await node.put("another")  # NB: segments go in their turn on the disk's thread
+        assert len(node.names("*.log")) < segments / 4
+
+        begun = len(files.begun)
+        await look(space)
+        assert len(files.begun) == begun, "nothing would be freed by another snapshot"
+        for number in range(1, 401):
+            await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
+        await look(space)
+        assert len(files.begun) == begun + 1
+        assert node.snapshots.newest.size_bytes < 10_000
+
+        files.free_bytes = 550_000  # more than is needed, but hardly
+        await look(space)
+        assert looks[-1]
+        files.free_bytes = 1_000_000
+        await look(space)
+        assert not looks[-1]
+
+
+@pytest.mark.slow
+async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_smaller(tmp_path: Path) -> None:
+    files = Volume()
+    async with lone(tmp_path, files) as node:
+        space = watched(node, [])
+        await node.fill(1, 400, value_bytes=1_000)
+        for number in range(1, 201):
+            await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
+        files.free_bytes, files.is_full = 0, True
+        await look(space)
+        assert len(files.begun) == 1
+        await look(space)
+        assert len(files.begun) == 1
+        for number in range(201, 301):
+            await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
+        files.is_full = False
+        await look(space)
+        assert len(files.begun) == 2
+        assert len(node.names()) == 1

@@ -1,0 +1,39 @@
+"""Simulated stores with several groups, between which shards move."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from click.testing import CliRunner
+
+from raftkv.cli import main
+from raftkv.sim import play
+from tests.support.scale import scaled
+
+
+@pytest.mark.deep
+def test_no_seed_fails() -> None:
+    """``raftkv simulate --seeds 1000 --groups 3`` plays more."""
+    outcomes, probes = Counter[str](), Counter[str]()
+    wanted = ("shards moved", "mover killed", "group replaced", "copy used", "group at new addresses")
+    for played, seed in enumerate(range(100)):
+        if played >= scaled(8) and all(probes[name] for name in wanted) and outcomes["moved"]:
+            break
+        report = play(seed, groups=3)
+        assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
+        outcomes.update(report.outcomes)
+        probes.update(report.probes)
+    assert outcomes["ok"]
+    assert played < 99, f"a store whose shards stay is safe, too: {probes}"
+
+
+@pytest.mark.slow
+def test_a_seed_gives_the_same_trace() -> None:
+    assert play(5, groups=2).digest == play(5, groups=2).digest
+
+
+def test_the_command_has_an_option_for_it() -> None:
+    done = CliRunner().invoke(main, ["simulate", "--seeds", "1", "--groups", "2", "--jobs", "1"])
+    assert done.exit_code == 0, done.output
+    assert done.stdout.startswith("1 seeds, 0 failed; ")

@@ -1,0 +1,166 @@
+"""The simulator's second machine: it says what the real one says, and sees where that differs."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.consensus.types import InvariantBroken
+from raftkv.kv.commands import cost
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.commands.operations import Compare, Relation, Target
+from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.sim.checks.reference import Reference
+from tests.support.kv.encoded import (
+    encode_as_user,
+    encode_batch_of,
+    encode_claim,
+    encode_compact,
+    encode_delete,
+    encode_delete_range,
+    encode_get,
+    encode_grant,
+    encode_increment,
+    encode_keep_alive,
+    encode_level,
+    encode_once,
+    encode_put,
+    encode_range,
+    encode_revoke,
+    encode_tick,
+    encode_txn,
+)
+
+CLIENT = "0123456789abcdef" * 2
+COUNT = encode_once("token", b"print", encode_increment(b"n", 2))
+HOLDS = [
+    Compare(b"n", Target.VALUE, Relation.EQUAL, b"2"),
+    Compare(b"", Target.VERSION, Relation.GREATER, 0, b""),
+]
+RANGE = encode_range(b"a", b"n", 2, reverse=True)
+MORTAL = encode_put(b"e", b"5", ttl_ms=500)
+INVALID = encode_put(b"g", b"7", lease=77)
+STEPS = (  # (cluster time, command): each changes something
+    (0, encode_put(b"a", b"0")),
+    (5, encode_level(FEATURE_LEVEL)),
+    (10, encode_put(b"a", b"1", ttl_ms=200)),
+    (20, encode_grant(300, 9)),
+    (30, encode_put(b"b", b"2", lease=9)),
+    (40, COUNT),
+    (50, COUNT),
+    (60, encode_once("token", b"other", encode_increment(b"n", 2))),
+    (70, encode_txn(HOLDS, [encode_put(b"c", b"3"), encode_increment(b"n", 1), RANGE], [encode_get(b"a")])),
+    (80, encode_txn([], [MORTAL, encode_increment(b"c", 1), INVALID], [])),
+    (90, encode_txn([], [MORTAL, encode_put(b"e", b"x"), encode_delete(b"a"), encode_put(b"a", b"y")], [])),
+    (100, encode_batch_of([encode_put(b"f", b"6"), INVALID, encode_delete(b"c")])),
+    (103, encode_claim(b"a", b"g", 9)),
+    (105, encode_txn([], [encode_claim(b"a", None, 9), encode_claim(b"a", b"f/", 9), encode_get(b"b")], [])),
+    (106, encode_claim(b"q", b"r", 9, b"1")),
+    (107, encode_claim(b"q", b"r", 9, b"2")),
+    (108, encode_txn([], [encode_put(b"q1", b"job"), encode_claim(b"q", b"r")], [])),
+    (109, encode_txn([], [encode_delete(b"q1/claim"), encode_claim(b"q", b"r")], [])),
+    (109, encode_claim(b"q", b"r", 9, b"2")),
+    (110, encode_keep_alive(9)),
+    (120, encode_compact(4)),
+    (210, encode_tick()),  # the first lease ends
+    (220, encode_put(b"h", b"8", ttl_ms=500)),
+    (230, encode_put(b"h", b"9")),  # and with its key, that of its own
+    (240, encode_revoke(9)),
+    (250, encode_once(client_token(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
+    (260, encode_once(client_token(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
+    (270, encode_once(client_token(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
+    (280, encode_delete_range(b"", None, 2)),
+    (290, encode_delete_range(b"", None)),
+    (300, encode_as_user("ada", encode_once("hers", b"print", encode_grant(500)))),
+    (310, encode_as_user("bob", encode_once("hers", b"other", encode_put(b"i", b"z", ttl_ms=500)))),
+    (320, encode_once("hers", b"print", encode_grant(500))),  # credentials have become optional
+    (330, encode_as_user("ada", COUNT)),  # and required
+    (340, encode_as_user("ada", encode_once(client_token("0" * 32, 1, 1), b"print", encode_grant(500)))),
+)  # fmt: skip
+
+
+def played(steps: int) -> tuple[Reference, KvMachine]:
+    """A reference that knows all of ``STEPS``, and a machine that has done the first of them."""
+    reference, whole, machine = Reference(), KvMachine(), KvMachine()
+    for position, (time_ms, command) in enumerate(STEPS):
+        data = whole.encode_batch(BatchId("n1", 1, position + 1, position + 1), [command])
+        reference.applied(position, time_ms, data, whole.apply(time_ms, data))
+        if position < steps:
+            machine.apply(time_ms, data)
+    return reference, machine
+
+
+@pytest.mark.parametrize("steps", range(len(STEPS) + 1))
+def test_it_says_what_the_machine_says(steps: int) -> None:
+    reference, machine = played(steps)
+    reference.check_machine("n1", steps, machine)
+    reference.check_snapshot("n1", steps, machine.export())
+    if steps < len(STEPS):
+        with pytest.raises(InvariantBroken, match="another state"):
+            reference.check_snapshot("n1", steps + 1, machine.export())
+
+
+@pytest.mark.parametrize(
+    ("steps", "instead", "what"),
+    [
+        (2, encode_put(b"a", b"1", ttl_ms=201), "leases"),
+        (5, encode_once("token", b"other", encode_increment(b"n", 2)), "tokens"),
+        (13, encode_compact(3), "numbers"),
+        (13, encode_compact(5), "numbers"),
+    ],
+)
+def test_what_differs_is_seen(steps: int, instead: bytes, what: str) -> None:
+    reference, machine = played(steps)
+    name = BatchId("n1", 1, steps + 1, steps + 1)
+    machine.apply(STEPS[steps][0], machine.encode_batch(name, [instead]))
+    with pytest.raises(InvariantBroken, match=f"its {what} are"):
+        reference.check_snapshot("n1", steps + 1, machine.export())
+
+
+COSTLY = [
+    encode_txn([], [encode_put(b"r%d" % number, b"x%d" % number, lease=7) for number in range(9)], []),
+    encode_txn([Compare(b"r", Target.VERSION, Relation.GREATER, 0, b"s")] * 2, [encode_put(b"r0", b"y")], []),
+    encode_txn([Compare(b"r", Target.VERSION, Relation.GREATER, 1, b"s")], [], [encode_get(b"r0")]),
+    encode_txn([], [encode_put(b"large", bytes(3000)), encode_increment(b"n", 1), RANGE], []),
+    encode_txn([Compare(b"large", Target.VALUE, Relation.NOT_EQUAL, b"", b"")], [MORTAL], []),
+    encode_txn(
+        [], [encode_put(b"q", b"z"), encode_range(b"r", None, 5), encode_delete_range(b"r2", b"r5")], []
+    ),
+    encode_batch_of([encode_get(b"large"), encode_get(b"q"), encode_delete(b"q"), encode_increment(b"n", 1)]),
+    encode_once("one", b"", encode_delete_range(b"r6", None, 2)),
+    encode_revoke(7),
+    encode_tick(),
+]
+
+
+@pytest.mark.parametrize("work_limit", range(0, 2 * cost.RANGE + 150, 7))
+@pytest.mark.parametrize("together", [1, 3, len(COSTLY)])
+def test_it_knows_what_commands_cost(work_limit: int, together: int) -> None:
+    """... to the step, by themselves and with others in their entry."""
+    reference, machine = Reference(), KvMachine()
+    beginning = [encode_level(FEATURE_LEVEL), encode_grant(1000, 7)]
+    entries = [[each] for each in beginning]
+    entries += [COSTLY[at : at + together] for at in range(0, len(COSTLY), together)]
+    for position, commands in enumerate(entries):
+        machine.work_limit = 1000 if position < len(beginning) else work_limit
+        data = machine.encode_batch(BatchId("n1", 1, position + 1, position + 1), commands)
+        reference.applied(position, 10, data, machine.apply(10, data))
+        reference.check_machine("n1", position + 1, machine)
+
+
+def test_a_change_that_differs_is_seen_at_once() -> None:
+    reference, machine = played(4)
+    machine.apply(30, machine.encode_batch(BatchId("n1", 1, 5, 5), [encode_put(b"b", b"x", lease=9)]))
+    with pytest.raises(InvariantBroken, match="checksum"):
+        reference.check_machine("n1", 5, machine)
+
+
+def test_time_that_goes_back_is_seen() -> None:
+    reference, machine = Reference(), KvMachine()
+    first, second = (
+        machine.encode_batch(BatchId("n1", 1, seq, seq), [encode_delete(b"k")]) for seq in (1, 2)
+    )
+    reference.applied(0, 10, first, machine.apply(10, first))
+    with pytest.raises(InvariantBroken, match="goes back"):
+        reference.applied(1, 9, second, machine.apply(9, second))

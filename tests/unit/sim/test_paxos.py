@@ -1,0 +1,25 @@
+"""Seeds in which nodes stand for election with Paxos: they pass, and voters send candidates their logs."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+
+from raftkv.sim import play
+from tests.support.scale import SCALE, scaled
+
+PROBES = ("log promised", "fault divergent_logs")
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("consensus", ["paxos", "mixed"])
+def test_no_seed_fails(consensus: str) -> None:
+    hits = Counter[str]()
+    for seed in range(scaled(30)):
+        report = play(seed, consensus=consensus)
+        assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
+        hits.update(report.probes)
+        if seed >= 7 and all(hits[probe] for probe in PROBES):
+            return
+    assert SCALE < 1, f"{hits=}"

@@ -1,0 +1,116 @@
+"""Backup files, whole and broken."""
+
+from __future__ import annotations
+
+import gzip
+from collections.abc import Iterable
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
+from raftkv.errors import StartError
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import SnapshotChecker
+from raftkv.sim.world.files import SimFiles
+from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup
+from raftkv.storage.segment import FileOwner
+from raftkv.storage.snapshot import SnapshotEncoder
+from tests.support.storage.samples import CLUSTER, NODE
+
+OLD, NEW = FileOwner(CLUSTER, NodeId("n2")), FileOwner("fedcba9876543210", NODE)
+META = SnapshotMeta(Index(4711), Term(9), 12_345)
+FILE = Path("/backups/tuesday")
+
+
+def machine(keys: int = 2_500) -> KvMachine:
+    machine = KvMachine()
+    for number in range(keys):
+        machine.store.put(b"k%05d" % number, bytes(40), None)
+    return machine
+
+
+def backup_of(chunks: Iterable[bytes], meta: SnapshotMeta = META) -> bytes:
+    encoder = SnapshotEncoder(OLD, meta)
+    parts = [encoder.begin(b"")]
+    parts += [encoder.chunk(chunk) for chunk in chunks if chunk]
+    return b"".join([*parts, encoder.end()])
+
+
+def files_with(content: bytes, seed: int = 1) -> SimFiles:
+    files = SimFiles(Random(seed))
+    files.put(FILE, content)
+    return files
+
+
+def checked(files: SimFiles) -> tuple[BackupSummary, SnapshotChecker]:
+    survey = SnapshotChecker()
+    summary = check_backup(FILE, files.open(FILE), survey.feed)
+    survey.finish()
+    return summary, survey
+
+
+def test_a_backup_says_what_it_is() -> None:
+    content = backup_of(machine().export())
+    summary, survey = checked(files_with(content))
+    assert (summary.source, summary.meta, summary.size_bytes) == (OLD, META, len(content))
+    assert (survey.keys, survey.revision) == (2_500, 2_500)
+    other, _ = checked(files_with(backup_of(machine(2_499).export())))
+    assert other.digest != summary.digest
+
+
+@pytest.mark.slow
+def test_a_backup_cut_anywhere_is_refused_with_the_place() -> None:
+    content = backup_of(machine(30).export())
+    for cut in range(len(content)):
+        with pytest.raises(BadBackup, match=rf"^{FILE}: damaged at byte \d+: the file ends ") as refused:
+            checked(files_with(content[:cut]))
+        assert refused.value.exit_code == 65
+        assert refused.value.offset <= cut
+
+
+@pytest.mark.slow
+def test_a_backup_with_any_byte_changed_is_refused() -> None:
+    content = backup_of(machine(30).export())
+    for at in range(len(content)):
+        changed = content[:at] + bytes([content[at] ^ 4]) + content[at + 1 :]
+        with pytest.raises(BadBackup, match="damaged at byte"):
+            checked(files_with(changed))
+
+
+@pytest.mark.parametrize(
+    ("content", "hint"),
+    [
+        (gzip.compress(b"raftkvSN"), "decompress it first"),
+        (bytes(16) + bytes.fromhex("edda0ced") + bytes(4096), "raftkv import etcd-snapshot"),
+        (b"# Notes", "is not a raftkv backup"),
+    ],
+    ids=["gzip", "etcd", "text"],
+)
+def test_another_kind_of_file_is_not_called_damaged(content: bytes, hint: str) -> None:
+    with pytest.raises(StartError, match=f"{hint}$"):
+        checked(files_with(content))
+
+
+def test_chunks_that_are_no_machines_are_refused_where_they_begin() -> None:
+    head, first, *_ = chunks = [chunk for chunk in machine().export() if chunk]
+    content = backup_of([*chunks, b"more"])
+    with pytest.raises(BadBackup, match="can't be decoded") as refused:
+        checked(files_with(content))
+    assert refused.value.offset == content.index(b"more") - 12
+    with pytest.raises(BadBackup, match=r"byte 524: a chunk can't be decoded"):
+        checked(files_with(backup_of([b"", *[b"\xc1"]])))
+    with pytest.raises(ValueError, match="of 2500 changes were found"):
+        checked(files_with(backup_of([head, first])))
+    with pytest.raises(BadBackup, match="it contains no data"):
+        checked(files_with(backup_of(chunks, SnapshotMeta(Index(0), Term(0), 0))))
+
+
+def test_a_backup_that_changed_since_it_was_checked_is_refused() -> None:
+    files = files_with(backup_of(machine().export()))
+    summary, _ = checked(files)
+    assert b"".join(backup_chunks(FILE, files.open(FILE), summary.digest)) == b"".join(machine().export())
+    files.put(FILE, backup_of(machine(2_499).export()))
+    with pytest.raises(BadBackup, match="the file was changed"):
+        list(backup_chunks(FILE, files.open(FILE), summary.digest))

@@ -1,0 +1,200 @@
+"""The directory of a node that belongs to no cluster yet, and how a new cluster's log begins there."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.types import EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term
+from raftkv.errors import StartError
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.storage.bootstrap import (
+    STARTING_DATA_NAME,
+    NewCluster,
+    begin_log,
+    check_empty,
+    open_identity,
+    write_starting_data,
+)
+from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
+from raftkv.storage.snapshot import snapshot_name
+from raftkv.storage.start import OpenedStorage, open_storage
+from tests.support.kv.dump import seen
+from tests.support.storage.samples import DIRECTORY, G0, open_wal
+
+N1, N2 = NodeId("n1"), NodeId("n2")
+META = SnapshotMeta(Index(4711), Term(9), 12_345)
+CLUSTER_ID, OLD_ID = "fedcba9876543210", "0123456789abcdef"
+MEMBERS = encode_membership(Membership.of("n1", "n2", addresses={"n1": "a:1", "n2": "b:2"}))
+BEGINNING = NewCluster(
+    CLUSTER_ID, {N1: "a:1", N2: "b:2"}, ((EntryKind.CONFIG, MEMBERS), (EntryKind.BATCH, b"level"))
+)
+
+
+def machine(keys: int = 300) -> KvMachine:
+    machine = KvMachine()
+    for number in range(keys):
+        machine.store.put(b"k%05d" % number, bytes(40), None)
+    return machine
+
+
+def new_files(seed: int = 1) -> SimFiles:
+    files = SimFiles(Random(seed))
+    files.make_directory(DIRECTORY)
+    return files
+
+
+def restored(files: SimFiles, keys: int = 300) -> NodeIdentity:
+    return write_starting_data(
+        files, DIRECTORY, N1, last=META, cluster_ids=(OLD_ID,), chunks=machine(keys).export()
+    )
+
+
+def start(files: SimFiles) -> tuple[NodeIdentity, OpenedStorage]:
+    identity = read_identity(files, DIRECTORY)
+    assert identity is not None
+    opened = open_storage(files, DIRECTORY, identity.cluster_id, identity.node_id)
+    opened.wal.close()
+    return identity, opened
+
+
+def test_an_id_is_drawn_for_each_directory_and_kept() -> None:
+    ids = set()
+    for seed in range(20):
+        files = new_files(seed)
+        identity = open_identity(files, DIRECTORY, N1)
+        files.crash(Tear.LOST)
+        assert open_identity(files, DIRECTORY, N1) == identity
+        ids.add(identity.directory)
+        assert open_identity(files, DIRECTORY, N2).directory != identity.directory, "it had no cluster yet"
+    assert len(ids) == 20
+
+
+def test_the_log_begins_alike_for_all_initial_members() -> None:
+    files = new_files()
+    begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, N1), BEGINNING)
+    files.crash(Tear.LOST)
+    identity, opened = start(files)
+    assert (identity.cluster_id, identity.contacts) == (CLUSTER_ID, {N1: "a:1", N2: "b:2"})
+    group = opened.recovery.groups[G0]
+    assert [(each.index, each.term, each.kind) for each in group.entries] == [(1, 1, 1 + 1), (2, 1, 1)]
+    assert group.hard_state == HardState(Term(1), None)
+    with pytest.raises(StartError, match="belongs to node 'n1', and this is node 'n2'"):
+        open_identity(files, DIRECTORY, N2)
+
+
+def test_a_restored_log_begins_after_its_starting_data() -> None:
+    files = new_files()
+    identity = restored(files)
+    assert identity.starting_data is not None
+    assert identity.starting_data.cluster_ids == (OLD_ID,)
+    begin_log(files, DIRECTORY, identity, BEGINNING)
+    files.crash(Tear.LOST)
+    _, opened = start(files)
+    assert opened.snapshot == META
+    group = opened.recovery.groups[G0]
+    assert (group.boundary, group.hard_state) == (META, HardState(Term(10), None))
+    assert [(each.index, each.term) for each in group.entries] == [(4712, 10), (4713, 10)]
+    taking = KvMachine().restorer()
+    with opened.snapshots.open(META) as reader:
+        for chunk in reader:
+            taking.feed(chunk)
+    assert seen(taking.finish()) == seen(machine())
+    assert files.names(DIRECTORY / STARTING_DATA_NAME) == []
+
+
+def test_checksums_differ_with_the_data_and_nothing_else() -> None:
+    sums = [restored(new_files(seed), keys).starting_data for seed, keys in ((1, 300), (2, 300), (3, 299))]
+    assert [None if each is None else each.checksum for each in sums].count(sums[0].checksum) == 2  # type: ignore[union-attr]
+
+
+@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("is_restored", [False, True])
+def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
+    is_restored: bool, tear: Tear
+) -> None:
+    def prepared(seed: int) -> tuple[SimFiles, NodeIdentity]:
+        files = new_files(seed)
+        return files, restored(files, 30) if is_restored else open_identity(files, DIRECTORY, N1)
+
+    files, identity = prepared(0)
+    files.calls_until_power_cut = 1_000
+    begin_log(files, DIRECTORY, identity, BEGINNING)
+    members = 0
+    for calls in range(1_000 - files.calls_until_power_cut):
+        files, identity = prepared(calls)
+        files.calls_until_power_cut = calls
+        with pytest.raises(PowerCut):
+            begin_log(files, DIRECTORY, identity, BEGINNING)
+        files.crash(tear)
+        files.repair()
+        again = open_identity(files, DIRECTORY, N1)
+        if again.cluster_id:
+            members += 1
+        else:
+            assert again == identity, "it is the same directory, and may begin anew"
+            begin_log(files, DIRECTORY, again, BEGINNING)
+        _, opened = start(files)
+        assert len(opened.recovery.groups[G0].entries) == 2
+    assert members > 0 or not is_restored
+
+
+@pytest.mark.parametrize("tear", list(Tear))
+def test_no_node_starts_from_half_a_restore(tear: Tear) -> None:
+    files = new_files()
+    files.calls_until_power_cut = 1_000
+    restored(files, 30)
+    for calls in range(1_000 - files.calls_until_power_cut):
+        files = new_files(calls)
+        files.calls_until_power_cut = calls
+        with pytest.raises(PowerCut):
+            restored(files, 30)
+        files.crash(tear)
+        files.repair()
+        names = files.names(DIRECTORY)
+        if IDENTITY_NAME in names:
+            assert open_identity(files, DIRECTORY, N1).starting_data is not None
+        elif STARTING_DATA_NAME in names:
+            with pytest.raises(StartError, match="raftkv restore did not finish") as refused:
+                open_identity(files, DIRECTORY, N1)
+            assert refused.value.exit_code == 65
+
+
+def test_a_log_without_an_identity_is_not_taken_for_an_empty_directory() -> None:
+    files = new_files()
+    open_wal(files)[0].close()
+    with pytest.raises(StartError, match=r"no IDENTITY file.*raftkv backup") as refused:
+        open_identity(files, DIRECTORY, N1)
+    assert refused.value.exit_code == 78
+
+
+def test_only_an_empty_directory_is_taken() -> None:
+    files = new_files()
+    for name in ("LOCK", "lost+found"):
+        files.put(DIRECTORY / name, b"")
+    check_empty(files, DIRECTORY)
+    files.put(DIRECTORY / "notes.txt", b"")
+    with pytest.raises(StartError, match=r"isn't empty \(it has 'notes.txt'\)") as refused:
+        check_empty(files, DIRECTORY)
+    assert refused.value.exit_code == 73
+
+
+def test_a_leftover_that_cannot_be_removed_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+    files = new_files()
+    identity = restored(files)
+    first, second = (DIRECTORY / snapshot_name(replace(META, index=Index(index))) for index in (2, 1))
+    for path in (first, second):
+        files.create(path).close()
+
+    def unlink(self: SimFiles, path: Path) -> None:
+        if path == second:
+            raise PermissionError(13, "Permission denied")
+
+    monkeypatch.setattr(SimFiles, "unlink", unlink)
+    with pytest.raises(StartError, match=f"{second}: removing the file failed"):
+        begin_log(files, DIRECTORY, identity, BEGINNING)

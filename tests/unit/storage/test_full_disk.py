@@ -1,0 +1,169 @@
+"""A full disk is no failure of the log: nothing is lost, and the node goes on once there is room."""
+
+from __future__ import annotations
+
+import errno
+import os
+from pathlib import Path
+
+import pytest
+
+from raftkv.consensus.types import Index, NodeId
+from raftkv.errors import StartError
+from raftkv.sim.world.files import PowerCut
+from raftkv.storage.datadir import Reserve
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
+from raftkv.storage.segment import HEADER_BYTES
+from tests.support.storage.faulty_files import FaultyFiles, Tear
+from tests.support.storage.samples import DIRECTORY, G0, entry, indexes, open_wal, write
+from tests.unit.storage.test_disk import Owner
+
+
+@pytest.mark.parametrize("tear", list(Tear))
+@pytest.mark.parametrize("segment_bytes", [1 << 20, HEADER_BYTES], ids=["in a segment", "at its end"])
+def test_what_finds_no_room_is_written_once_there_is(tear: Tear, segment_bytes: int) -> None:
+    """Nothing of the attempts is left: neither a gap nor a second copy."""
+    files = FaultyFiles()
+    wal, _ = open_wal(files, segment_bytes=segment_bytes)
+    wal.commit([write(entry(1))])
+    attempts = []
+
+    def wait_for_space() -> bool:
+        attempts.append(files.writes)
+        files.is_full = len(attempts) < 3
+        return True
+
+    wal.wait_for_space = wait_for_space
+    files.is_full = True
+    wal.commit([write(entry(2, b"x" * 3000), entry(3))])
+    wal.commit([write(entry(4))])
+    assert len(attempts) == 3
+    files.crash(tear)
+    _, recovered = open_wal(files)
+    assert indexes(recovered) == [1, 2, 3, 4]
+    assert recovered.groups[G0].entries[1].data == b"x" * 3000
+
+
+class Room(FaultyFiles):
+    """Full until a segment is removed."""
+
+    def unlink(self, path: Path) -> None:
+        super().unlink(path)
+        self.is_full = False
+
+
+def test_a_waiting_log_makes_room_by_what_may_go() -> None:
+    """Though the removal stands behind the write that waits."""
+    files = Room()
+    owner = Owner(files, segment_bytes=HEADER_BYTES)
+    for index in range(1, 6):
+        owner.write(index)
+        owner.run_one()
+    segments = len(files.names(DIRECTORY))
+    files.is_full = True
+    owner.write(6)
+    owner.disk.drop_before(Index(3), lambda: owner.done.append(0))
+    while 0 not in owner.done:  # NB: the two may complete together
+        owner.run_one()
+    owner.disk.close()
+    assert owner.done == [1, 2, 3, 4, 5, 6, 0]
+    assert owner.failures == []
+    assert len(files.names(DIRECTORY)) < segments
+
+
+def test_a_node_that_stops_does_not_wait_for_room() -> None:
+    files = FaultyFiles()
+    owner = Owner(files)
+    owner.write(1)
+    owner.run_one()
+    files.is_full = True
+    owner.write(2)
+    owner.disk.close()
+    owner.run_rest()
+    assert owner.done == [1]
+    files.repair()
+    files.kill()
+    _, recovered = open_wal(files)
+    assert indexes(recovered) == [1]
+
+
+@pytest.mark.parametrize("tear", list(Tear))
+def test_a_start_without_room_for_a_second_file_loses_nothing(tear: Tear) -> None:
+    """Wherever the power goes while the last segment is written over itself."""
+    calls, went = 0, True
+    while went:
+        files = FaultyFiles(seed=calls)
+        wal, _ = open_wal(files)
+        wal.commit([write(entry(1), entry(2))])
+        wal.append([write(entry(3, b"never acknowledged"))])
+        files.crash(Tear.SECTORS)
+        files.write_errno, files.fail_write_at, files.calls_until_power_cut = (
+            errno.ENOSPC,
+            1,
+            calls,
+        )  # the copy finds no room, what follows does
+        try:
+            _, recovered = open_wal(files)
+            assert indexes(recovered)[:2] == [1, 2]
+            went = False
+        except PowerCut:
+            pass
+        files.crash(tear)
+        _, recovered = open_wal(files)
+        assert indexes(recovered)[:2] == [1, 2]
+        calls += 1
+    assert calls > 4
+
+
+def test_the_file_system_below(tmp_path: Path) -> None:
+    files, path = OsFiles(), tmp_path / "file"
+    file = files.create(path, ahead_bytes=4096)
+    file.append(b"one, ")
+    file.append(b"half of")
+    file.cut(5)
+    file.append(b"two")
+    file.close()
+    assert path.read_bytes() == b"one, two"
+    again = files.rewrite(path, b"one")
+    again.append(b"!")
+    again.close()
+    assert path.read_bytes() == b"one!"
+    space = files.space(tmp_path)
+    assert 0 <= space.free_bytes <= space.total_bytes
+
+
+def test_a_start_is_noted_on_a_disk_that_fills_at_that_moment() -> None:
+    """It takes a piece of the reserve; without one the node says why it can't start."""
+    files, identity = Room(), NodeIdentity(NodeId("n1"), "00ff" * 4)
+    files.create(DIRECTORY / "RESERVE.0").close()
+    files.is_full = True
+    write_identity(files, DIRECTORY, identity)
+    assert read_identity(files, DIRECTORY) == identity
+    files.is_full = True
+    with pytest.raises(StartError, match="No space left"):
+        write_identity(files, DIRECTORY, identity)
+
+
+def test_a_reserve_is_given_back_piece_by_piece(tmp_path: Path) -> None:
+    reserve = Reserve(OsFiles(), tmp_path)
+    reserve.hold()
+    held = os.listdir(tmp_path)  # noqa: PTH208
+    if not held:
+        pytest.skip("NOT TESTED: this machine's disk has no room for a reserve")
+    reserve.hold()
+    assert sorted(os.listdir(tmp_path)) == sorted(held)  # noqa: PTH208
+    for left in reversed(range(len(held))):
+        assert reserve.release()
+        assert len(os.listdir(tmp_path)) == left  # noqa: PTH208
+    assert not reserve.release()
+
+
+def test_a_lock_is_held_though_its_owner_finds_no_room(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def full(*_: object) -> int:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    monkeypatch.setattr(os, "pwrite", full)
+    OsFiles().lock(tmp_path / "LOCK").release()

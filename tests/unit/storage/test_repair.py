@@ -1,0 +1,242 @@
+"""Scrubbing finds all damage, and a repair never forgets a term or how far the log went."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import replace
+from functools import cache
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.types import NO_MEMBERS, Entry, HardState, Index, LogEnd, NodeId, Term
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.storage.identity import NodeIdentity, write_identity
+from raftkv.storage.inspect import verify
+from raftkv.storage.repair import carry_out, plan_repair, remove_replaced_segments
+from raftkv.storage.salvage import NotRepairable
+from raftkv.storage.scrub import Finding, scrub
+from raftkv.storage.segment import DamageError
+from raftkv.storage.start import OpenedStorage, open_storage
+from tests.support.scale import scaled
+from tests.support.storage.machine import all_of, take
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, position, write
+
+IDENTITY = NodeIdentity(NODE, "a" * 16, CLUSTER, {NodeId("n2"): "n2:1"}, {1: "b" * 16})
+ALONE = replace(IDENTITY, contacts={NODE: "n1:1"})
+SEGMENT_BYTES = 1_200
+
+
+def made(index: int, term: int) -> Entry:
+    return entry(index, b"<%d@%d>" % (index, term), term)
+
+
+ENTRIES = [made(index, 1) for index in range(1, 6)] + [made(index, 3) for index in range(6, 11)]
+STALE = [made(6, 2), made(7, 2)]
+TERM, END = 5, LogEnd(Term(3), Index(10))
+PLACES = 1_200  # of about 3,300 bytes, at full scale
+
+
+def start(files: SimFiles, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
+    """As a node does."""
+    with suppress(DamageError):
+        return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
+    carry_out(files, DIRECTORY, identity.owner, plan_repair(files, DIRECTORY, identity), SEGMENT_BYTES)
+    return open_storage(files, DIRECTORY, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True)
+
+
+def written() -> tuple[SimFiles, OpenedStorage]:
+    """Two segments. Entries are replaced, and the last vote is in a term without entries."""
+    files = SimFiles(Random(0))
+    opened = start(files)
+    opened.wal.commit([write(term=1, vote="n2")])
+    for each in ENTRIES[:5]:
+        opened.wal.commit([write(each)])
+    opened.wal.commit([write(*STALE, term=2)])
+    opened.wal.commit([write(*ENTRIES[5:7], term=3, vote="n3")])
+    opened.wal.commit([write(ENTRIES[7])])
+    opened.wal.commit([write(term=TERM, vote="n2")])
+    opened.wal.commit([write(*ENTRIES[8:])])
+    return files, opened
+
+
+@cache
+def intact() -> Mapping[Path, bytes]:
+    return written()[0].copy()
+
+
+def disk(contents: Mapping[Path, bytes], seed: int = 0) -> SimFiles:
+    files = SimFiles(Random(seed))
+    files.replace(contents)
+    return files
+
+
+def places() -> list[tuple[Path, int]]:
+    every = [(path, at) for path, data in intact().items() for at in range(len(data))]
+    return Random(0).sample(every, min(len(every), scaled(PLACES)))
+
+
+def damage(files: SimFiles, needle: bytes, suffix: str = ".log") -> SimFiles:
+    path, data = next(each for each in files.copy().items() if each[0].suffix == suffix and needle in each[1])
+    files.flip_bit_at(path, data.index(needle), 0)
+    return files
+
+
+def with_snapshot(index: int) -> SimFiles:
+    files, opened = written()
+    last = ENTRIES[index - 1]
+    take(opened.snapshots, position(index, last.term), ENTRIES[:index], encode_membership(NO_MEMBERS))
+    return disk(files.copy())
+
+
+def check_repaired(opened: OpenedStorage) -> None:
+    log, found = opened.recovery.log, all_of(opened)
+    assert log.hard_state.current_term > TERM
+    assert opened.wal.incarnation > 1
+    assert found in (ENTRIES[: len(found)], ENTRIES[:5] + STALE)
+    assert found == ENTRIES or (log.is_repairing and log.lost_end >= END)
+
+
+def test_any_flipped_bit_is_repaired_unless_it_may_hide_a_vote() -> None:
+    last = max(intact())
+    last_batch = intact()[last].index(b"<9@3>") // 32 * 32 - 64  # with the COMMIT before it
+    for path, at in places():
+        files = disk(intact())
+        files.flip_bit_at(path, at, at % 8)
+        before = files.copy()
+        try:
+            check_repaired(start(files))
+        except NotRepairable:
+            assert path == last
+            assert at < 512 or at >= last_batch
+            assert files.copy() == before
+
+
+def test_a_lost_sector_or_segment_is_repaired() -> None:
+    first = min(intact())
+    data = intact()[first]
+    for at in range(0, len(data), 512):
+        check_repaired(start(disk({**intact(), first: data[:at] + bytes(512) + data[at + 512 :]})))
+        check_repaired(start(disk({**intact(), first: data[:at]})))
+    check_repaired(start(disk({path: data for path, data in intact().items() if path != first})))
+
+
+@pytest.mark.parametrize("needle", [b"<1@1>", b"<3@1>", b"<4@1>"])
+def test_damage_that_a_snapshot_covers_needs_no_other_node(needle: bytes) -> None:
+    opened = start(damage(with_snapshot(4), needle), ALONE)
+    assert all_of(opened) == ENTRIES
+    assert not opened.recovery.log.is_repairing
+
+
+def test_a_node_without_other_voters_changes_nothing() -> None:
+    files = damage(disk(intact()), b"<3@1>")
+    before = files.copy()
+    with pytest.raises(NotRepairable, match="no other voter"):
+        start(files, ALONE)
+    assert files.copy() == before
+
+
+def test_an_older_copy_is_not_repaired() -> None:
+    with pytest.raises(NotRepairable, match="older copy"):
+        start(damage(disk(intact()), b"<3@1>"), replace(IDENTITY, runs={2: "c" * 16}))
+
+
+def test_without_its_last_entry_a_log_may_have_had_any_of_its_term() -> None:
+    log = start(damage(disk(intact()), b"<10@3>")).recovery.log
+    assert log.lost_end > (TERM, 1 << 60)
+    assert log.hard_state == HardState(Term(TERM + 1), None)
+
+
+def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
+    files, opened = written()
+    opened.wal.retire(opened.wal.path)
+    opened.wal.commit([write(term=6)])
+    copy = files.read(opened.wal.path)[512:]
+    at = len(files.read(opened.wal.path))
+    opened.wal.commit([write(entry(11, bytes(19) + copy, 7), term=7)])  # its records are aligned
+    files.flip_bit_at(opened.wal.path, at + 32, 0)  # the entry's header
+    files.flip_bit_at(opened.wal.path, len(files.read(opened.wal.path)) - 40, 0)  # the repeated term
+    with pytest.raises(NotRepairable, match="voted"):
+        start(disk(files.copy()))
+
+
+def test_the_lost_end_lasts_until_the_log_reaches_it() -> None:
+    files = damage(disk(intact()), b"<3@1>")
+    opened = start(files)
+    for each in ENTRIES[2:]:
+        assert start(disk(files.copy())).recovery.log.is_repairing
+        assert start(damage(disk(files.copy()), b"<2@1>")).recovery.log.lost_end >= END
+        opened.wal.commit([write(each)])
+    assert not start(disk(files.copy())).recovery.log.is_repairing
+    remove_replaced_segments(files, DIRECTORY)
+    assert all(name.endswith(".log") for name in files.names(DIRECTORY))
+
+
+@pytest.mark.parametrize("tear", Tear)
+def test_a_power_cut_at_any_step_of_a_repair(tear: Tear) -> None:
+    for covered, needle in ((2, b"<1@1>"), (2, b"<4@1>"), (0, b"<1@1>")):
+        damaged = damage(with_snapshot(covered) if covered else disk(intact()), needle).copy()
+        for calls in range(100):
+            files = disk(damaged, calls)
+            files.calls_until_power_cut = calls
+            with suppress(PowerCut):
+                start(files)
+                break
+            files.crash(tear)
+            opened = start(files)
+            check_repaired(opened)
+            assert opened.recovery.log.lost_end <= END
+            assert (all_of(opened) == ENTRIES) == (covered == 2 and needle == b"<1@1>")
+
+
+def test_verify_says_what_a_start_would_do() -> None:
+    files = damage(disk(intact()), b"<3@1>")
+    write_identity(files, DIRECTORY, ALONE)
+    assert verify(DIRECTORY, files)["repairable"] is None
+    write_identity(files, DIRECTORY, IDENTITY)
+    assert "damaged at byte" in verify(DIRECTORY, files)["repairable"]
+    start(files)
+    report = verify(DIRECTORY, files)
+    assert (report["damage"], report["repairing"]) == (None, True)
+
+
+# -- scrubbing ---------------------------------------------------------------------------------------------
+
+
+def found_in(steps: Iterator[int | Finding]) -> list[Path]:
+    return [step.path for step in steps if isinstance(step, Finding)]
+
+
+def test_scrubbing_finds_any_flipped_bit() -> None:
+    files, opened = written()
+    take(opened.snapshots, position(2), ENTRIES[:2])
+    write_identity(files, DIRECTORY, IDENTITY)
+    (snapshot,) = opened.snapshots.paths()
+    identity = DIRECTORY / "IDENTITY"
+    for path, at in [*places(), (snapshot, 550), (identity, files.read(identity).index(b"aaaa"))]:
+        files.flip_bit_at(path, at, at % 8)
+        assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [path]
+        files.flip_bit_at(path, at, at % 8)
+    assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == []
+
+
+def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
+    for path, data in intact().items():
+        files, opened = written()
+        files.put(path, data[:-128] + bytes(128))
+        assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [path]
+    files, opened = written()
+    files.fail_reads = 1
+    assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [min(intact())]
+
+
+def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
+    files, opened = written()
+    steps = scrub(files, opened.snapshots, opened.wal.durable)
+    next(steps)
+    opened.wal.append([write(made(11, 5))])
+    assert opened.wal.drop_before(Index(10))
+    assert found_in(steps) == []

@@ -1,0 +1,111 @@
+"""One duration means the same to Python, REST and the command line."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+
+import msgspec
+import pytest
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+
+from raftkv import Client
+from raftkv.base.durations import limit, milliseconds, seconds
+from raftkv.cli import main
+from raftkv.cli.node.serve import ms
+from raftkv.config import Config
+from tests.support.api.client import Connection
+from tests.support.api.node import LoopThread, RestNode
+
+
+@pytest.mark.parametrize(
+    ("duration", "ms"),
+    [
+        (30, 30_000), (0.5, 500), ("30", 30_000), ("500ms", 500), ("1.5h", 5_400_000), (" 2m ", 120_000),
+        (timedelta(minutes=1), 60_000), (0, 0), (0.0001, 0),
+    ],
+)  # fmt: skip
+def test_forms(duration: Any, ms: int) -> None:
+    assert milliseconds(duration) == ms
+
+
+@pytest.mark.parametrize("wrong", ["", "5 s", "1d", "-1s", b"5s", True, None, float("nan"), 10**400], ids=str)
+def test_anything_else_is_rejected(wrong: Any) -> None:
+    with pytest.raises(ValueError, match="not a duration: use seconds, or a number with one unit"):
+        seconds(wrong)
+
+
+@pytest.mark.parametrize("negative", [-1, timedelta(-1)], ids=str)
+def test_a_negative_one_is_rejected(negative: Any) -> None:
+    with pytest.raises(ValueError, match="not a duration: it can't be negative"):
+        seconds(negative)
+
+
+def test_a_deadline_that_has_passed_is_no_error() -> None:
+    assert (limit(-0.5), limit(None), limit("2s")) == (0.0, None, 2.0)
+
+
+@pytest.mark.parametrize(("text", "found_s"), [("30", 30.0), ("500ms", 0.5), ("2m", 120.0), ("5x", None)])
+def test_keep_alive_is_one(text: str, found_s: float | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    started: list[Config] = []
+    monkeypatch.setattr("raftkv.server.process.serve", started.append)
+    monkeypatch.setattr("raftkv.base.logs.configure", lambda *arguments, **named: None)
+    options = ("--id", "n1", "--data-dir", "d", "--cluster", "n1=127.0.0.1:9001", "--keep-alive", text)
+    assert CliRunner().invoke(main, ["serve", *options]).exit_code == (0 if found_s else 2)
+    assert [config.keep_alive_s for config in started] == ([found_s] if found_s else [])
+
+
+@pytest.mark.parametrize(
+    ("text", "found_bytes"),
+    [("0", 0), ("2000000", 2_000_000), ("1.5GiB", 3 << 29), ("2gb", 2 * 10**9), ("2G", None), ("512", None)],
+)
+def test_sizes_have_units(text: str, found_bytes: int | None, monkeypatch: pytest.MonkeyPatch) -> None:
+    started: list[Config] = []
+    monkeypatch.setattr("raftkv.server.process.serve", started.append)
+    monkeypatch.setattr("raftkv.base.logs.configure", lambda *arguments, **named: None)
+    options = ("--id", "n1", "--data-dir", "d", "--cluster", "n1=127.0.0.1:9001", "--memory-bytes", text)
+    result = CliRunner().invoke(main, ["serve", *options])
+    assert [config.memory_bytes for config in started] == ([] if found_bytes is None else [found_bytes])
+    assert ("512MiB" in result.stderr) == (found_bytes is None)
+
+
+def test_backups_are_retained_for_days(monkeypatch: pytest.MonkeyPatch) -> None:
+    given: list[Any] = []
+    monkeypatch.setattr("raftkv.cli.backup.backup._follow", lambda *arguments: given.extend(arguments[2:4]))
+    CliRunner().invoke(main, ["backup", "--follow", "there", "--every", "90m", "--retain", "30d"])
+    assert given == [5400, 30 * 86_400]
+
+
+def test_every_interface_accepts_them() -> None:
+    thread = LoopThread()
+    node = RestNode(thread)
+    url = f"http://127.0.0.1:{node.port}"
+    try:
+        with capture_logs(), Client(url, timeout="5s", learn=False) as client:
+            for ttl in (30, "30s", "30", timedelta(seconds=30)):
+                assert client.grant(ttl, timeout=timedelta(seconds=5)).ttl_s == 30
+                client.put("k", "v", ttl=ttl)
+                client.lock("l", ttl=ttl, wait="1s")
+        for text in ("30", "30s", "0.5m"):
+            arguments = ["lease", "grant", text, "--endpoints", url, "--timeout", "5", "--output", "json"]
+            with capture_logs():  # else they were in the output
+                done = CliRunner().invoke(main, arguments)
+            assert msgspec.json.decode(done.stdout)["ttl_ms"] == 30_000, done.output
+        with Connection(node) as connection:
+            for ttl_json in (b"30", b'"30s"', b'"30"'):
+                reply = connection.request("POST", "/v1/leases?timeout=5", body=b'{"ttl": %s}' % ttl_json)
+                assert reply.json["ttl_ms"] == 30_000
+    finally:
+        node.close()
+        thread.close()
+
+
+def test_options_in_milliseconds_take_units() -> None:
+    assert [ms(text) for text in ("50", "50ms", "5s", "2d")] == [50, 50, 5000, 172_800_000]
+
+
+@pytest.mark.parametrize("line", ["put a b --ttl 0", "get a --max-staleness 0", "lease grant 0.1ms"])
+def test_no_time_at_all_is_a_usage_error(line: str) -> None:
+    result = CliRunner().invoke(main, line.split())
+    assert (result.exit_code, "at least 1ms" in result.output) == (2, True)

@@ -1,0 +1,71 @@
+"""The limits that ``docs/reference/limits.md`` names are those in the code."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+from raftkv.api.http.limits import ApiLimits
+from raftkv.api.rest import ranges
+from raftkv.config import MAX_BODY_BYTES, Config
+from raftkv.consensus.membership import MAX_MEMBERS
+from raftkv.database import locks
+from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISSIONS
+from raftkv.kv.commands.cost import most_leased
+from raftkv.kv.store.lease import MAX_LEASES
+from raftkv.server import os_environment
+
+DOCS = Path(__file__).parents[2] / "docs"
+DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (ApiLimits, Config) for field in fields(cls)}
+API = ApiLimits(1, 1, 1, 1, 1)
+
+
+def size(size_bytes: float) -> str:
+    """As people write it: 4 KiB, 1.5 MiB."""
+    units = ["bytes", "KiB", "MiB", "GiB"]
+    while size_bytes >= 1024 and size_bytes % 512 == 0:
+        size_bytes /= 1024
+        units.pop(0)
+    return f"{size_bytes:,g} {units[0]}"
+
+
+LIMITS = {
+    "key": size(DEFAULTS["max_key_bytes"]),
+    "value": size(DEFAULTS["max_value_bytes"]),
+    "request body": size(DEFAULTS["max_request_bytes"]),
+    "work of a write ([what counts](../guide/transactions.md#limits))": f"{DEFAULTS['work_budget']:,} steps",
+    "transaction": f"{API.max_txn_operations:,} conditions and operations",
+    "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
+    "keys attached to a lease": f"{most_leased(DEFAULTS['work_budget']):,}",
+    "keys in a page of a listing": f"{ranges._MAX_PAGE_ITEMS:,}",
+    "keys that all ranges of a transaction or batch return": f"{API.max_read_items:,}",
+    "size of the store": (
+        "about a quarter of the smallest member's [memory](../operations/memory.md)"
+        if DEFAULTS["quota_bytes"] == 0
+        else ""
+    ),
+    "leases": f"{MAX_LEASES:,}",
+    "instances of a service": (
+        f"about {locks.MAX_INSTANCES:,}, with {locks.MAX_SERVICE_BYTES >> 20} MiB together"
+    ),
+    "permissions": f"{MAX_ROLE_PERMISSIONS:,} in a role, {MAX_USER_PERMISSIONS:,} in all roles of a user",
+    "members": f"{MAX_MEMBERS}",
+    "watches, for each node": f"{DEFAULTS['max_watches']:,}",
+    "waiting requests for locks and elections, for each node": f"{locks.MAX_WAITING:,}",
+    "client connections, for each node": (
+        f"{os_environment._MOST_CONNECTIONS:,}, "
+        f"or three quarters of the limit of open files less {os_environment.RESERVED} "
+        f"(less {os_environment.RESERVED + os_environment._HANDSHAKES} with encryption)"
+    ),
+    "memory for requests and responses in progress, for each node": size(DEFAULTS["max_buffer_bytes"]),
+}
+
+
+def test_the_documented_limits() -> None:
+    section = (DOCS / "reference" / "limits.md").read_text(encoding="utf-8")
+    rows = dict(re.findall(r"^\| (\w.*?) \| (.+?) \|", section, re.MULTILINE))
+    assert rows.pop("what")
+    assert rows == LIMITS
+    assert section.count(f"up to {size(MAX_BODY_BYTES)}") == 2

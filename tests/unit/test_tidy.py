@@ -1,0 +1,250 @@
+"""The project's own rules, as tests: what the core must not know, no sleeps, no dead links.
+
+Each rule is a function from a parsed file to complaints (``path:line: what``), and is tried on a small text
+that breaks it: a rule that can't fail is worth nothing. Which package may import which is in pyproject.toml,
+for import-linter.
+"""
+
+from __future__ import annotations
+
+import ast
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import cached_property
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).resolve().parents[2]
+NAMED_FROM = ("", "raftkv", "tests/unit/scripts")  # pages name files relative to these
+
+# Law 1. The core imports what holds data or computes on it; all else comes in as an argument.
+# fmt: off
+PURE_STANDARD_LIBRARY = frozenset({
+    "__future__", "abc", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "heapq",
+    "itertools", "math", "operator", "struct", "types", "typing",
+})
+PURE_LIBRARIES = {"consensus": frozenset({"msgspec"}), "kv": frozenset({"msgpack", "msgspec", "zlib"})}
+# fmt: on
+# Builtins that bring in the world, or differ from process to process (law 10).
+IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"})
+
+# Tests wait on conditions, not on time. Where a real process or disk is waited for, one poll with a deadline
+# does it: that place is named here, "file::function" -> why.
+SLEEPS = {
+    "tests/support/etcd/servers.py::until": "real processes are polled, with a deadline",
+    "tests/support/cluster/harness.py::until": "real processes are polled, with a deadline and their logs on failure",
+    "tests/system/administration/machines.py::until": "real processes are polled, with a deadline",
+    "tests/support/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
+    "tools/nemesis/pause.py::pause": "faults have a duration, and clients pause; no test depends on it",
+    "tests/system/client/test_discovery.py::pause": "in virtual time",
+    "tests/system/client/test_leases.py::come_late": "in virtual time",
+    "tests/unit/sim/test_loop.py::virtually": "in virtual time",
+    "tests/unit/database/test_mover.py::pause": "in virtual time",
+}
+
+
+@dataclass(frozen=True)
+class Source:
+    """A file: its path from the repository's root, its text and its syntax tree."""
+
+    path: str
+    text: str
+
+    @cached_property
+    def tree(self) -> ast.Module:
+        return ast.parse(self.text, self.path)
+
+    @cached_property
+    def nodes(self) -> list[ast.AST]:
+        """Of the tree: outer ones come before those within them."""
+        return list(ast.walk(self.tree))
+
+    @property
+    def module(self) -> str:
+        """Dotted name; that of the package for an ``__init__``."""
+        return self.path.removesuffix(".py").removesuffix("/__init__").replace("/", ".")
+
+    @property
+    def room(self) -> str:
+        """The first name below ``raftkv``; empty for the package itself."""
+        return [*self.module.split("."), ""][1]
+
+    def at(self, line: int, what: str) -> str:
+        return f"{self.path}:{line}: {what}"
+
+
+def sources(*places: str) -> Iterator[Source]:
+    """The Python files below ``places``, the pages of ``docs``, or single files."""
+    for place in map(ROOT.joinpath, places):
+        paths = place.rglob("*.md" if place.name == "docs" else "*.py") if place.is_dir() else [place]
+        for path in sorted(paths):
+            yield Source(path.relative_to(ROOT).as_posix(), path.read_text(encoding="utf-8"))
+
+
+def imports(source: Source) -> Iterator[tuple[int, str]]:
+    """(line, dotted name) of every import, also those within functions and under TYPE_CHECKING."""
+    for node in source.nodes:
+        if isinstance(node, ast.Import):
+            yield from ((node.lineno, name.name) for name in node.names)
+        elif isinstance(node, ast.ImportFrom):
+            base = node.module or ""
+            if node.level:
+                package = source.module.split(".")
+                is_package = source.path.endswith("__init__.py")
+                package = package[: len(package) - node.level + is_package]
+                base = ".".join([*package, base] if base else package)
+            # `from raftkv import errors` names a room, as does `from raftkv.consensus import types` a module.
+            yield from ((node.lineno, f"{base}.{name.name}") for name in node.names)
+
+
+def impurities(source: Source) -> Iterator[str]:
+    """What the pure packages must not know."""
+    room = source.room
+    if room not in PURE_LIBRARIES:
+        return
+    allowed = PURE_STANDARD_LIBRARY | PURE_LIBRARIES[room] | {"raftkv"}
+    for line, name in imports(source):
+        if name.split(".")[0] not in allowed:
+            yield source.at(line, f"{room} is pure and must not import {name}")
+    for line, name in calls(source):
+        if name in IMPURE_BUILTINS:
+            yield source.at(line, f"{room} is pure and must not call {name}()")
+
+
+def calls(source: Source) -> Iterator[tuple[int, str]]:
+    """(line, name) of every call of a plain name."""
+    for node in source.nodes:
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name):
+            yield node.lineno, node.func.id
+
+
+def prints(source: Source) -> Iterator[str]:
+    """Only the command line speaks to a person; all else logs."""
+    if source.room != "cli":
+        yield from (source.at(line, "print outside cli") for line, name in calls(source) if name == "print")
+
+
+def files_without_tests(source: Source) -> Iterator[str]:
+    """A test file that has lost its content still passes. Importing another file's tests counts."""
+    is_test_file = source.path.rpartition("/")[2].startswith("test_")
+    if is_test_file and not re.search(r"\b(test_|Test[A-Z])", source.text):
+        yield source.at(1, "a test file without tests")
+
+
+def anchors(page: str) -> set[str]:
+    """What GitHub makes of the headings: lower case, without punctuation, with hyphens for spaces."""
+    titles = re.findall(r"^#+ (.*)", page, re.MULTILINE)
+    return {re.sub(r"[^\w -]", "", title.lower()).replace(" ", "-") for title in titles}
+
+
+def dead_links(source: Source) -> Iterator[str]:
+    """Links to missing pages or headings, and names of missing files."""
+    page = ROOT / source.path
+    for match in re.finditer(r"\]\(([^)\s]+)\)|`((?:[\w.-]+/)+[\w-]+\.(?:py|md|txt))`", source.text):
+        link, file = match.groups()
+        if file:
+            is_there = any((ROOT / place / file).exists() for place in NAMED_FROM)
+        else:
+            path, _, anchor = link.partition("#")
+            target = page.parent / path if path else page
+            is_there = "://" in link or (
+                target.exists() and (not anchor or anchor in anchors(target.read_text(encoding="utf-8")))
+            )
+        if not is_there:
+            yield source.at(source.text.count("\n", 0, match.start()) + 1, f"there is no {link or file}")
+
+
+def sleeps(source: Source) -> Iterator[str]:
+    """Calls of anything named sleep, but ``sleep(0)``, which only lets others run."""
+    if source.path.startswith("tests/unit/programs/"):  # simulated programs, in virtual time
+        return
+    if source.path.startswith(("tools/bench/", "tools/e2e/")) and "/test_" not in source.path:
+        return  # they run load for a given time, and pytest doesn't collect them
+    within: dict[int, str] = {}
+    for node in source.nodes:  # outer functions come first: the innermost name stays
+        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
+            within.update(dict.fromkeys(range(node.lineno, (node.end_lineno or node.lineno) + 1), node.name))
+    for node in source.nodes:
+        if not isinstance(node, ast.Call):
+            continue
+        name = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
+        if name != "sleep" or [ast.unparse(argument) for argument in node.args] == ["0"]:
+            continue
+        place = f"{source.path}::{within.get(node.lineno, '')}"
+        if place not in SLEEPS:
+            yield source.at(
+                node.lineno, f"a test that sleeps; wait on a condition, or justify {place} in SLEEPS"
+            )
+
+
+Rule = Callable[[Source], Iterator[str]]
+RULES: list[tuple[Rule, tuple[str, ...]]] = [
+    (impurities, ("raftkv",)),
+    (prints, ("raftkv",)),
+    (files_without_tests, ("tests",)),
+    (dead_links, ("docs", "README.md", "CHANGELOG.md")),
+    (sleeps, ("tests",)),
+]
+
+
+def test_house() -> None:
+    """One test for all rules, so that each file is parsed once, and by one worker."""
+    assert all((ROOT / place).exists() for _, places in RULES for place in places)
+    found = [
+        complaint
+        for source in sources("raftkv", "tests", "docs", "README.md", "CHANGELOG.md")
+        for rule, places in RULES
+        if any(f"{source.path}/".startswith(f"{place}/") for place in places)
+        for complaint in rule(source)
+    ]
+    assert not found, "\n" + "\n".join(found)
+
+
+# What each rule must complain of: (rule, path, text).
+BROKEN: list[tuple[Rule, str, str]] = [
+    (impurities, "raftkv/consensus/node.py", "import asyncio"),
+    (impurities, "raftkv/consensus/node.py", "from random import Random"),
+    (impurities, "raftkv/consensus/node.py", "import msgpack"),
+    (impurities, "raftkv/consensus/node.py", "order = sorted(nodes, key=lambda n: hash(n))"),
+    (impurities, "raftkv/kv/store/store.py", "import os.path"),
+    (impurities, "raftkv/kv/store/store.py", "from time import monotonic"),
+    (prints, "raftkv/server/runtime.py", "print('hello')"),
+    (files_without_tests, "tests/unit/sim/test_mutants.py", ""),
+    (dead_links, "docs/x.md", "[here](nowhere.md)"),
+    (dead_links, "docs/x.md", "[here](internals/wal.md#nowhere)"),
+    (dead_links, "docs/x.md", "`kv/nowhere.py`"),
+    (sleeps, "tests/test_x.py", "import time as t\nt.sleep(0.1)"),
+    (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0.0)"),
+    (sleeps, "tests/test_x.py", "from asyncio import sleep\nsleep(n)"),
+    (sleeps, "tools/bench/test_x.py", "time.sleep(1)"),
+]
+
+# ... and what none of them may complain of.
+SOUND: list[tuple[Rule, str, str]] = [
+    (impurities, "raftkv/kv/store/store.py", "import msgpack\nfrom collections.abc import Mapping"),
+    (impurities, "raftkv/storage/wal.py", "import os, time"),
+    (prints, "raftkv/cli/admin/status.py", "print('hello')"),
+    (dead_links, "docs/x.md", "[log](internals/wal.md), [page](https://x.org/#a), `storage/wal.py`"),
+    (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0)"),
+]
+
+
+@pytest.mark.parametrize(("rule", "path", "text"), BROKEN)
+def test_a_broken_rule_is_found(rule: Rule, path: str, text: str) -> None:
+    assert len(list(rule(Source(path, text)))) == 1
+
+
+@pytest.mark.parametrize(("rule", "path", "text"), SOUND)
+def test_sound_code_is_left_alone(rule: Rule, path: str, text: str) -> None:
+    assert list(rule(Source(path, text))) == []
+
+
+def test_listed_sleeps_exist() -> None:
+    """A justification whose sleep is gone goes too."""
+    for place in SLEEPS:
+        path, function = place.split("::")
+        listed = Source(path, (ROOT / path).read_text(encoding="utf-8"))
+        found = [node for node in ast.walk(listed.tree) if getattr(node, "name", None) == function]
+        assert any("sleep(" in ast.unparse(node) for node in found), place

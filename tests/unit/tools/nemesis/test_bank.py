@@ -1,0 +1,141 @@
+"""The checker of the bank workload accepts valid requests, and rejects invalid ones."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.verify.history import Outcome
+from tests.support.tools.nemesis_histories import all_violations, change_log, request, unknown
+from tools.nemesis import bank
+from tools.nemesis.bank import ACCOUNTS, INITIAL_BALANCE
+from tools.nemesis.change_log import ChangeLog
+from tools.nemesis.request_log import Request
+
+SOURCE, TARGET = ACCOUNTS[0], ACCOUNTS[1]
+COUNTER = "w/{bank}/counter/0"
+SET_UP: dict[str, Any] = {"id": "set-up-0", "amounts": dict.fromkeys(ACCOUNTS, INITIAL_BALANCE)}
+TRANSFER: dict[str, Any] = {"id": "c.1-1", "amounts": {SOURCE: -5, TARGET: 5}, "if_unchanged": [SOURCE, 1]}
+COUNT: dict[str, Any] = {"id": "c.1-2", "amounts": {COUNTER: 1}}
+REJECTED: dict[str, Any] = {"id": "c.1-3", "amounts": {SOURCE: -5, TARGET: 5}, "if_unchanged": [SOURCE, 1]}
+
+LOG = change_log(
+    *((1, key, "100") for key in ACCOUNTS),
+    (1, "w/{bank}/done/set-up", "set-up-0"),
+    (2, SOURCE, "95"),
+    (2, TARGET, "105"),
+    (2, "w/{bank}/done/c.1", "c.1-1"),
+    (3, COUNTER, "1"),
+    (3, "w/{bank}/done/c.1", "c.1-2"),
+)
+
+
+def succeeded(revision: int, *values: tuple[int, int]) -> dict[str, Any]:
+    """``values``: (value, version) of each amount."""
+    results = [{"increment": {"value": value, "version": version}} for value, version in values]
+    return {"revision": revision, "succeeded": True, "results": [*results, {"put": {}}]}
+
+
+def items(revision: int) -> list[dict[str, Any]]:
+    changes = [LOG.at(key, revision) for key in ACCOUNTS]
+    return [
+        {"key": each.key, "value": each.value, "mod_revision": each.revision, "version": each.version}
+        for each in changes
+        if each is not None
+    ]
+
+
+def not_succeeded(revision: int) -> dict[str, Any]:
+    return {"revision": revision, "succeeded": False, "results": [{"get": {"items": items(revision)}}]}
+
+
+def total(revision: int, shown: int, call: float = 4.0, **params: Any) -> Request:
+    """``shown``: the revision whose data it returns."""
+    response = {"revision": revision, "items": items(shown)}
+    return request("total", call, call + 1, params=params, response=response)
+
+
+def txn(call: float, params: dict[str, Any], response: dict[str, Any]) -> Request:
+    return request("txn", call, call + 1, params=params, response=response)
+
+
+def log_with(*changes: tuple[int, str, str]) -> ChangeLog:
+    return change_log(*((each.revision, each.key, each.value) for each in LOG.changes), *changes)
+
+
+SETUP = txn(0, SET_UP, succeeded(1, *[(100, 1)] * len(ACCOUNTS)))
+DONE = succeeded(2, (95, 2), (105, 2))
+TRANSFERRED = txn(1, TRANSFER, DONE)
+COUNTED = txn(2, COUNT, succeeded(3, (1, 1)))
+BOTH = [TRANSFERRED, COUNTED]
+
+
+def violations(*requests: Request, log: ChangeLog = LOG) -> list[str]:
+    return all_violations(bank, [SETUP, *requests], log)
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [*BOTH, txn(3, REJECTED, not_succeeded(3)), total(3, 3)],
+        [unknown("txn", 1, params=TRANSFER), unknown("txn", 1, params=COUNT)],
+        [TRANSFERRED, unknown("txn", 1, params=COUNT), txn(3, COUNT, succeeded(3, (1, 1)))],
+        [*BOTH, unknown("txn", 1, params={**REJECTED, "id": "c.1-9"})],
+        [*BOTH, total(1, 1, stale=True), total(3, 2, at=2), total(0, 0, stale=True)],
+        [*BOTH, total(1, 1, call=0.5)],
+    ],
+    ids=["responses", "unknown", "retried", "not applied", "old revisions", "early"],
+)
+def test_valid_requests(requests: list[Request]) -> None:
+    assert violations(*requests) == []
+
+
+@pytest.mark.parametrize(
+    ("requests", "changes", "message"),
+    [
+        (BOTH, [(4, COUNTER, "2"), (4, "w/{bank}/done/c.1", "c.1-2")], "c.1-2 was applied at [3, 4]"),
+        (
+            [*BOTH, unknown("txn", 3, params=REJECTED)],
+            [(4, SOURCE, "90"), (4, "w/{bank}/done/c.1", "c.1-3")],
+            "at revision 4, not",
+        ),
+        (BOTH, [(4, COUNTER, "2")], "was changed 2 times, not 1 to 1 times"),
+        ([*BOTH, txn(3, {**COUNT, "id": "c.1-4"}, succeeded(4, (2, 2)))], [], "changed 1 times, not 2 to 2"),
+        (BOTH, [(4, SOURCE, "90")], "the total of all accounts is 595"),
+        (BOTH, [(4, SOURCE, "90")], "revision 4 isn't of a transaction"),
+        ([TRANSFERRED], [], "c.1-2 was never requested"),
+        ([*BOTH, txn(3, REJECTED, succeeded(4))], [], "but applied at []"),
+        ([TRANSFERRED, txn(2, COUNT, not_succeeded(3))], [], "answered as not succeeded"),
+        (
+            [TRANSFERRED, Request("c.1", "txn", 2, 3, Outcome.FAIL, params=COUNT)],
+            [],
+            "answered as not applied",
+        ),
+        ([*BOTH, txn(4, COUNT, succeeded(4, (2, 2)))], [], "different responses"),
+        ([TRANSFERRED, txn(2, COUNT, succeeded(3, (2, 1)))], [], "returned [(2, 1)]"),
+        ([COUNTED, txn(1, {**TRANSFER, "if_unchanged": [SOURCE, 0]}, DONE)], [], "its condition was false"),
+        (
+            [*BOTH, txn(3, {**REJECTED, "if_unchanged": [SOURCE, 2]}, not_succeeded(3))],
+            [],
+            "condition was true",
+        ),
+        ([TRANSFERRED, txn(6, COUNT, succeeded(3, (1, 1))), total(3, 3)], [], "requested after its revision"),
+        ([COUNTED, txn(3.5, TRANSFER, DONE)], [], "3 was seen before"),
+        ([*BOTH, total(2, 2)], [], "3 was seen before"),
+        ([*BOTH, total(3, 1)], [], "returned {"),
+        ([*BOTH, total(2, 1, stale=True)], [], "returned {"),
+        ([*BOTH, total(3, 1, at=2)], [], "returned {"),
+    ],
+)
+def test_invalid_requests(requests: list[Request], changes: list[tuple[int, str, str]], message: str) -> None:
+    found = violations(*requests, log=log_with(*changes))
+    assert any(message in violation for violation in found), found
+
+
+def test_the_total_is_checked() -> None:
+    """Even if the data matches the change log."""
+    lost = change_log(*((1, key, "100") for key in ACCOUNTS[1:]), (1, "w/{bank}/done/set-up", "set-up-0"))
+    rest = [{"key": key, "value": "100", "mod_revision": 1, "version": 1} for key in ACCOUNTS[1:]]
+    read = request("total", 2, 3, response={"revision": 1, "items": rest})
+    assert any("is 500" in violation for violation in violations(read, log=lost))

@@ -1,0 +1,95 @@
+"""The change log must be consistent, and match the responses that clients received."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from raftkv.verify.history import Delete, Deleted, History, Operation, Outcome, Put, Written
+from tests.support.tools.nemesis_histories import change_log, request, revision_times
+from tools.nemesis.change_log import Change, ChangeLog, check_history
+from tools.nemesis.request_log import RevisionTimes
+
+LOG = change_log((1, "w/x", "0"), (2, "a", "1"), (4, "a", "2"), (5, "a", None), (5, "w/x", "1"))
+
+
+def put(revision: int, value: str, version: int, call: float = 0.0) -> Operation:
+    return Operation("c", Put(b"a", value.encode()), call, call + 1, Outcome.OK, Written(revision, version))
+
+
+UNKNOWN_DELETE = Operation("c", Delete(b"a"), 0.0, math.inf, Outcome.UNKNOWN)
+DELETED = Operation("c", Delete(b"a"), 0.0, 1.0, Outcome.OK, Deleted(1, 5))
+NEVER = RevisionTimes([])
+
+
+def test_queries() -> None:
+    assert LOG.at("a", 1) is None
+    assert LOG.at("a", 3) == Change(2, "a", "1", 2, 1)
+    assert LOG.at("a", 4) == Change(4, "a", "2", 2, 2)
+    assert LOG.at("a", 5) is LOG.at("a", 99) is None
+    assert LOG.workload_revisions() == {1, 3}
+    assert LOG.check() == []
+
+
+@pytest.mark.parametrize(
+    ("changes", "message"),
+    [
+        ([Change(2, "a", "1", 2, 1), Change(1, "b", "1", 1, 1)], "follows"),
+        ([Change(1, "a", None)], "didn't exist"),
+        ([Change(1, "a", "1", 1, 2)], "version"),
+        ([Change(1, "a", "1", 1, 1), Change(2, "a", "2", 2, 1)], "create revision"),
+        ([Change(1, "a", "1", 1, 1), Change(1, "a", "2", 1, 1)], "twice"),
+    ],
+)
+def test_inconsistent_logs(changes: list[Change], message: str) -> None:
+    assert any(message in violation for violation in ChangeLog(changes).check())
+
+
+@pytest.mark.parametrize(
+    "history",
+    [
+        [put(2, "1", 1), put(4, "2", 2), UNKNOWN_DELETE],
+        [put(2, "1", 1), put(4, "2", 2), UNKNOWN_DELETE, UNKNOWN_DELETE],
+    ],
+)
+def test_matching_histories(history: History) -> None:
+    assert check_history(LOG, history, NEVER) == []
+
+
+@pytest.mark.parametrize(
+    ("history", "message"),
+    [
+        ([put(2, "1", 1), put(4, "2", 2)], "never requested"),
+        ([put(2, "1", 1), put(4, "2", 3), UNKNOWN_DELETE], "acknowledged Change"),
+        ([put(2, "1", 1), put(4, "3", 2), UNKNOWN_DELETE], "acknowledged Change"),
+        ([put(2, "1", 1), put(4, "2", 2), put(3, "2", 1), UNKNOWN_DELETE], "acknowledged Change"),
+        (
+            [put(2, "1", 1), put(4, "2", 2), DELETED],
+            "acknowledged Change",
+        ),  # but that revision has another change, too
+    ],
+    ids=["not requested", "version", "value", "lost", "two changes"],
+)
+def test_other_histories(history: History, message: str) -> None:
+    found = check_history(LOG, history, NEVER)
+    assert found
+    assert all(message in violation for violation in found)
+
+
+def test_a_revision_seen_before_its_request() -> None:
+    history = [put(2, "1", 1), put(4, "2", 2, call=5.0), UNKNOWN_DELETE]
+    early = request("progress", 4.9, 4.9, response={"revision": 4})
+    (violation,) = check_history(LOG, history, revision_times(early))
+    assert "revision 4 was seen before" in violation
+
+
+def test_revision_times() -> None:
+    times = revision_times(
+        request("a", 0, 1.0, response={"revision": 3}),
+        request("b", 0, 2.0, response={"revision": 2}),
+        request("c", 0, 3.0, response={"revision": 5}),
+        request("d", 0, 3.5),
+    )
+    assert [times.highest_before(time) for time in (1.0, 1.1, 3.0, 9.0)] == [0, 3, 3, 5]
+    assert [times.first_seen(revision) for revision in (1, 3, 4, 5, 6)] == [1.0, 1.0, 3.0, 3.0, math.inf]

@@ -1,0 +1,143 @@
+"""Checks of the final state, limits of recoveries, and the report."""
+
+from __future__ import annotations
+
+import math
+
+import pytest
+
+from raftkv.verify.history import Delete, Deleted, Get, History, Item, Operation, Outcome, Put, Read, Written
+from tools.nemesis.final_state import Data, NodeState, compare_states, find_lost_writes
+from tools.nemesis.recovery import Recovery, recovery_of
+from tools.nemesis.report import Report, kind_of, outcome_of
+
+DATA = {b"a": Item(b"1", 1, 1, 1), b"b": Item(b"2", 2, 5, 3)}
+
+
+def state(data: Data = DATA, revision: int = 5) -> NodeState:
+    return NodeState((revision, data), (revision, data))
+
+
+def test_equal_nodes() -> None:
+    assert compare_states({"n1": state(), "n2": state(dict(DATA))}) == []
+
+
+@pytest.mark.parametrize(
+    ("other", "message"),
+    [
+        (state({b"a": DATA[b"a"]}), "b'b'"),
+        (state(DATA | {b"c": Item(b"3", 3, 3, 1)}), "b'c'"),
+        (state(DATA | {b"a": Item(b"x", 1, 1, 1)}), "b'a'"),
+        (state(DATA | {b"a": Item(b"1", 1, 4, 1)}), "b'a'"),
+        (state(DATA | {b"a": Item(b"1", 1, 1, 2)}), "b'a'"),
+        (state(DATA | {b"a": Item(b"1", 0, 1, 1)}), "b'a'"),
+        (state(revision=6), "revision 6"),
+    ],
+    ids=["less", "more", "value", "mod_revision", "version", "create_revision", "store"],
+)
+@pytest.mark.parametrize("level", ["stale", "linearizable"])
+def test_unequal_nodes(other: NodeState, message: str, level: str) -> None:
+    same, different = state().stale, other.stale
+    found = NodeState(different, same) if level == "stale" else NodeState(same, different)
+    (violation,) = compare_states({"n1": state(), "n2": found})
+    assert message in violation
+    assert f"n2's {level}" in violation
+
+
+def test_stale_and_linearizable_data_must_be_equal() -> None:
+    assert compare_states({"n1": NodeState((5, DATA), (5, {})), "n2": state()})
+
+
+def put(value: bytes, revision: int | None, version: int = 1) -> Operation:
+    """Of the key ``a``. Without a revision, the outcome is unknown."""
+    if revision is None:
+        return Operation("c", Put(b"a", value), 0.0, math.inf, Outcome.UNKNOWN)
+    return Operation("c", Put(b"a", value), 0.0, 1.0, Outcome.OK, Written(revision, version))
+
+
+def delete(revision: int) -> Operation:
+    return Operation("c", Delete(b"a"), 0.0, 1.0, Outcome.OK, Deleted(1, revision))
+
+
+TWO = ("n1", "n2")
+A2 = {b"a": Item(b"y", 1, 2, 2)}
+
+
+@pytest.mark.parametrize(
+    ("history", "data"),
+    [
+        ([put(b"y", 2, 2), put(b"x", 1)], A2),
+        ([put(b"x", 1), delete(2)], {}),
+        ([put(b"x", 1), put(b"y", None)], A2),  # the unknown write came later
+        ([put(b"x", 1), put(b"y", None)], {}),  # this is left to the linearizability checker
+        ([Operation("c", Get(b"z"), 0.0, 1.0, Outcome.OK, Read(None, 9))], {}),
+    ],
+    ids=["put", "delete", "unknown put", "unknown", "read"],
+)
+def test_no_lost_writes(history: History, data: Data) -> None:
+    assert find_lost_writes(history, data) == []
+
+
+@pytest.mark.parametrize(
+    ("history", "data"),
+    [
+        ([put(b"x", 1)], {}),
+        ([put(b"x", 1), put(b"y", 2, 2)], {b"a": Item(b"x", 1, 1, 1)}),
+        ([put(b"z", 2, 2)], A2),
+        ([put(b"y", 2, 3)], A2),
+        ([put(b"y", 1), delete(3)], A2),
+        ([put(b"x", 3), put(b"y", None)], A2),
+    ],
+    ids=["gone", "older", "value", "version", "deleted", "older than acknowledged"],
+)
+def test_lost_writes(history: History, data: Data) -> None:
+    (violation,) = find_lost_writes(history, data)
+    assert "b'a'" in violation
+
+
+def test_recovery_counts_once_the_node_and_a_majority_serve() -> None:
+    """n1 was always up. n5 completed the majority, and n2 started last."""
+    names = ("n1", "n2", "n5")
+    recovery = recovery_of([{"n1": (0.0, 3.5), "n2": (4.0, 4.5), "n5": (3.0, 3.25)}])
+    assert recovery == Recovery(3.25, (0.0, 4.0, 3.0), (0.5, 0.5, 0.25), names)
+    assert "n5 0.25 s (start 3.00 s)" in str(recovery)
+    assert recovery_of([{"n1": (0.0, 5.5), "n2": (0.0, 0.5), "n5": (6.0, 7.0)}]).responses_s == (
+        5.5,
+        0.5,
+        1.0,
+    )
+
+
+def test_recovery_counts_once_a_majority_of_each_group_serves() -> None:
+    assert recovery_of([{"a": (0.0, 4.5), "b": (0.0, 4.0)}, {"c": (4.0, 5.0)}]).responses_s == (0.5, 0.0, 1.0)
+
+
+@pytest.mark.parametrize(
+    ("recovery", "ok"),
+    [
+        (Recovery(5.0, (0.0, 6.0), (5.0, 1.0), TWO), True),
+        (Recovery(0.1, (0.0, 0.0), (0.0, 5.1), TWO), False),
+        (Recovery(0.1, (30.0, 0.0), (0.0, 0.0), TWO), False),
+        (Recovery(5.1, (5.0, 5.0), (0.1, 0.1), TWO), False),
+    ],
+)
+def test_recovery_limits(recovery: Recovery, ok: bool) -> None:
+    assert recovery.ok == ok
+
+
+def test_reports_add_up() -> None:
+    one, other = (
+        Report(recoveries=[Recovery(1.0, (0.0,), (1.0,), ("n1",))], seconds=10.0),
+        Report(violations=["bad"]),
+    )
+    other.recoveries.append(Recovery(0.5, (0.0, 0.0), (0.5, 2.5), TWO))
+    one.operations.update((kind_of(o.action), outcome_of(o)) for o in (put(b"x", 1), put(b"y", None)))
+    other.operations["put", "ok"] += 1
+    other.faults["kill"] += 1
+    one.add(other)
+    document = one.to_json()
+    assert document["operations"] == {"put": {"ok": 2, "unknown": 1}}
+    assert (document["rounds"], document["total_faults"], document["slowest_recovery_s"]) == (2, 1, 2.5)
+    table = one.table(["slow-disk: strace is not installed"])
+    assert "bad" in table
+    assert "NOT TESTED: slow-disk" in table

@@ -1,0 +1,151 @@
+"""The checkers of the lease and lock workloads accept valid requests, and reject invalid ones."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+
+from raftkv.verify.history import Outcome
+from tests.support.tools.nemesis_histories import all_violations, change_log, request, unknown
+from tools.nemesis import leases, locks
+from tools.nemesis.change_log import ChangeLog
+from tools.nemesis.request_log import Request
+
+KEY = "w/lease/tenant.0/1"
+LEASE: dict[str, Any] = {"key": KEY, "ttl_ms": 1_000, "lease": 7}
+GRANTED = request(
+    "grant", 0.0, 0.1, params={"key": KEY, "ttl_ms": 1_000}, response={"lease": 7, "revision": 1}
+)
+PUT = request("put", 0.2, 0.3, params=LEASE, response={"revision": 2, "lease": 7})
+KEPT = request("keepalive", 0.8, 0.9, params=LEASE, response={"lease": 7})
+ENDED = change_log((1, "w/x", "1"), (2, KEY, "{}", 7), (3, KEY, None), (4, "w/x", "2"))
+OWN = request("put", 0.2, 0.3, params={"key": KEY, "ttl_ms": 1_000}, response={"revision": 2, "lease": 7})
+
+
+def seen(at: float, revision: int = 3) -> Request:
+    return request("progress", at - 0.01, at, response={"revision": revision})
+
+
+def no_such_lease(what: str, at: float) -> Request:
+    return request(what, at - 0.01, at, status=404, params=LEASE, response={"code": "no_such_lease"})
+
+
+@pytest.mark.parametrize(
+    "requests",
+    [
+        [GRANTED, PUT, KEPT, seen(1.81, 4)],
+        [GRANTED, PUT, no_such_lease("keepalive", 1.01), seen(1.02)],
+        [GRANTED, PUT, KEPT, unknown("revoke", 1.2, params=LEASE), seen(1.21)],
+        [GRANTED, PUT, KEPT, unknown("keepalive", 1.2, params=LEASE), seen(1.81)],
+        [GRANTED, unknown("put", 0.2, params=LEASE), seen(1.1)],
+        [OWN, seen(1.2)],
+    ],
+    ids=["renewed", "expired", "revoked", "unknown keepalive", "unknown put", "put with TTL"],
+)
+def test_valid_leases(requests: list[Request]) -> None:
+    assert all_violations(leases, requests, ENDED) == []
+
+
+@pytest.mark.parametrize(
+    ("requests", "log", "message"),
+    [
+        ([GRANTED, PUT, KEPT, seen(1.79)], ENDED, "revision 3 deleted"),
+        ([GRANTED, PUT, KEPT, seen(1.79, 4)], ENDED, "revision 3 deleted"),
+        ([GRANTED, PUT, no_such_lease("read", 0.99)], ENDED, "read returned no_such_lease"),
+        (
+            [GRANTED, PUT, KEPT, request("revoke", 1.7, 1.8, params=LEASE), seen(1.6)],
+            ENDED,
+            "revision 3 deleted",
+        ),
+        ([OWN, seen(1.1)], ENDED, "revision 3 deleted"),
+        ([GRANTED, PUT], change_log((2, KEY, "{}", 7)), "exists after all leases have expired"),
+        ([GRANTED, PUT], change_log((3, "w/x", "")), "acknowledged at 2"),
+        ([GRANTED, PUT], change_log((2, KEY, "{}", 8), (3, KEY, None)), "attached to lease 7"),
+    ],
+    ids=["early", "later revision", "error", "revoked later", "TTL", "not deleted", "lost", "other lease"],
+)
+def test_invalid_leases(requests: list[Request], log: ChangeLog, message: str) -> None:
+    (violation,) = all_violations(leases, requests, log)
+    assert message in violation
+
+
+# -- locks -------------------------------------------------------------------------------------------------
+
+
+def params(token: int, lease: int = 7) -> dict[str, Any]:
+    return {"lock": "one", "ttl_ms": 1_000, "lease": lease, "token": token}
+
+
+def acquired(at: float, token: int, client: str, waited: float = 0.0, **rest: float) -> Request:
+    body = {"lease": token + 100, "fencing_token": token}
+    given = {"lock": "one", "ttl_ms": 1_000, **rest}
+    return request("acquire", at - 0.1 - waited, at, client=client, params=given, response=body)
+
+
+def renewed(at: float, token: int, client: str) -> Request:
+    return request(
+        "renew lock", at - 0.1, at, client=client, params=params(token), response={"ttl_ms": 1_000}
+    )
+
+
+def released(at: float, token: int, outcome: Outcome = Outcome.OK) -> Request:
+    return request("release", at, at + 0.1, params=params(token), outcome=outcome)
+
+
+def wrote(at: float, token: int, revision: int, rejected: bool = False) -> Request:
+    body = {"revision": revision, "succeeded": rejected, "results": []}
+    return request("fenced write", at - 0.1, at, params=params(token), response=body)
+
+
+FENCE = "w/fence/one"
+WRITTEN = change_log((5, FENCE, f"{3:012}"), (6, FENCE, f"{4:012}"))
+EMPTY = change_log()
+
+
+@pytest.mark.parametrize(
+    ("requests", "log"),
+    [
+        ([acquired(1.0, 3, "a"), renewed(1.5, 3, "a"), acquired(2.45, 4, "b")], EMPTY),
+        ([acquired(1.0, 3, "a"), released(1.2, 3), acquired(1.25, 4, "b")], EMPTY),
+        (
+            [acquired(1.0, 3, "a", waited=1.5), acquired(1.25, 4, "b")],
+            EMPTY,
+        ),  # it waited, so the TTL may be over
+        ([acquired(1.0, 3, "a", renewed=0.3), acquired(1.35, 4, "b")], EMPTY),
+        ([acquired(1.0, 3, "a"), wrote(1.3, 3, 5), acquired(2.1, 4, "b"), wrote(2.3, 4, 6)], WRITTEN),
+        (
+            [acquired(1.0, 3, "a"), wrote(1.3, 3, 5), acquired(2.1, 4, "b"), wrote(2.4, 3, 6, rejected=True)],
+            WRITTEN,
+        ),
+    ],
+    ids=["renewed", "released", "waited", "with a lease", "accepted writes", "rejected write"],
+)
+def test_valid_locks(requests: list[Request], log: ChangeLog) -> None:
+    assert all_violations(locks, requests, log) == []
+
+
+@pytest.mark.parametrize(
+    ("requests", "log", "message"),
+    [
+        ([acquired(1.0, 3, "a"), acquired(1.8, 4, "b")], EMPTY, "has two holders"),
+        ([acquired(1.0, 3, "a"), renewed(1.5, 3, "a"), acquired(2.3, 4, "b")], EMPTY, "has two holders"),
+        (
+            [acquired(1.0, 3, "a"), renewed(1.9, 3, "a"), acquired(1.5, 4, "b"), released(1.6, 4)],
+            EMPTY,
+            "has two holders",
+        ),
+        ([acquired(1.0, 3, "a"), acquired(1.2, 4, "b"), released(1.3, 3)], EMPTY, "has two holders"),
+        ([acquired(1.0, 3, "a", renewed=0.7), acquired(1.5, 4, "b")], EMPTY, "has two holders"),
+        ([acquired(1.0, 4, "a"), released(1.1, 4), acquired(1.3, 3, "b")], EMPTY, "don't grow"),
+        ([acquired(1.0, 3, "a"), acquired(2.3, 3, "b")], EMPTY, "granted twice"),
+        ([acquired(1.0, 3, "a"), wrote(1.3, 3, 5, rejected=True)], EMPTY, "valid token was rejected"),
+        ([wrote(1.3, 4, 6), wrote(1.5, 3, 5)], WRITTEN, "accepted after one with 4"),
+        ([wrote(1.3, 4, 6)], change_log((5, FENCE, f"{3:012}")), "token 4 is lost"),
+        ([wrote(1.3, 3, 6)], WRITTEN, "was acknowledged at 6"),
+        ([], change_log((5, FENCE, f"{4:012}"), (6, FENCE, f"{3:012}")), "was written with token"),
+    ],
+)
+def test_invalid_locks(requests: list[Request], log: ChangeLog, message: str) -> None:
+    found = all_violations(locks, requests, log)
+    assert any(message in violation for violation in found), found

@@ -1,0 +1,122 @@
+"""Decoding frames: kinds, limits, and the memory that hostile ones take."""
+
+from __future__ import annotations
+
+import contextlib
+import tracemalloc
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftkv.consensus.messages import MAX_ARRAY_ITEMS, Propose
+from raftkv.transport.wire import codec
+from raftkv.transport.wire.codec import decode_frame, encode_envelopes, join_envelopes
+from raftkv.transport.wire.frames import WireError
+from raftkv.transport.wire.reports import decode_hello, encode_status
+from tests.support.transport.nodes import envelope
+
+ENVELOPE = b"\x95\x00\xa2n1\xa2n2\x07"  # up to its message
+MOST = b"\xdd\x00\x01\x00\x00"  # begins an array of MAX_ARRAY_ITEMS
+ENDLESS = b"\xdd\xff\xff\xff\xff"
+
+
+def peak_bytes(frame: bytes) -> int:
+    tracemalloc.start()
+    try:
+        for decode in (decode_frame, decode_hello):
+            with contextlib.suppress(WireError):
+                decode(frame)
+        return tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+
+
+@pytest.mark.parametrize("value", [[], {}, 1, [1], [9, []], [True, []], [None, []], [[], []], [1.0, []]])
+def test_not_a_frame(value: Any) -> None:
+    with pytest.raises(WireError, match="invalid frame"):
+        decode_frame(msgpack.packb(value))
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        [1, [[0, "n1", "n2", 7, [13]]] * (MAX_ARRAY_ITEMS + 1)],
+        [1, [[0, "n1", "n2", 7, [11, [b""] * (MAX_ARRAY_ITEMS + 1)]]]],
+        [1, [[0, "n1", "n2", 7, [4, 0, 0, [[1, 1, 0, 0, b""]] * (MAX_ARRAY_ITEMS + 1), 0]]]],
+    ],
+    ids=["envelopes", "batches", "entries"],
+)
+def test_too_long_an_array(value: Any) -> None:
+    with pytest.raises(WireError, match="length <= 65536"):
+        decode_frame(msgpack.packb(value))
+
+
+@pytest.mark.parametrize("value", [msgpack.ExtType(5, b"x"), msgpack.Timestamp(0), {1: 2}])
+def test_what_only_msgpack_has_is_no_status(value: Any) -> None:
+    with pytest.raises(WireError, match="a status has a"):
+        decode_frame(msgpack.packb([2, {"key": value}]))
+
+
+def test_frame_over_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    frame = encode_envelopes([envelope("n1", "n2", message=Propose((b"x" * 100,)))])
+    monkeypatch.setattr(codec, "MAX_FRAME_BYTES", 100)
+    with pytest.raises(WireError, match="exceeds the limit of 100"):
+        decode_frame(frame)
+    with pytest.raises(WireError, match="exceeds the limit of 100"):
+        encode_envelopes([envelope("n1", "n2")] * 10)
+
+
+def test_too_many_envelopes_are_not_joined() -> None:
+    with pytest.raises(WireError, match="65537 envelopes"):
+        join_envelopes([ENVELOPE + b"\x91\x0d"] * (MAX_ARRAY_ITEMS + 1))
+
+
+def test_trailing_bytes_are_refused() -> None:
+    with pytest.raises(WireError, match="trailing"):
+        decode_frame(encode_status({}) + b"\x00")
+
+
+def test_deep_nesting_is_refused() -> None:
+    with pytest.raises(WireError):
+        decode_frame(b"\x92\x02\x81\xa1a" + b"\x91" * 1_000_000)
+    with pytest.raises(WireError):
+        decode_hello(b"\x92\x00\x81\xa1a" + b"\x91" * 60_000)
+
+
+CLAIMS = {
+    "envelopes": b"\x92\x01" + ENDLESS,
+    "batches": b"\x92\x01" + MOST + ENVELOPE + b"\x92\x0b" + ENDLESS,
+    "a batch": b"\x92\x01" + MOST + ENVELOPE + b"\x92\x0b" + MOST + b"\xc6\x7f\xff\xff\xff",
+    "arrays in a status": b"\x92\x02\x81\xa1a" + ENDLESS * 500,
+    "maps in a status": b"\x92\x02" + b"\xdf\xff\xff\xff\xff\xa1a" * 500,
+    "groups": b"\x92\x00\x81\xa6groups" + ENDLESS,
+    "an unknown key": b"\x92\x00\x81\xa1a" + ENDLESS * 500,
+}
+
+
+@pytest.mark.parametrize("name", CLAIMS)
+def test_a_small_frame_cannot_ask_for_much_memory(name: str) -> None:
+    """Its headers claim lengths that it doesn't have."""
+    assert peak_bytes(CLAIMS[name]) < 2 << 20
+
+
+# What takes a few bytes in a frame and many more in memory: (the frame's start, a part that is repeated).
+SMALL_THINGS = {
+    "short batches": (b"\x92\x01\x94", ENVELOPE + b"\x92\x0b" + MOST + b"\xc4\x02ab" * MAX_ARRAY_ITEMS),
+    "empty entries": (
+        b"\x92\x01\x94",
+        ENVELOPE + b"\x95\x04\x00\x00" + MOST + b"\x95\x01\x01\x00\x00\xc4\x00" * MAX_ARRAY_ITEMS + b"\x00",
+    ),
+    "empty arrays": (b"\x92\x02\x81\xa1a\x94", MOST + b"\x90" * MAX_ARRAY_ITEMS),
+    "empty maps": (b"\x92\x02\x81\xa1a\x94", MOST + b"\x80" * MAX_ARRAY_ITEMS),
+}
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("name", SMALL_THINGS)
+def test_a_large_frame_takes_memory_in_proportion(name: str) -> None:
+    """Decoded without a type, empty arrays would take 64 times the frame."""
+    start, part = SMALL_THINGS[name]
+    frame = start + part * 4
+    assert peak_bytes(frame) < 24 * len(frame)

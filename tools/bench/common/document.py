@@ -1,0 +1,85 @@
+"""Write results into pages of docs/. Each benchmark replaces its own section, between two HTML comments."""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import platform
+import sysconfig
+import textwrap
+import time
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+from typing import Any
+
+from tools.bench.common.harness import RunError
+from tools.bench.common.process_stats import load_average
+
+BENCHMARKS = Path(__file__).parents[3] / "docs" / "reference" / "benchmarks.md"
+
+
+def write_section(script: str, parts: Sequence[str], page: Path | None = None) -> None:
+    """Replace the section of ``script`` in ``page`` (default: ``BENCHMARKS``). Raises RunError without
+    one.
+    """
+    page = page or BENCHMARKS
+    begin, end = f"<!-- {script}: begin -->\n", f"<!-- {script}: end -->\n"
+    before, found_begin, rest = page.read_text(encoding="utf-8").partition(begin)
+    _, found_end, after = rest.partition(end)
+    if not found_begin or not found_end:
+        raise RunError(f"{page} has no section between {begin.strip()} and {end.strip()}")
+    page.write_text(before + begin + "\n" + "\n".join(parts) + "\n" + end + after, encoding="utf-8")
+
+
+def goal_table(limit: str, goals: Iterable[tuple[str, str, str, bool]]) -> str:
+    """``limit``: "at least" or "at most". ``goals``: name, limit, measured value, whether it is met."""
+    rows = [f"| goal | {limit} | measured | |", "|---|---:|---:|---|"]
+    for name, bound, value, met in goals:
+        rows.append(f"| {name} | {bound} | {value} | {'met' if met else '**missed**'} |")
+    return "\n".join(rows) + "\n"
+
+
+def require_matplotlib() -> None:
+    """Raises RunError if it isn't installed."""
+    if importlib.util.find_spec("matplotlib") is None:
+        raise RunError("--write needs matplotlib: uv pip install -c requirements.lock matplotlib")
+
+
+def pyplot() -> Any:
+    """matplotlib's, without a display."""
+    import matplotlib as mpl  # noqa: PLC0415
+
+    mpl.use("Agg")
+    from matplotlib import pyplot  # noqa: PLC0415
+
+    return pyplot
+
+
+def environment(details: str) -> str:
+    """Date, machine, ``details`` and load average, wrapped."""
+    text = (
+        f"{time.strftime('%Y-%m-%d')}; {_processor()}, {os.cpu_count()} cores shared by stores and load, "
+        f"{platform.system()} {platform.release()}, {interpreter()}; "
+        f"{details}; load average at the end {load_average():.1f}."
+    )
+    return textwrap.fill(text, 100) + "\n"
+
+
+def interpreter() -> str:
+    """The Python version. Says so if it was built without optimizations, as pyenv does by default: pure
+    Python code then takes twice as long.
+    """
+    version = f"Python {platform.python_version()}"
+    # Debian's build is optimized, but has neither this flag nor this option.
+    could_be_optimized = sysconfig.get_config_var("PGO_PROF_USE_FLAG")
+    if could_be_optimized and "--enable-optimizations" not in (sysconfig.get_config_var("CONFIG_ARGS") or ""):
+        version += " (built without --enable-optimizations)"
+    return version
+
+
+def _processor() -> str:
+    try:
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+    except OSError:
+        return platform.machine()
+    return next((line.partition(":")[2].strip() for line in lines if line.startswith("model name")), "")

@@ -1,0 +1,166 @@
+"""Run clusters of real ``raftkv serve`` processes, with their data on a real disk."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+import sys
+import tempfile
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TextIO, TypeVar
+
+import aiohttp
+
+from raftkv.launcher import stop_all
+from tests.support.cluster import harness
+from tests.support.cluster.harness import Node
+
+POLL_S = 0.02
+# fsync costs nothing there, so measurements would be misleading.
+MEMORY_FILESYSTEMS = frozenset({"tmpfs", "ramfs"})
+
+
+class RunError(Exception):
+    """The benchmark or test can't continue. The message is shown to the user."""
+
+
+@dataclass(frozen=True, slots=True)
+class Host:
+    """Where a node runs. ``command_prefix`` starts a command there (``ip netns exec NAME``)."""
+
+    ip: str = "127.0.0.1"
+    command_prefix: tuple[str, ...] = ()
+
+
+class StandaloneNode(Node):
+    """Started like a user would start it."""
+
+    is_forked = False
+
+
+@dataclass(slots=True)
+class Cluster(harness.Cluster):
+    keep_data: bool = False  # don't remove the data directory at the end
+
+
+AnyCluster = TypeVar("AnyCluster", bound=Cluster)
+
+
+@asynccontextmanager
+async def running_cluster(
+    directory: Path | None = None,
+    size: int = 3,
+    prepare: Callable[[Sequence[Node]], None] = lambda nodes: None,
+    options: Sequence[str] = (),
+    hosts: Sequence[Host] = (),
+) -> AsyncIterator[Cluster]:
+    """Start a cluster and wait for its leader. At the end, stop the nodes and remove their data.
+
+    ``directory``: parent of the temporary data directory. ``prepare``: called with the nodes before they
+    start. ``options``: further options of ``raftkv serve``. ``hosts``: one for each node, instead of
+    ``size``.
+    """
+    root = make_directory(directory)
+    kind = filesystem(root)
+    if kind in MEMORY_FILESYSTEMS:
+        say(f"WARNING: {root} is on {kind}, where fsync costs nothing. Use --directory for realistic results")
+    hosts = hosts or [Host()] * size
+    nodes: list[Node] = [*StandaloneNode.plan_cluster(root, len(hosts), options=options)]
+    place(nodes, hosts)
+    prepare(nodes)
+    async with started(Cluster(nodes, make_session(), root)) as cluster:
+        yield cluster
+
+
+def place(nodes: Sequence[Node], hosts: Sequence[Host], scheme: str = "") -> None:
+    """Assign hosts to nodes that aren't started. ``scheme``: of the URLs in etcd's list of the cluster."""
+    for node, host in zip(nodes, hosts, strict=True):
+        node.host, node.program = host.ip, (*host.command_prefix, *node.program)
+    cluster = ",".join(f"{node.name}={scheme}{node.peer_address}" for node in nodes)
+    for node in nodes:
+        node.cluster = cluster
+
+
+def make_session() -> aiohttp.ClientSession:
+    return aiohttp.ClientSession(
+        connector=aiohttp.TCPConnector(limit=0), timeout=aiohttp.ClientTimeout(total=30)
+    )
+
+
+@asynccontextmanager
+async def started(cluster: AnyCluster) -> AsyncIterator[AnyCluster]:
+    """Start the nodes. At the end, stop them, and remove their data unless ``keep_data`` is set."""
+    async with cluster.session:
+        try:
+            for node in cluster.nodes:
+                node.start()
+            await cluster.leader()
+            yield cluster
+        except AssertionError:
+            cluster.keep_data = True
+            say(f"Data and logs are in {cluster.directory}")
+            raise
+        finally:
+            stop_all(cluster.nodes)
+            if not cluster.keep_data:
+                shutil.rmtree(cluster.directory, ignore_errors=True)
+
+
+def make_directory(parent: Path | None) -> Path:
+    """A temporary directory. By default in /var/tmp: /tmp is often in memory."""
+    parent = parent or next((p for p in (Path("/var/tmp"),) if p.is_dir()), Path(tempfile.gettempdir()))
+    return Path(tempfile.mkdtemp(prefix="raftkv-run-", dir=parent))
+
+
+def filesystem(path: Path) -> str:
+    """The type of the filesystem that holds ``path``; ``unknown`` without /proc."""
+    try:
+        mounts = [line.split()[1:3] for line in Path("/proc/mounts").read_text().splitlines()]
+    except OSError:
+        return "unknown"
+    resolved = path.resolve()
+    matching = [(len(point), kind) for point, kind in mounts if resolved.is_relative_to(point)]
+    return max(matching)[1] if matching else "unknown"
+
+
+def say(text: str, out: TextIO = sys.stdout) -> None:
+    """Print a line and flush, so that progress is visible through a pipe."""
+    print(text, file=out, flush=True)
+
+
+class _HelpFormatter(argparse.ArgumentDefaultsHelpFormatter):
+    def _get_help_string(self, action: argparse.Action) -> str | None:
+        return action.help if action.default in (None, False, "") else super()._get_help_string(action)
+
+
+def make_parser(name: str, description: str) -> argparse.ArgumentParser:
+    """A parser that shows defaults, with the option that all benchmarks and end-to-end tests have."""
+    parser = argparse.ArgumentParser(prog=name, description=description, formatter_class=_HelpFormatter)
+    parser.add_argument(
+        "--directory", type=Path, metavar="DIR", help="where to put temporary data; must be on a real disk"
+    )
+    return parser
+
+
+def finish(name: str, violations: Sequence[str], directories: Sequence[Path] = ()) -> int:
+    """Print the violations, where to find data, and PASS or FAIL. Return the exit code."""
+    for violation in violations:
+        say(f"  VIOLATION: {violation}")
+    for directory in directories:
+        say(f"Data and logs are in {directory}")
+    say(f"{'FAIL' if violations else 'PASS'} {name}")
+    return 1 if violations else 0
+
+
+def run_main(main: Callable[[Sequence[str] | None], int]) -> None:
+    """Run ``main`` and exit. Errors are shown without a traceback."""
+    try:
+        sys.exit(main(None))
+    except (RunError, AssertionError, aiohttp.ClientError) as error:
+        say(f"FAIL: {error}", sys.stderr)
+        sys.exit(1)
+    except KeyboardInterrupt:
+        sys.exit(130)

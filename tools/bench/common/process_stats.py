@@ -1,0 +1,51 @@
+"""CPU time and memory of processes, from /proc (Linux only)."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.support.cluster.harness import Node
+
+
+def cpu_seconds(stat: Path) -> float:
+    """User and system time of a process or thread so far, from its ``stat`` file. Raises OSError."""
+    text = stat.read_text()
+    # Field 2 is the name in parentheses, which may contain spaces. utime and stime are fields 14 and 15.
+    fields = text[text.rindex(")") + 2 :].split()
+    return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
+
+
+def resident_bytes(pid: int) -> int:
+    """Resident memory. Raises OSError."""
+    return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+
+
+def written_bytes(pid: int) -> int:
+    """What a process has written to disk so far. Raises OSError."""
+    return int(Path(f"/proc/{pid}/io").read_text().partition("\nwrite_bytes:")[2].split()[0])
+
+
+class CpuMeter:
+    """Measures the CPU time that nodes use after its creation."""
+
+    def __init__(self, nodes: Sequence[Node]) -> None:
+        self._before = self._read(nodes)
+
+    def used_s(self) -> dict[str, float]:
+        """CPU seconds by node; empty without /proc."""
+        now = self._read(list(self._before))
+        return {node.name: now[node] - before for node, before in self._before.items() if node in now}
+
+    @staticmethod
+    def _read(nodes: Sequence[Node]) -> dict[Node, float]:
+        try:
+            return {node: cpu_seconds(Path(f"/proc/{node.pid}/stat")) for node in nodes}
+        except OSError:
+            return {}
+
+
+def load_average() -> float:
+    """Of the last minute."""
+    return os.getloadavg()[0]

@@ -1,0 +1,91 @@
+"""Run the load generator wrk with the requests of ``requests.lua``."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import shutil
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from tests.support.cluster.harness import Node
+from tools.bench.common.harness import RunError
+from tools.bench.common.process_stats import CpuMeter
+
+SCRIPT = Path(__file__).with_name("requests.lua")
+ERROR_KINDS = ("refused", "connect", "read", "write", "timeout")
+
+
+@dataclass(frozen=True, slots=True)
+class Run:
+    """The result of one load run."""
+
+    per_second: float  # successful requests
+    p50_ms: float
+    p99_ms: float
+    failed: int  # requests with an error response, or without a response
+    max_ms: float = 0.0
+    errors: str = ""  # counts by kind
+    cpu_s: Mapping[str, float] = field(default_factory=dict)  # by node, where known
+
+
+async def run_wrk(
+    urls: Sequence[str],
+    request: Sequence[str],
+    connections: int,
+    seconds: int,
+    *,
+    threads: int = 0,
+    nodes: Sequence[Node] = (),
+    owners: str = "",
+) -> Run:
+    """Send requests to ``urls`` over ``connections``. Raises RunError.
+
+    ``request``: arguments of requests.lua. ``threads``: of wrk; default: one per URL. ``nodes``: measure
+    their CPU time. ``owners``: a digit for each key: the number of its URL, from 1. Default: any
+    key is used with any URL.
+    """
+    threads = threads or min(len(urls), connections)
+    command = ["wrk", f"-t{threads}", f"-c{connections}", f"-d{seconds}s", "--timeout", "10s"]
+    addresses = ",".join(url.partition("://")[2] for url in urls) if len(urls) > 1 else ""
+    meter = CpuMeter(nodes)
+    output = await output_of(
+        [*command, "-s", str(SCRIPT), urls[0], "--", *request], STORE_ADDRESSES=addresses, STORE_OWNERS=owners
+    )
+    cpu_s = meter.used_s()
+    lines = [line for line in output.splitlines() if line.startswith('{"requests"')]
+    if not lines:
+        raise RunError(f"wrk printed no result:\n{output}")
+    result: dict[str, int] = json.loads(lines[-1])
+    return Run(
+        per_second=(result["requests"] - result["refused"]) / (result["duration_us"] / 1e6),
+        p50_ms=result["p50_us"] / 1e3,
+        p99_ms=result["p99_us"] / 1e3,
+        failed=sum(result[kind] for kind in ERROR_KINDS),
+        max_ms=result["max_us"] / 1e3,
+        errors=", ".join(f"{kind} {result[kind]}" for kind in ERROR_KINDS if result[kind]),
+        cpu_s=cpu_s,
+    )
+
+
+async def output_of(command: Sequence[str], **environment: str) -> str:
+    """Standard output and error of a command. Raises RunError if it fails."""
+    process = await asyncio.create_subprocess_exec(
+        *command,
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
+        env={**os.environ, **environment},
+    )
+    output = (await process.communicate())[0].decode()
+    if process.returncode != 0:
+        raise RunError(f"{command[0]} failed (exit code {process.returncode}):\n{output}")
+    return output
+
+
+def require_tools(**packages: str) -> None:
+    """Raises RunError if a command is missing; ``packages``: Debian package by command."""
+    for tool, package in packages.items():
+        if shutil.which(tool) is None:
+            raise RunError(f"{tool} is not installed. Debian, Ubuntu: apt install {package}")

@@ -1,0 +1,208 @@
+"""Measure what reads cost at each consistency level, on the leader and on a follower, with wrk.
+
+The levels take turns, and results are medians. It also measures read-your-writes: a stale read of a new write
+through a follower, with ``min_revision``. With ``--write``, the table goes into docs/guide/consistency.md.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import statistics
+import textwrap
+import time
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from pathlib import Path
+
+import aiohttp
+
+from tests.support.cluster.harness import Node
+from tools.bench.common.document import write_section
+from tools.bench.common.harness import RunError, make_parser, run_main, running_cluster, say
+from tools.bench.common.open_loop import percentile
+from tools.bench.common.process_stats import load_average
+from tools.bench.common.stores import write_keys
+from tools.bench.common.wrk import Run, require_tools
+from tools.bench.throughput.bench import run_load
+
+PAGE = Path(__file__).parents[2] / "docs" / "guide" / "consistency.md"
+LOAD_POLL_S = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class Level:
+    """A kind of read. In ``query``, ``{revision}`` is the current revision."""
+
+    name: str
+    query: str
+    on_leader: bool = False
+
+    @property
+    def target(self) -> str:
+        return "leader" if self.on_leader else "follower"
+
+
+LEVELS = [
+    Level("linearizable", "consistency=linearizable", on_leader=True),
+    Level("linearizable", "consistency=linearizable"),
+    Level("lease", "consistency=lease", on_leader=True),
+    Level("lease", "consistency=lease"),
+    Level("stale, max_staleness=500ms", "consistency=stale&max_staleness=500ms"),
+    Level("stale", "consistency=stale"),
+    Level("stale, min_revision", "consistency=stale&min_revision={revision}"),
+]
+Results = Mapping[Level, Mapping[int, Sequence[Run]]]
+"""level -> connections -> runs"""
+
+
+@dataclass(frozen=True, slots=True)
+class ReadYourWrites:
+    """Latencies in ms: of writes through the leader, and of reading them through a follower."""
+
+    write_ms: Sequence[float]
+    read_ms: Sequence[float]
+
+
+async def measure(
+    leader: Node, follower: Node, nodes: Sequence[Node], options: argparse.Namespace
+) -> Results:
+    levels = [level for level in LEVELS if not options.only or level.name in options.only]
+    results: dict[Level, dict[int, list[Run]]] = {
+        level: {number: [] for number in options.connections} for level in levels
+    }
+    async with (
+        aiohttp.ClientSession() as session,
+        session.get(f"{leader.url}/v1/kv/key00000") as response,
+    ):
+        revision = response.headers["Raftkv-Revision"]
+    for turn in range(1, options.repetitions + 1):
+        for level in levels:
+            for connections in options.connections:
+                node = leader if level.on_leader else follower
+                run_options = argparse.Namespace(**{**vars(options), "connections": connections})
+                query = level.query.format(revision=revision)
+                run = await run_load(node.url, "get", run_options, nodes, query)
+                if run.failed:
+                    raise RunError(f"{run.failed} reads failed at level {level.name}: {run.errors}")
+                results[level][connections].append(run)
+                say(
+                    f"turn {turn}  {level.name:27} {level.target:9} {connections:3} connections:"
+                    f" {run.per_second:8,.0f}/s  p50 {run.p50_ms:6.2f} ms  p99 {run.p99_ms:6.2f} ms"
+                )
+    return results
+
+
+async def measure_read_your_writes(leader: Node, follower: Node, count: int) -> ReadYourWrites:
+    write_ms, read_ms = [], []
+    async with aiohttp.ClientSession() as session:
+        for number in range(count):
+            value = b"%d" % number
+            started_s = time.perf_counter()
+            async with session.put(f"{leader.url}/v1/kv/own", data=value) as response:
+                revision = (await response.json())["revision"]
+            written_s = time.perf_counter()
+            query = f"consistency=stale&min_revision={revision}"
+            async with session.get(f"{follower.url}/v1/kv/own?{query}") as response:
+                read = await response.read()
+            read_ms.append((time.perf_counter() - written_s) * 1000)
+            write_ms.append((written_s - started_s) * 1000)
+            if read != value:
+                raise RunError(f"Wrote {value!r} at revision {revision}, but read {read!r}")
+    return ReadYourWrites(write_ms, read_ms)
+
+
+def format_ms(values: Sequence[float]) -> str:
+    return f"{statistics.median(values):.2f} ms (p99 {percentile(values, 99):.2f})"
+
+
+def cpu_us(run: Run, seconds: float) -> float:
+    """CPU time per read on all nodes together; NaN if unknown."""
+    used_s = sum(run.cpu_s.values()) if run.cpu_s else float("nan")
+    return used_s / (run.per_second * seconds) * 1e6
+
+
+def table(results: Results, own: ReadYourWrites, load: float, options: argparse.Namespace) -> str:
+    columns = [f"{number} conn.: reads/s | p50 ms | p99 ms | CPU µs" for number in options.connections]
+    lines = [f"| level | sent to | {' | '.join(columns)} |", "|---|---|" + "--:|" * (4 * len(columns))]
+    for level, by_connections in results.items():
+        cells = [f"`{level.name}`", level.target]
+        for runs in by_connections.values():
+            cells.append(f"{statistics.median(run.per_second for run in runs):,.0f}")
+            cells.append(f"{statistics.median(run.p50_ms for run in runs):.2f}")
+            cells.append(f"{statistics.median(run.p99_ms for run in runs):.2f}")
+            cells.append(f"{statistics.median(cpu_us(run, options.seconds) for run in runs):.0f}")
+        lines.append(f"| {' | '.join(cells)} |")
+    notes = (
+        f"`scripts/bench consistency`, {datetime.now(UTC):%Y-%m-%d}: three nodes and wrk on the"
+        f" same {os.cpu_count()}"
+        f" cores, load average {load:.1f} at the start. Medians of {options.repetitions} runs of"
+        f" {options.seconds} s. CPU µs: CPU time per read, on all nodes together."
+        f" A write through the leader took {format_ms(own.write_ms)}; reading it through a follower with"
+        f" `min_revision`, right after the response, took {format_ms(own.read_ms)}."
+    )
+    return "\n".join([*lines, "", textwrap.fill(notes, 100), ""])
+
+
+async def wait_for_low_load(max_load: float, timeout_s: float) -> float:
+    """Wait until the load average is below ``max_load``, or for ``timeout_s``. Return it."""
+    deadline_s = time.monotonic() + timeout_s
+    while (load := load_average()) >= max_load and time.monotonic() < deadline_s:  # noqa: ASYNC110
+        await asyncio.sleep(LOAD_POLL_S)
+    return load
+
+
+async def run(options: argparse.Namespace) -> int:
+    require_tools(wrk="wrk")
+    load = await wait_for_low_load(options.max_load, options.patience)
+    say(f"Load average: {load:.1f}")
+    lease = ("--lease-ms", str(options.lease_ms))
+    async with running_cluster(options.directory, options=lease) as cluster:
+        leader = await cluster.leader()
+        follower = cluster.others(leader)[0]
+        await write_keys("raftkv", leader.url, options.keys, options.value_bytes)
+        await cluster.caught_up(follower)
+        results = await measure(leader, follower, cluster.nodes, options)
+        own = await measure_read_your_writes(leader, follower, options.own_writes)
+        if await cluster.leader() is not leader:
+            raise RunError("The leader has changed, so the results are invalid")
+    text = table(results, own, load, options)
+    say(f"\n{text}")
+    if options.write is not None:
+        write_section("scripts/bench consistency", [text], options.write)
+    return 0
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("bench consistency", "Measure what reads cost at each consistency level.")
+    parser.add_argument("--seconds", type=int, default=4, help="duration of a run")
+    parser.add_argument("--repetitions", type=int, default=3, help="runs of each level")
+    parser.add_argument("--connections", type=int, nargs="+", default=[64, 1], help="numbers to measure with")
+    parser.add_argument("--threads", type=int, default=1, help="threads of wrk")
+    parser.add_argument(
+        "--only", nargs="+", choices=sorted({level.name for level in LEVELS}), help="only these levels"
+    )
+    parser.add_argument("--own-writes", type=int, default=1000, help="writes to read back")
+    parser.add_argument("--lease-ms", type=int, default=200, help="option of the nodes")
+    parser.add_argument("--keys", type=int, default=1000, help="number of keys")
+    parser.add_argument("--value-bytes", type=int, default=64, help="size of a value")
+    parser.add_argument("--max-load", type=float, default=2.5, help="wait for a load average below this")
+    parser.add_argument("--patience", type=float, default=0.0, help="how long to wait for it, in seconds")
+    parser.add_argument(
+        "--write",
+        type=Path,
+        nargs="?",
+        const=PAGE,
+        metavar="PAGE",
+        help="update docs/guide/consistency.md, or PAGE",
+    )
+    options = parser.parse_args(arguments)
+    if min(options.seconds, options.repetitions, options.keys, options.own_writes, *options.connections) < 1:
+        parser.error("numbers must be at least 1")
+    return asyncio.run(run(options))
+
+
+if __name__ == "__main__":
+    run_main(main)

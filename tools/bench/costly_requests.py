@@ -1,0 +1,163 @@
+"""Measure how much costly requests delay others. Three nodes with a million keys get the largest allowed
+request of each kind, while small reads and writes measure the delay.
+
+Goal, on a quiet machine: no request delays others by more than 50 ms, or causes an election. The nodes share
+this machine's cores, so a change that all of them apply takes longer than on separate machines. Every one of
+several new clusters counts.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import gc
+import os
+import re
+import time
+from collections.abc import Sequence
+
+from raftkv.consensus.types import Index, SnapshotMeta, Term
+from raftkv.etcd.api import server  # noqa: F401 - declares the methods
+from raftkv.etcd.api.calls import JSON_METHODS
+from raftkv.etcd.formats.json_format import Json
+from raftkv.kv.machine.machine import KvMachine
+from tests.support.cluster.harness import Node
+from tests.support.costs.requests import Costly, Sizes, at_the_end, each, fill, of_etcd
+from tools.bench.common.harness import (
+    Cluster,
+    RunError,
+    finish,
+    make_parser,
+    run_main,
+    running_cluster,
+    say,
+)
+from tools.bench.common.process_stats import load_average
+from tools.bench.snapshot_stall import Latencies, cancel_all, terms, write_data
+
+GOAL_MS = 50.0
+PROBE_PAUSE_S = 0.005
+IDLE_S = 5.0
+SETTLE_S = 0.3
+REQUEST_TIMEOUT_S = 60
+
+
+def prepare(nodes: Sequence[Node], sizes: Sizes) -> None:
+    """Write the nodes' initial data."""
+    machine = KvMachine()
+    fill(machine, sizes)
+    applied = machine.store.revision
+    write_data(nodes, machine, SnapshotMeta(Index(applied), Term(1), applied))
+
+
+async def probe(cluster: Cluster, node: Node, latencies: Latencies) -> None:
+    """Write and read a small key through ``node`` in turn."""
+    url = f"{node.url}/v1/kv/probe/{node.name}"
+    while True:
+        for method in ("PUT", "GET"):
+            sent_s = time.perf_counter()
+            async with cluster.session.request(method, url) as response:
+                await response.read()
+                if response.status >= 300:
+                    latencies.failures.append(f"{method} through {node.name}: {response.status}")
+            latencies.sent.append((sent_s, time.perf_counter() - sent_s))
+            await asyncio.sleep(PROBE_PAUSE_S)
+
+
+def over_grpc(request: Costly) -> Costly:
+    """The same call of etcd's API. Its status is 0 if it succeeds."""
+    called = JSON_METHODS[request.path]
+    message = Json().decode(called.request, request.body or b"").SerializeToString()
+    return request._replace(path=called.grpc_path, body=len(message).to_bytes(5) + message, status=0)
+
+
+async def send(node: Node, request: Costly) -> int:
+    """Send a request, and return the status. Uses curl, so that a large response doesn't delay the probes."""
+    command = ["curl", "--silent", "--output", os.devnull, "--dump-header", "-", "--globoff"]
+    command += ["--max-time", str(REQUEST_TIMEOUT_S), "--request", request.method, node.url + request.path]
+    if not request.path.startswith("/v"):
+        command += [
+            "--http2-prior-knowledge",
+            "--header",
+            "Content-Type: application/grpc",
+            "--data-binary",
+            "@-",
+        ]
+    elif request.body is not None:
+        command += ["--header", "Content-Type: application/json", "--data-binary", "@-"]
+    process = await asyncio.create_subprocess_exec(
+        *command, stdin=asyncio.subprocess.PIPE, stdout=asyncio.subprocess.PIPE
+    )
+    head, _ = await process.communicate(request.body)
+    return int([-1, *re.findall(rb"(?:HTTP/1.1|grpc-status:) (\d+)", head)][-1])
+
+
+async def measure(cluster: Cluster, sizes: Sizes, delays_ms: dict[str, list[float]]) -> list[str]:
+    """Send every kind of request, and add how long others were delayed. Return what else went wrong."""
+    leader, before = await cluster.leader(), await terms(cluster)
+    async with cluster.session.put(f"{leader.url}/v1/kv/first") as response:
+        revision = (await response.json())["revision"]
+    requests = [
+        *each(sizes, revision),
+        *of_etcd(sizes, "json"),
+        *map(over_grpc, of_etcd(sizes, "grpc")),
+        *at_the_end(),
+    ]
+    gc.disable()  # NB: pauses of this process would count as delays. Collecting its garbage takes 50 ms.
+    latencies = Latencies()
+    probes = [asyncio.create_task(probe(cluster, node, latencies)) for node in cluster.nodes]
+    missed: list[str] = []
+    try:
+        started_s = time.perf_counter()
+        await asyncio.sleep(IDLE_S)
+        say(f"{max(latencies.between(started_s, time.perf_counter())):7.1f} ms  without other requests")
+        for request in requests:
+            started_s = time.perf_counter()
+            status = await send(leader, request)
+            took_ms = (time.perf_counter() - started_s) * 1000
+            await asyncio.sleep(SETTLE_S)  # followers apply it after the response
+            longest_ms = max(latencies.between(started_s, time.perf_counter()))
+            say(f"{longest_ms:7.1f} ms  {request.name} (took {took_ms:.0f} ms)")
+            delays_ms.setdefault(request.name, []).append(longest_ms)
+            if status != request.status:
+                missed.append(f"{request.name}: status {status} instead of {request.status}")
+        after = await terms(cluster)
+    finally:
+        gc.enable()
+        errors = await cancel_all(probes)
+    if before != after or len(before) != 1:
+        missed.append(f"there were elections: terms {sorted(before)} before, {sorted(after)} after")
+    if failures := errors + latencies.failures:
+        missed.append(f"failed requests: {failures[:3]}")
+    return missed
+
+
+async def run(options: argparse.Namespace) -> int:
+    delays_ms: dict[str, list[float]] = {}
+    missed: list[str] = []
+    sizes = Sizes(options.keys, large_values=options.large_values)
+    for _ in range(options.rounds):
+        async with running_cluster(options.directory, prepare=lambda nodes: prepare(nodes, sizes)) as cluster:
+            say(f"Load average: {load_average():.1f}. Longest delay of small requests during:")
+            missed += await measure(cluster, sizes, delays_ms)
+    for name, each_ms in delays_ms.items():
+        if (longest_ms := max(each_ms)) > GOAL_MS:
+            missed.append(f"{name} delayed others by {longest_ms:.0f} ms, more than {GOAL_MS:.0f} ms")
+    return finish("costly-requests", missed)
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser(
+        "bench costly-requests", "Measure how much costly requests delay others in a large store."
+    )
+    parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys")
+    parser.add_argument("--large-values", type=int, default=64, help="number of values of 1 MiB, up to 1000")
+    parser.add_argument("--rounds", type=int, default=3, help="number of clusters, one after the other")
+    options = parser.parse_args(arguments)
+    if options.keys < 10_000:
+        raise RunError("--keys must be at least 10000")
+    return asyncio.run(run(options))
+
+
+if __name__ == "__main__":
+    run_main(main)

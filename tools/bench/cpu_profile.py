@@ -1,0 +1,169 @@
+"""Show where the leader's CPU time goes, per request, for PUT, linearizable GET and stale GET (Linux only).
+
+wrk sends requests, and py-spy samples the leader's stack, with native frames. A sample belongs to the
+innermost frame that matches one of ``PARTS``. CPU time per thread comes from /proc, without the load
+generator's.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import shutil
+import sys
+import tempfile
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.cluster.harness import Node
+from tools.bench.common.harness import Cluster, RunError, make_parser, run_main, running_cluster, say
+from tools.bench.common.process_stats import cpu_seconds
+from tools.bench.common.stores import write_keys
+from tools.bench.common.wrk import output_of, require_tools, run_wrk
+
+REQUESTS = {"PUT": "put", "GET": "get", "stale GET": "stale"}  # operations of requests.lua
+CONNECTIONS = 64
+KEYS = 10_000
+VALUE_BYTES = 64
+SAMPLES_PER_S = 200
+WARM_UP_S = 2
+
+# A frame is "function (file:line)". The first match counts.
+PARTS: tuple[tuple[str, re.Pattern[str]], ...] = (
+    ("kernel: socket writes", re.compile(r"^(__)?(libc_)?(write|writev|send|sendmsg|sendto) \(")),
+    ("kernel: socket reads", re.compile(r"^(__)?(libc_)?(read|readv|recv|recvmsg|recvfrom) \(")),
+    ("kernel: epoll", re.compile(r"^(__)?epoll_")),
+    ("aiohttp: HTTP parser", re.compile(r"_http_parser|llhttp|multidict|yarl|aiohttp/streams")),
+    ("peer connections", re.compile(r"raftkv/(transport|wire)|_websocket|(web|client)_ws")),
+    ("aiohttp: other", re.compile(r"aiohttp/")),
+    ("REST API", re.compile(r"raftkv/api")),
+    ("consensus and replica", re.compile(r"raftkv/(consensus|replica)")),
+    ("state machine", re.compile(r"raftkv/kv")),
+    ("log", re.compile(r"raftkv/storage")),
+    ("driver", re.compile(r"raftkv/(server|histograms)")),
+    ("event loop", re.compile(r"asyncio/|uvloop")),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Profile:
+    """CPU time per request, in microseconds. ``parts``: of the leader's event loop thread."""
+
+    per_second: float
+    parts: Mapping[str, float]
+    disk_us: float  # the leader's other threads
+    followers_us: float  # all of them together
+
+    @property
+    def leader_us(self) -> float:
+        return sum(self.parts.values()) + self.disk_us
+
+
+def part_of(stack: Sequence[str]) -> str:
+    """``stack``: frames, outermost first."""
+    for frame in reversed(stack):
+        for name, pattern in PARTS:
+            if pattern.search(frame):
+                return name
+    return "event loop"
+
+
+def shares_of(raw: str) -> dict[str, float]:
+    """Share of each part in the event loop thread's samples. ``raw``: py-spy's output, with a line
+    ``frame;frame;... samples`` for each stack.
+    """
+    counts: Counter[str] = Counter()
+    for line in raw.splitlines():
+        frames, _, samples = line.rpartition(" ")
+        stack = frames.split(";")
+        if not any("threading.py" in frame for frame in stack):
+            counts[part_of(stack)] += int(samples)
+    return {name: count / counts.total() for name, count in counts.items()}
+
+
+def thread_seconds(pid: int) -> dict[int, float]:
+    """CPU time of each thread so far."""
+    return {int(path.name): cpu_seconds(path / "stat") for path in Path(f"/proc/{pid}/task").iterdir()}
+
+
+async def profile(cluster: Cluster, operation: str, seconds: int, directory: Path) -> Profile:
+    leader = await cluster.leader()
+    nodes, urls = [leader, *cluster.others(leader)], [leader.url]
+    request = ("raftkv", operation, str(KEYS), str(VALUE_BYTES))
+    await run_wrk(urls, request, CONNECTIONS, WARM_UP_S)
+    # First without py-spy, which pauses the process for each sample.
+    before = [thread_seconds(each.pid) for each in nodes]
+    run = await run_wrk(urls, request, CONNECTIONS, seconds)
+    used = [
+        {thread: s - earlier.get(thread, 0.0) for thread, s in thread_seconds(each.pid).items()}
+        for each, earlier in zip(nodes, before, strict=True)
+    ]
+    if run.failed:
+        raise RunError(f"{run.failed} requests failed")
+    load = asyncio.create_task(run_wrk(urls, request, CONNECTIONS, seconds + 1))
+    shares = shares_of(await sample(leader, seconds, directory / f"{operation}.raw"))
+    await load
+    to_us = 1e6 / (run.per_second * seconds)
+    loop_us = used[0][leader.pid] * to_us
+    return Profile(
+        run.per_second,
+        {name: share * loop_us for name, share in shares.items()},
+        sum(used[0].values()) * to_us - loop_us,
+        sum(sum(each.values()) for each in used[1:]) * to_us,
+    )
+
+
+def find_py_spy() -> str:
+    found = shutil.which("py-spy", path=f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}")
+    if found is None:
+        raise RunError("py-spy is not installed: .venv/bin/pip install py-spy")
+    return found
+
+
+async def sample(node: Node, seconds: int, path: Path) -> str:
+    command = [find_py_spy(), "record", "--native", "-f", "raw", "-r", str(SAMPLES_PER_S), "-d", str(seconds)]
+    await output_of([*command, "-o", str(path), "--pid", str(node.pid)])
+    return path.read_text()  # noqa: ASYNC240 - nothing else is running
+
+
+def table(profiles: Mapping[str, Profile]) -> str:
+    lines = [f"| µs per request | {' | '.join(profiles)} |", f"|---|{'---:|' * len(profiles)}"]
+
+    def row(name: str, values: Sequence[float]) -> str:
+        return f"| {name} | {' | '.join(f'{value:.1f}' for value in values)} |"
+
+    each = profiles.values()
+    lines += [row(name, [profile.parts.get(name, 0.0) for profile in each]) for name, _ in PARTS]
+    lines.append(row("disk thread", [profile.disk_us for profile in each]))
+    lines.append(row("**leader**", [profile.leader_us for profile in each]))
+    lines.append(row("**followers, together**", [profile.followers_us for profile in each]))
+    lines.append(row("requests per second", [profile.per_second for profile in each]))
+    return "\n".join(lines)
+
+
+async def run(options: argparse.Namespace) -> int:
+    find_py_spy()
+    require_tools(wrk="wrk")
+    async with running_cluster(options.directory) as cluster:
+        await write_keys("raftkv", (await cluster.leader()).url, KEYS, VALUE_BYTES)
+        with tempfile.TemporaryDirectory() as directory:
+            profiles = {
+                name: await profile(cluster, operation, options.seconds, Path(directory))
+                for name, operation in REQUESTS.items()
+            }
+    say(table(profiles))
+    return 0
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("bench profile", "Show where the leader's CPU time goes, per request.")
+    parser.add_argument("--seconds", type=int, default=8, help="duration of each measurement")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

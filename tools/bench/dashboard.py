@@ -1,0 +1,154 @@
+"""Measure the dashboard in a real browser, or take the screenshots of the documentation.
+
+Goals, on a quiet machine: the page shows the leader's death within a second. Ten open pages cost each node
+under 2 % of a core, and closed ones nothing. PUTs are as fast as without them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import time
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import mean, median
+
+import aiohttp
+from playwright.sync_api import Browser, Page
+
+from raftkv.testing import LocalCluster
+from tests.support.dashboard.browser import CHROMIUM, chromium, click, leader_on, playground, see
+from tools.bench.common.harness import RunError, finish, make_directory, make_parser, run_main, say
+from tools.bench.common.process_stats import cpu_seconds
+from tools.bench.common.wrk import require_tools, run_wrk
+
+DOCS = Path(__file__).parents[2] / "docs"
+PAGES, KILLS, PAIRS = 10, 5, 15
+POLL_S = 0.5  # as in model.js
+NOISE_PERCENT, NOISE_RATIO = 0.5, 0.95
+UNTIL_SHOWN = """(name) => new Promise((resolve) => setInterval(
+  () => document.querySelector(".node.unreachable .name")?.textContent === name && resolve(), 10))"""
+
+
+def opened(browser: Browser, cluster: LocalCluster) -> Page:
+    page = browser.new_page()
+    page.goto(f"{cluster.nodes[0].url}/ui")
+    see(page, "1 more node may fail")
+    return page
+
+
+def seconds_until_shown(page: Page, cluster: LocalCluster) -> float:
+    leader, killed_s = cluster.leader(), time.monotonic()
+    leader.kill()
+    page.evaluate(UNTIL_SHOWN, leader.name)
+    took_s = time.monotonic() - killed_s
+    leader.start()
+    see(page, "1 more node may fail")
+    return took_s
+
+
+def cpu_percent(cluster: LocalCluster, seconds: int) -> list[float]:
+    files = [Path(f"/proc/{node.pid}/stat") for node in cluster.nodes]
+    time.sleep(2)
+    before = list(map(cpu_seconds, files))
+    time.sleep(seconds)
+    return [(cpu_seconds(file) - used) / seconds * 100 for file, used in zip(files, before, strict=True)]
+
+
+async def put_ratio(cluster: LocalCluster, leader: str) -> float:
+    """With the requests of open pages, but without the browser, which would take the nodes' cores."""
+
+    async def poll(url: str) -> None:
+        while True:
+            async with http.get(f"{url}/v1/overview", raise_for_status=True) as response:
+                await response.read()
+            await asyncio.sleep(POLL_S)
+
+    async def speed(pages: int) -> float:
+        async with asyncio.TaskGroup() as group:
+            polls = [group.create_task(poll(node.url)) for node in cluster.nodes * pages]
+            run = await run_wrk([leader], ("raftkv", "put", "10000", "64"), 64, 2)
+            for each in polls:
+                each.cancel()
+        return run.per_second
+
+    async with aiohttp.ClientSession() as http:
+        return median([await speed(PAGES) / await speed(0) for _ in range(PAIRS)])
+
+
+def measure(cluster: LocalCluster, seconds: int) -> int:
+    with chromium() as browser:
+        idle = cpu_percent(cluster, seconds)
+        pages = [opened(browser, cluster) for _ in range(PAGES)]
+        with_open = max(now - before for now, before in zip(cpu_percent(cluster, seconds), idle, strict=True))
+        for page in pages:
+            page.close()
+        with_closed = mean(cpu_percent(cluster, seconds)) - mean(idle)
+        page = opened(browser, cluster)
+        shown_s = max(seconds_until_shown(page, cluster) for _ in range(KILLS))
+    ratio = asyncio.run(put_ratio(cluster, cluster.leader().url))
+    results = {
+        f"the leader's death is shown after at most {shown_s:.2f} s": shown_s < 1,
+        f"{PAGES} open pages cost a node at most {with_open:.2f} % of a core": with_open < 2,
+        f"closed pages cost {with_closed:.2f} %": with_closed < NOISE_PERCENT,
+        f"with {PAGES} pages, PUTs reach {ratio:.2f} times their speed": ratio >= NOISE_RATIO,
+    }
+    say("\n".join(results))
+    return finish("dashboard", [text for text, is_met in results.items() if not is_met])
+
+
+def take_screenshots(browser: Browser, url: str) -> None:
+    def save(page: Page, name: str, after_s: float = 1) -> None:
+        time.sleep(after_s)
+        page.screenshot(path=DOCS / "images" / f"{name}.png")
+        say(f"Wrote docs/images/{name}.png")
+
+    page = browser.new_page(viewport={"width": 1200, "height": 1030}, color_scheme="dark")
+    node = page.request.get(url.replace("/ui", "/playground/state")).json()["nodes"][-1]["url"]
+    light = browser.new_page(viewport={"width": 1200, "height": 1190})
+    light.goto(f"{node}/ui")
+    page.goto(url)
+    click(page, "Start writing")
+    time.sleep(10)
+    click(page, f"Kill {leader_on(page)}")
+    save(light, "dashboard", after_s=6)
+    click(page, "Check for lost writes")
+    save(page, "playground")
+    click(page, "Repair everything")
+    see(page, "5 of 5 nodes up")
+    for workers in (4, 16):
+        page.request.put(f"{node}/v1/kv/shop/config", data={"currency": "EUR", "workers": workers})
+    page.set_viewport_size({"width": 1200, "height": 660})
+    page.goto(f"{url}#keys?prefix=shop/&key=shop/config")
+    save(page, "keys")
+    click(page, "Stories")
+    click(page, "Begin: A minority rejects requests")
+    see(page, "Step 1")
+    click(page, "Next")
+    save(page, "story", after_s=4)
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser(
+        "bench dashboard", "Measure how quickly the dashboard shows a failure, and what it costs."
+    )
+    parser.add_argument("--seconds", type=int, default=20, help="of each measurement of CPU time")
+    parser.add_argument("--screenshots", action="store_true", help="update the pictures in docs instead")
+    options = parser.parse_args(arguments)
+    if CHROMIUM is None:
+        raise RunError("Chromium is not installed. Debian: apt install chromium")
+    if options.screenshots:
+        with playground() as url, chromium() as browser:
+            take_screenshots(browser, url)
+        return 0
+    require_tools(wrk="wrk")
+    directory = make_directory(options.directory)
+    try:
+        with LocalCluster(directory=directory) as cluster:
+            return measure(cluster, options.seconds)
+    finally:
+        shutil.rmtree(directory)
+
+
+if __name__ == "__main__":
+    run_main(main)

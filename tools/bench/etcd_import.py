@@ -1,0 +1,69 @@
+"""Import a large etcd into three nodes, from a file and while it runs, and compare the checksums.
+
+Goal, for a million keys on 2 cores: under 60 s, and under 1.5 GB of memory in each process.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import re
+import resource
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from raftkv.launcher import PROGRAM
+from tools.bench.common.etcd import running_etcd_cluster
+from tools.bench.common.harness import Host, finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.stores import write_keys
+from tools.bench.common.wrk import output_of, require_tools
+
+GOAL_S, GOAL_MB = 60, 1500
+
+
+async def checksum(url: str) -> str:
+    return (
+        await output_of(["etcdctl", "--endpoints", url, "--command-timeout=2m", "endpoint", "hashkv"])
+    ).split()[-1]
+
+
+def peak_mb(pid: int) -> float:
+    return int(re.findall(r"VmHWM:\s*(\d+)", Path(f"/proc/{pid}/status").read_text())[0]) * 1.024e-3
+
+
+async def run(options: argparse.Namespace) -> int:
+    missed = []
+    async with running_etcd_cluster(options.directory, [Host()]) as etcd:
+        url, file = etcd.nodes[0].url, str(etcd.directory / "etcd.db")
+        say(f"Writing {options.keys:,} keys to etcd")
+        await write_keys("etcd", url, options.keys, options.value_bytes)
+        await output_of(["etcdctl", "--endpoints", url, "snapshot", "save", file])
+        for source in (["etcd-snapshot", file], ["etcd", url, "--no-follow"]):
+            async with running_cluster(options.directory) as cluster:
+                began_s, endpoints = time.monotonic(), ",".join(node.url for node in cluster.nodes)
+                process = await asyncio.create_subprocess_exec(
+                    *PROGRAM, "import", *source, "--endpoints", endpoints
+                )
+                failed, took_s = await process.wait(), time.monotonic() - began_s
+                checksums = {await checksum(node.url) for node in (*etcd.nodes, *cluster.nodes)}
+                ended_mb = resource.getrusage(resource.RUSAGE_CHILDREN).ru_maxrss * 1.024e-3
+                most_mb = max(ended_mb, *(peak_mb(node.pid) for node in cluster.nodes))
+            result = f"{source[0]}: {took_s:.1f} s, at most {most_mb:.0f} MB, checksums {sorted(checksums)}"
+            say(result)
+            if failed or took_s >= GOAL_S or most_mb >= GOAL_MB or len(checksums) > 1:
+                missed.append(result)
+    return finish("etcd-import", missed)
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("bench etcd-import", "Measure the time and memory of an import from etcd.")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys")
+    parser.add_argument("--value-bytes", type=int, default=100, help="size of a value")
+    options = parser.parse_args(arguments)
+    require_tools(etcdctl="etcd-client")
+    return asyncio.run(run(options))
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,201 @@
+"""Measure how long writes fail or wait when the leader is killed, stopped, paused or partitioned.
+
+Clients write through the two other nodes, at a fixed rate, and never retry. No request of raftkv may fail,
+and every acknowledged write must exist exactly once on every surviving node. ``failover_metrics`` has the
+goals.
+
+With ``--against``, the stores take turns: only one of them is under load at a time. Clients that still wait
+for a response (etcd's do, for up to 7 s) don't delay the other store's turn.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from tests.support.cluster.harness import Node
+from tests.support.cluster.load import Load, Put, Writes, raftkv_put
+from tools.bench.common.document import require_matplotlib
+from tools.bench.common.etcd import etcd_put, running_etcd_cluster
+from tools.bench.common.harness import (
+    Cluster,
+    Host,
+    RunError,
+    finish,
+    make_parser,
+    run_main,
+    running_cluster,
+    say,
+)
+from tools.bench.failover_metrics import AFTER_S, BEFORE_S, Round, make_round
+from tools.bench.failover_report import goals_table, plot, table, write_document
+from tools.bench.faults import FAULTS, Network, inject, repair, running_network
+from tools.nemesis.network import why_no_namespaces
+
+RECOVERY_DEADLINE_S = 20.0
+SETTLE_S = 0.5  # of writing after the recovery
+CLIENT_TIMEOUT_S = 10.0
+NODES = 3
+
+
+@dataclass(frozen=True, slots=True)
+class Store:
+    name: str
+    version: str
+    cluster: Cluster
+    put: Put
+
+
+@dataclass(slots=True)
+class Trial:
+    """Running stores. ``turn``: held by the store that is under load."""
+
+    stores: Sequence[Store]
+    network: Network | None
+    rate: float
+    rng: random.Random
+    turn: asyncio.Lock
+
+    async def run_round(self, store: Store, fault: str, number: int) -> Round:
+        cluster = store.cluster
+        async with AsyncExitStack() as responses, self.turn:
+            leader = await cluster.leader()
+            survivors = cluster.others(leader)
+            prefix = f"{fault}/{number:03}/"
+            writes = Writes()
+            load = Load(
+                survivors,
+                prefix,
+                writes=writes,
+                writers=0,
+                per_s=self.rate,
+                put=store.put,
+                timeout_s=CLIENT_TIMEOUT_S,
+            )
+            await responses.enter_async_context(load)
+            # Vary the time since the last heartbeat.
+            await asyncio.sleep(BEFORE_S + self.rng.uniform(0.1, 0.2))
+            started_at = time.perf_counter()
+            await inject(fault, leader, survivors, self.network)
+            injected_at = time.perf_counter()
+            load.probe()
+            await load.until_acknowledged(1, RECOVERY_DEADLINE_S, since=injected_at)
+            await asyncio.sleep(max(started_at + AFTER_S - time.perf_counter(), SETTLE_S))
+            load.stop()
+            await repair(fault, leader, self.network)
+            await cluster.caught_up(leader)
+        violations = await check_survivors(store, survivors, writes, prefix)
+        result = make_round(
+            load.acks, writes.failures, violations, started_at=started_at, injected_at=injected_at
+        )
+        say(
+            f"{store.name:6}  round {number:3}  {FAULTS[fault]} {leader.name}"
+            f"  next write {result.recovery_ms:7.1f} ms  longest gap {result.gap_ms:7.1f} ms"
+            f"  slowest {result.slowest_ms:7.1f} ms  before {result.before_ms:5.1f} ms"
+            f"  acknowledged {result.acked:6}  failed {len(result.failures):3}  {'; '.join(violations)}"
+        )
+        return result
+
+
+async def check_survivors(store: Store, survivors: Sequence[Node], writes: Writes, prefix: str) -> list[str]:
+    """Lost and duplicated writes of raftkv, by node. etcd's data isn't checked."""
+    if store.name != "raftkv":
+        return []
+    return [
+        f"{node.name}: {violation}"
+        for node in survivors
+        for violation in writes.violations(await store.cluster.items(node, prefix))
+    ]
+
+
+@asynccontextmanager
+async def running_trial(options: argparse.Namespace, fault: str) -> AsyncIterator[Trial]:
+    """Start the stores, in network namespaces if the fault needs them."""
+    names = ["raftkv"] if options.against is None else [options.against, "raftkv"]
+    async with AsyncExitStack() as stack:
+        network = None
+        if fault == "partition":
+            network = stack.enter_context(running_network(NODES * len(names)))
+        stores = []
+        for i, name in enumerate(names):
+            hosts = network.hosts[NODES * i : NODES * (i + 1)] if network else [Host()] * NODES
+            stores.append(await start_store(stack, name, options.directory, hosts))
+        yield Trial(stores, network, options.rate, random.Random(options.seed), asyncio.Lock())
+
+
+async def start_store(
+    stack: AsyncExitStack, name: str, directory: Path | None, hosts: Sequence[Host]
+) -> Store:
+    cluster: Cluster
+    if name == "raftkv":
+        cluster = await stack.enter_async_context(running_cluster(directory, hosts=hosts))
+    else:
+        cluster = await stack.enter_async_context(running_etcd_cluster(directory, hosts))
+    status = await cluster.status(cluster.nodes[0])
+    put = raftkv_put if name == "raftkv" else etcd_put
+    return Store(name, status["version"] if status else "unknown", cluster, put)
+
+
+def possible_faults(wanted: Sequence[str]) -> list[str]:
+    """Without partitions if this machine can't make them. Raises RunError if nothing is left."""
+    why = why_no_namespaces() if "partition" in wanted else None
+    if why:
+        say(f"WARNING: Skipping partitions: {why}")
+    faults = [fault for fault in wanted if fault != "partition" or not why]
+    if not faults:
+        raise RunError("No event is left")
+    return faults
+
+
+async def run(options: argparse.Namespace) -> int:
+    faults = possible_faults(options.events)
+    if options.write:
+        require_matplotlib()
+    results: dict[tuple[str, str], list[Round]] = {}
+    versions: dict[str, str] = {}
+    failed: list[str] = []
+    directories: list[Path] = []
+    for fault in faults:
+        async with running_trial(options, fault) as trial:
+            versions.update((store.name, store.version) for store in reversed(trial.stores))
+            for number in range(1, options.rounds + 1):
+                turns = [trial.run_round(store, fault, number) for store in trial.stores]
+                rounds = await asyncio.gather(*turns)
+                for store, result in reversed([*zip(trial.stores, rounds, strict=True)]):
+                    results.setdefault((fault, store.name), []).append(result)
+                    if store.name == "raftkv" and (result.failures or result.violations):
+                        store.cluster.keep_data = True
+                        directories.append(store.cluster.directory)
+                        failed += [f"{key} failed: {error}" for key, error in result.failures.items()][:5]
+                        failed += result.violations
+    if options.write:
+        plot(results)
+        write_document(results, versions, options)
+    say(f"\n{table(results)}\n{goals_table(results)}")
+    # Missed goals aren't failures: they depend on the machine, too.
+    return finish("failover", failed, list(dict.fromkeys(directories)))
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser(
+        "bench failover", "Measure failover when the leader is killed, stopped, paused or cut off."
+    )
+    parser.add_argument("--rounds", type=int, default=30, help="rounds of each event")
+    parser.add_argument(
+        "--events", nargs="+", choices=FAULTS, default=list(FAULTS), metavar="EVENT", help="what happens"
+    )
+    parser.add_argument("--against", choices=["etcd"], help="compare raftkv with this store")
+    parser.add_argument("--rate", type=float, default=400.0, help="writes per second")
+    parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
+    parser.add_argument("--seed", type=int, help="of the random times between events")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

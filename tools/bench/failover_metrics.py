@@ -1,0 +1,123 @@
+"""Metrics and goals of scripts/bench failover. Pure functions.
+
+*Recovery*: the time from the fault to the first acknowledgement of a write that was *sent after* it.
+Responses that were already on their way don't count. *Gap*: the longest time between two acknowledgements, of
+which the second came after the fault. The same metrics before the fault show what is due to the machine.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+from statistics import median
+
+from tests.support.cluster.load import Ack
+
+BIN_S = 0.01
+BEFORE_S, AFTER_S = 0.5, 2.0  # the plotted time around the fault
+BINS = round((BEFORE_S + AFTER_S) / BIN_S)
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """Metrics of one fault. ``before_ms`` and ``before_gap_ms``: median latency and longest gap in the
+    ``BEFORE_S`` before it. ``per_bin``: acknowledgements per ``BIN_S``.
+    """
+
+    recovery_ms: float
+    gap_ms: float
+    before_ms: float
+    before_gap_ms: float
+    slowest_ms: float
+    acked: int
+    failures: Mapping[str, str]
+    violations: tuple[str, ...]  # lost or duplicated writes, by node
+    per_bin: tuple[int, ...]
+
+
+def make_round(
+    acks: Sequence[Ack],
+    failures: Mapping[str, str],
+    violations: Sequence[str],
+    *,
+    started_at: float,
+    injected_at: float,
+) -> Round:
+    """Injecting the fault took from ``started_at`` to ``injected_at``. ``acks`` must include writes sent
+    before and after it.
+    """
+    times = [ack.acked_at for ack in acks]
+    before_at = started_at - BEFORE_S
+    return Round(
+        recovery_ms=(min(ack.acked_at for ack in acks if ack.sent_at >= injected_at) - started_at) * 1e3,
+        gap_ms=longest_gap_s(times, started_at) * 1e3,
+        before_ms=median(ack.latency_s for ack in acks if before_at <= ack.acked_at < started_at) * 1e3,
+        before_gap_ms=longest_gap_s([at for at in times if at < started_at], before_at) * 1e3,
+        slowest_ms=max(ack.latency_s for ack in acks) * 1e3,
+        acked=len(acks),
+        failures=dict(failures),
+        violations=tuple(violations),
+        per_bin=bins([at - started_at for at in times]),
+    )
+
+
+def longest_gap_s(times: Sequence[float], since: float) -> float:
+    """The longest gap between neighbouring ``times`` that ends after ``since``, or 0."""
+    return max((later - earlier for earlier, later in pairwise(sorted(times)) if later > since), default=0.0)
+
+
+def bins(times_s: Sequence[float]) -> tuple[int, ...]:
+    """Count times, in seconds from the fault, by bin. Times outside the bins are ignored."""
+    counts = [0] * BINS
+    for time_s in times_s:
+        number = int((time_s + BEFORE_S) // BIN_S)
+        if 0 <= number < BINS:
+            counts[number] += 1
+    return tuple(counts)
+
+
+Rounds = Mapping[tuple[str, str], Sequence[Round]]
+"""(fault, store) -> rounds"""
+
+
+@dataclass(frozen=True, slots=True)
+class Goal:
+    """An upper bound for a metric of raftkv's rounds with ``fault``."""
+
+    name: str
+    fault: str
+    at_most: float
+    measure: Callable[[Sequence[Round]], float]
+
+    def met(self, rounds: Sequence[Round]) -> bool:
+        return self.measure(rounds) <= self.at_most
+
+
+def median_recovery_ms(rounds: Sequence[Round]) -> float:
+    return median(each.recovery_ms for each in rounds)
+
+
+def max_recovery_ms(rounds: Sequence[Round]) -> float:
+    return max(each.recovery_ms for each in rounds)
+
+
+def median_gap_ms(rounds: Sequence[Round]) -> float:
+    return median(each.gap_ms for each in rounds)
+
+
+def failed(rounds: Sequence[Round]) -> int:
+    return sum(len(each.failures) for each in rounds)
+
+
+GOALS = (
+    Goal("kill -9: next acknowledged write, median ms", "kill", 50, median_recovery_ms),
+    Goal("kill -9: next acknowledged write, worst ms", "kill", 400, max_recovery_ms),
+    Goal("kill -9: failed requests", "kill", 0, failed),
+    Goal("SIGTERM: next acknowledged write, median ms", "term", 15, median_recovery_ms),
+    # The leader may acknowledge another write before it transfers its leadership, but not during the
+    # transfer.
+    Goal("SIGTERM: longest gap, median ms", "term", 15, median_gap_ms),
+    Goal("SIGSTOP: next acknowledged write, median ms", "stop", 700, median_recovery_ms),
+    Goal("silent partition: next acknowledged write, median ms", "partition", 700, median_recovery_ms),
+)

@@ -1,0 +1,251 @@
+"""Measure how snapshots affect writes, on three nodes with a million keys each; also restart time and memory.
+
+Goals: during snapshots, the p99 of PUT is below 50 ms and there is no election; a killed node serves again
+within 15 s; a node uses less than 700 MB. Requests to ``/livez`` show how long the event loops are blocked.
+The nodes start with snapshots written by this program, which is faster than a million requests. Nodes and
+clients share this machine.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+import aiohttp
+
+from raftkv.config import Address, Config, parse_cluster
+from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
+from raftkv.kv.commands.commands import BatchId, encode
+from raftkv.kv.commands.operations import Put
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.storage.bootstrap import write_starting_data
+from raftkv.storage.disk import OsFiles
+from tests.support.cluster.harness import Node
+from tools.bench.common.harness import (
+    Cluster,
+    RunError,
+    finish,
+    make_parser,
+    run_main,
+    running_cluster,
+    say,
+)
+from tools.bench.common.open_loop import percentile
+from tools.bench.common.process_stats import load_average, resident_bytes
+
+GOAL_P99_MS, GOAL_RESTART_S, GOAL_MEMORY_MB = 50.0, 15.0, 700.0
+VALUE_BYTES = 64
+BATCH_KEYS = 500
+SNAPSHOT_TIMEOUT_S = 60
+PROBE_PAUSE_S = 0.005
+WARM_UP_S = 2.0
+START_DEADLINE_S = 120.0
+
+
+def key_of(number: int) -> str:
+    return f"key-{number:012}"
+
+
+# -- initial data ------------------------------------------------------------------------------------------
+
+
+def machine_with(keys: int) -> tuple[KvMachine, SnapshotMeta]:
+    machine = KvMachine()
+    rng = random.Random(1)
+    batches = range(0, keys, BATCH_KEYS)
+    for number, first in enumerate(batches, 1):
+        numbers = range(first, min(keys, first + BATCH_KEYS))
+        commands = [encode(Put(key_of(n).encode(), rng.randbytes(VALUE_BYTES))) for n in numbers]
+        machine.apply(number, machine.encode_batch(BatchId(NodeId("n1"), 1, number, number), commands))
+    return machine, SnapshotMeta(Index(len(batches)), Term(1), len(batches))
+
+
+def write_data(nodes: Sequence[Node], machine: KvMachine, last: SnapshotMeta) -> None:
+    """Write a snapshot of ``machine`` into every node's data directory."""
+    chunks = [chunk for chunk in machine.export() if chunk]
+    for node in nodes:
+        config = Config(
+            node_id=NodeId(node.name),
+            data_dir=node.data_dir,
+            listen=Address(node.host, node.port),
+            peer_listen=Address(node.host, node.peer_port),
+            cluster=parse_cluster(node.cluster),
+        )
+        files = OsFiles()
+        files.make_directory(config.data_dir)
+        write_starting_data(files, config.data_dir, config.node_id, last=last, cluster_ids=(), chunks=chunks)
+    say(f"Wrote {len(nodes)} snapshots, {sum(map(len, chunks)) / 1e6:.0f} MB each")
+
+
+# -- load --------------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class Latencies:
+    """Of requests, with the time when each was sent (``perf_counter``), in seconds."""
+
+    sent: list[tuple[float, float]] = field(default_factory=list)
+    failures: list[str] = field(default_factory=list)
+
+    def between(self, from_s: float, until_s: float) -> list[float]:
+        """Latencies of all requests that overlap the span, in ms."""
+        return [latency * 1e3 for at, latency in self.sent if at <= until_s and at + latency >= from_s]
+
+
+async def write_load(
+    cluster: Cluster, number: int, latencies: Latencies, options: argparse.Namespace
+) -> None:
+    """Write random keys at a fixed rate, or slower if responses take longer than the interval."""
+    session, node = cluster.session, cluster.nodes[number % len(cluster.nodes)]
+    interval_s = options.writers / options.rate
+    rng, due_s = random.Random(number), time.perf_counter()
+    while True:
+        due_s = max(due_s + interval_s, time.perf_counter())
+        await asyncio.sleep(due_s - time.perf_counter())
+        sent_s = time.perf_counter()
+        url = f"{node.url}/v1/kv/{key_of(rng.randrange(options.keys))}"
+        async with session.put(url, data=rng.randbytes(VALUE_BYTES)) as response:
+            await response.read()
+            if response.status >= 300:
+                latencies.failures.append(f"{node.name}: {response.status}")
+        latencies.sent.append((sent_s, time.perf_counter() - sent_s))
+
+
+async def probe(session: aiohttp.ClientSession, node: Node, latencies: Latencies) -> None:
+    while True:
+        sent_s = time.perf_counter()
+        async with session.get(f"{node.url}/livez") as response:
+            await response.read()
+        latencies.sent.append((sent_s, time.perf_counter() - sent_s))
+        await asyncio.sleep(PROBE_PAUSE_S)
+
+
+async def cancel_all(tasks: Sequence[asyncio.Task[None]]) -> list[str]:
+    """Return the errors of tasks that had failed."""
+    for task in tasks:
+        task.cancel()
+    results = await asyncio.gather(*tasks, return_exceptions=True)
+    return [repr(result) for result in results if isinstance(result, Exception)]
+
+
+def percentiles(latencies_ms: Sequence[float]) -> str:
+    p50, p99, p999, longest = (percentile(latencies_ms, percent) for percent in (50, 99, 99.9, 100))
+    return f"p50 {p50:.1f}  p99 {p99:.1f}  p99.9 {p999:.1f}  max {longest:.1f} ms"
+
+
+# -- the benchmark -----------------------------------------------------------------------------------------
+
+
+async def terms(cluster: Cluster) -> set[int]:
+    """Of all nodes. More than one, or a change, means that there was an election."""
+    statuses = [await cluster.status(node) for node in cluster.nodes]
+    return {status["term"] if status else -1 for status in statuses}
+
+
+async def take_snapshots(cluster: Cluster, nodes: Sequence[Node]) -> tuple[float, float]:
+    """Take snapshots on ``nodes`` at the same time. Return start and end."""
+    started_s = time.perf_counter()
+
+    async def take(node: Node) -> None:
+        url = f"{node.url}/v1/snapshot?timeout={SNAPSHOT_TIMEOUT_S}s"
+        timeout = aiohttp.ClientTimeout(2 * SNAPSHOT_TIMEOUT_S)
+        async with cluster.session.post(url, timeout=timeout) as response:
+            if response.status != 200:
+                raise RunError(f"{node.name} took no snapshot: {response.status} {await response.text()}")
+
+    await asyncio.gather(*(take(node) for node in nodes))
+    return started_s, time.perf_counter()
+
+
+def steps(cluster: Cluster, rounds: int) -> Iterator[tuple[str, list[Node]]]:
+    """Which nodes take snapshots: in each round one after the other, then all at once."""
+    for number in range(1, rounds + 1):
+        for node in cluster.nodes:
+            yield f"round {number}, {node.name}", [node]
+        yield f"round {number}, all", cluster.nodes
+
+
+async def measure(cluster: Cluster, options: argparse.Namespace) -> list[str]:
+    """Print latencies without and with snapshots. Return missed goals."""
+    puts, probes = Latencies(), Latencies()
+    tasks = [asyncio.create_task(probe(cluster.session, node, probes)) for node in cluster.nodes]
+    for number in range(options.writers):
+        tasks.append(asyncio.create_task(write_load(cluster, number, puts, options)))
+    try:
+        await asyncio.sleep(WARM_UP_S)
+        started_s = time.perf_counter()
+        await asyncio.sleep(options.quiet)
+        ended_s = time.perf_counter()
+        say(f"without snapshots  PUT    {percentiles(puts.between(started_s, ended_s))}")
+        say(f"                   /livez {percentiles(probes.between(started_s, ended_s))}")
+        before = await terms(cluster)
+        put_ms: list[float] = []
+        probe_ms: list[float] = []
+        for what, nodes in steps(cluster, options.rounds):
+            started_s, ended_s = await take_snapshots(cluster, nodes)
+            step_ms = puts.between(started_s, ended_s)
+            probe_ms += probes.between(started_s, ended_s)
+            put_ms += step_ms
+            say(f"{what:18} PUT    {percentiles(step_ms)}  snapshot took {ended_s - started_s:5.1f} s")
+        after = await terms(cluster)
+    finally:
+        errors = await cancel_all(tasks)
+    say(f"with snapshots     PUT    {percentiles(put_ms)}")
+    say(f"                   /livez {percentiles(probe_ms)}")
+    for node in cluster.nodes:
+        status = await cluster.status(node)
+        if status is not None:
+            say(f"{node.name}: longest step of its last snapshot {status['snapshot']['longest_step_ms']} ms")
+    missed = [f"failed requests: {failures[:3]}"] if (failures := errors + puts.failures) else []
+    if before != after or len(before) != 1:
+        missed.append(f"election during snapshots: terms {sorted(before)} before, {sorted(after)} after")
+    if (p99_ms := percentile(put_ms, 99)) >= GOAL_P99_MS:
+        missed.append(f"p99 of PUT during snapshots: {p99_ms:.1f} ms, not under {GOAL_P99_MS:.0f} ms")
+    return missed
+
+
+async def restart(cluster: Cluster, node: Node) -> float:
+    """Kill and start a node. Return the seconds until it serves."""
+    node.kill()
+    started_s = time.perf_counter()
+    node.start()
+    await cluster.until_serving(node, START_DEADLINE_S)
+    return time.perf_counter() - started_s
+
+
+async def run(options: argparse.Namespace) -> int:
+    prepare = lambda nodes: write_data(nodes, *machine_with(options.keys))  # noqa: E731
+    async with running_cluster(options.directory, prepare=prepare) as cluster:
+        say(f"Load average: {load_average():.1f}")
+        memory = "  ".join(f"{resident_bytes(node.pid) / 1e6:.0f} MB" for node in cluster.nodes)
+        say(f"Memory after the start: {memory}")
+        missed = await measure(cluster, options)
+        restarts_s = [await restart(cluster, node) for node in cluster.nodes]
+        sizes_mb = [resident_bytes(node.pid) / 1e6 for node in cluster.nodes]
+    say(f"Restarts: {'  '.join(f'{each:.1f} s' for each in restarts_s)}")
+    say(f"Memory after restarts: {'  '.join(f'{each:.0f} MB' for each in sizes_mb)}")
+    if max(restarts_s) >= GOAL_RESTART_S:
+        missed.append(f"restart: {max(restarts_s):.1f} s, not under {GOAL_RESTART_S:.0f} s")
+    if max(sizes_mb) >= GOAL_MEMORY_MB:
+        missed.append(f"memory: {max(sizes_mb):.0f} MB, not under {GOAL_MEMORY_MB:.0f} MB")
+    return finish("snapshot-stall", missed)
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("bench snapshot-stall", "Measure how snapshots of large stores affect writes.")
+    parser.add_argument("--keys", type=int, default=1_000_000, help="number of keys")
+    parser.add_argument("--writers", type=int, default=12, help="connections that write")
+    parser.add_argument("--rate", type=float, default=300.0, help="writes per second")
+    parser.add_argument("--rounds", type=int, default=2, help="snapshots of each node, and of all at once")
+    parser.add_argument(
+        "--quiet", type=float, default=10.0, help="first measure without snapshots, in seconds"
+    )
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,79 @@
+"""Compare stores with different numbers of groups by their CPU time per request (``scripts/bench --groups``).
+
+All stores run side by side, and are measured in turn, so that a busy machine affects them alike. Each request
+is sent to the leader of the group that has its key.
+"""
+
+from __future__ import annotations
+
+import argparse
+import statistics
+from collections.abc import Sequence
+from contextlib import AsyncExitStack
+from typing import NamedTuple
+
+from raftkv.kv.store.ring import shard_of
+from tools.bench.common.groups import change, running_groups, until_settled
+from tools.bench.common.harness import Cluster, finish, say
+from tools.bench.common.process_stats import CpuMeter, load_average
+from tools.bench.common.stores import key_of, write_keys
+from tools.bench.common.wrk import run_wrk
+
+GOAL = 1.2  # times the CPU time per request of the first store
+
+
+class Store(NamedTuple):
+    groups: Sequence[Cluster]
+    urls: Sequence[str]  # of the groups' leaders
+    owners: str  # see ``run_wrk``
+
+
+async def store_of(groups: Sequence[Cluster], options: argparse.Namespace) -> Store:
+    """Distribute the shards, and write all keys."""
+    owner_of = ["g1"] * 256
+    if len(groups) > 1:
+        await change(groups[0], "POST", "/v1/moves")
+        owner_of = await until_settled(groups[0])
+    urls = [(await group.leader()).url for group in groups]
+    await write_keys("raftkv", urls[0], options.keys, options.value_bytes)
+    owners = [owner_of[shard_of(key_of(number).encode())] for number in range(options.keys)]
+    return Store(groups, urls, "".join(owner.removeprefix("g") for owner in owners))
+
+
+async def measure(store: Store, operation: str, options: argparse.Namespace) -> tuple[float, float, int]:
+    """CPU time of all nodes per request in µs, requests per second, and failed requests."""
+    meters = [CpuMeter(group.nodes) for group in store.groups]
+    request = ("raftkv", operation, str(options.keys), str(options.value_bytes))
+    connections = options.connections * len(store.urls)
+    run = await run_wrk(
+        store.urls, request, connections, options.seconds, threads=len(store.urls), owners=store.owners
+    )
+    cpu_s = sum(sum(meter.used_s().values()) for meter in meters)
+    return 1e6 * cpu_s / (run.per_second * options.seconds), run.per_second, run.failed
+
+
+async def run(options: argparse.Namespace) -> int:
+    missed = []
+    async with AsyncExitStack() as stack:
+        stores = {}
+        for count in options.groups:
+            groups = await stack.enter_async_context(running_groups(options.directory, count))
+            stores[count] = await store_of(groups, options)
+        say(f"Load average: {load_average():.1f}. {options.connections} connections to each group")
+        for method in options.methods:
+            results: dict[int, list[tuple[float, float, int]]] = {count: [] for count in stores}
+            for _ in range(options.repetitions):
+                for count, store in stores.items():
+                    results[count].append(await measure(store, method.lower(), options))
+            medians = {count: statistics.median(cpu for cpu, *_ in runs) for count, runs in results.items()}
+            first = medians[options.groups[0]]
+            for count, runs in results.items():
+                rate = statistics.median(per_second for _, per_second, _ in runs)
+                failed = sum(failed for *_, failed in runs)
+                say(
+                    f"{method}  {count} groups: {medians[count]:6.1f} µs of CPU time per request"
+                    f" ({medians[count] / first:.2f} times)  {rate:8,.0f}/s  errors: {failed}"
+                )
+                if medians[count] > GOAL * first or failed:
+                    missed.append(f"{method} with {count} groups: more than {GOAL} times, or errors")
+    return finish("bench --groups", missed)

@@ -1,0 +1,92 @@
+"""Compare PUTs with TLS and a user's token to PUTs without them (``scripts/bench --secure``).
+
+Each cluster has a wrk that keeps its connections, so that handshakes aren't measured. They run in short
+turns, while the other one is paused, so that a busy machine affects both alike.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import secrets
+import signal
+import ssl
+import statistics
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+
+import aiohttp
+
+from raftkv.cli.admin.certificates import TrialCa
+from tools.bench.common.harness import Cluster, StandaloneNode, finish, make_directory, say, started
+from tools.bench.common.wrk import SCRIPT, require_tools
+
+GOAL = 0.75
+TURN_S, WARM_UP_S, CONNECT_S = 0.5, 0.05, 2.0
+
+
+@asynccontextmanager
+async def loaded(
+    options: argparse.Namespace, *, is_secure: bool
+) -> AsyncIterator[Callable[[], Awaitable[float]]]:
+    """A cluster with a paused wrk. Yields a function that runs one turn, and returns its PUTs per second."""
+    root, token, context = make_directory(options.directory), "", ssl.create_default_context()
+    nodes = StandaloneNode.plan_cluster(root, 3)
+    if is_secure:
+        (root / "token").write_text(token := secrets.token_hex())
+        files = TrialCa(root / "tls").issue_node(["localhost"])
+        context.load_verify_locations(files.ca)
+        for node in nodes:
+            node.tls = files.certificate, files.key, files.ca
+            node.options += (f"--root-token-file={root / 'token'}",)
+    headers = {"Authorization": f"Bearer {token}"} if token else {}
+    session = aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context), headers=headers)
+    async with started(Cluster([*nodes], session, root)) as cluster:
+        leader = await cluster.leader()
+        wrk = await asyncio.create_subprocess_exec(
+            *("wrk", "-t1", f"-c{options.connections}", "-d1h", "-s", SCRIPT, leader.url, "--"),
+            *("raftkv", "put", str(options.keys), str(options.value_bytes)),
+            env={**os.environ, "STORE_TOKEN": await user_token(cluster) if is_secure else ""},
+            stdout=asyncio.subprocess.DEVNULL,
+        )
+
+        async def revision_after(seconds: float) -> tuple[int, float]:
+            await asyncio.sleep(seconds)
+            return (await cluster.request("GET", leader, "/v1/status")).body["revision"], time.monotonic()
+
+        async def turn() -> float:
+            wrk.send_signal(signal.SIGCONT)
+            first, began_s = await revision_after(WARM_UP_S)
+            last, ended_s = await revision_after(TURN_S)
+            wrk.send_signal(signal.SIGSTOP)
+            return (last - first) / (ended_s - began_s)
+
+        try:
+            await asyncio.sleep(CONNECT_S)
+            wrk.send_signal(signal.SIGSTOP)
+            yield turn
+        finally:
+            wrk.kill()
+            await wrk.wait()
+
+
+async def user_token(cluster: Cluster) -> str:
+    """Of a user who may only write wrk's keys."""
+    node, role = cluster.nodes[0], {"permissions": [{"actions": ["write"], "prefix": "key"}]}
+    await cluster.request("PUT", node, "/v1/roles/writer", json=role)
+    await cluster.request("PUT", node, "/v1/users/bench", json={"roles": ["writer"]})
+    return str((await cluster.request("POST", node, "/v1/tokens", json={"user": "bench"})).body["token"])
+
+
+async def run(options: argparse.Namespace) -> int:
+    require_tools(wrk="wrk")
+    async with loaded(options, is_secure=False) as plain, loaded(options, is_secure=True) as secure:
+        turns = round(options.seconds * options.repetitions / TURN_S)
+        pairs = [(await plain(), await secure()) for _ in range(turns)]
+    without, secured = map(statistics.median, zip(*pairs, strict=True))
+    low, ratio, high = statistics.quantiles([second / max(first, 1) for first, second in pairs])
+    say(f"PUT: {without:,.0f}/s without, {secured:,.0f}/s with TLS and a token")
+    say(f"Median ratio of {turns} pairs: {ratio:.2f}. Half of them are from {low:.2f} to {high:.2f}")
+    return finish("bench --secure", [] if ratio >= GOAL else [f"less than {GOAL} times the speed"])

@@ -1,0 +1,173 @@
+"""Measure what idle watchers cost the leader of three nodes: memory, CPU time, and throughput of PUT (Linux
+only).
+
+Each watcher watches its own key, which nobody writes. PUTs go to other keys, without and with watchers in
+turn.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import statistics
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+
+import aiohttp
+
+from tests.support.cluster.harness import Node, until
+from tools.bench.common.harness import RunError, make_parser, run_main, running_cluster, say
+from tools.bench.common.process_stats import CpuMeter, load_average, resident_bytes
+from tools.bench.common.stores import write_keys
+from tools.bench.common.wrk import Run, require_tools
+from tools.bench.throughput.bench import run_load
+
+CONNECT_BATCH = 100
+IDLE_PERCENT = 25  # of a core
+MIB = 1 << 20
+
+
+class Watcher(asyncio.Protocol):
+    """A connection that watches ``key``, and counts the events."""
+
+    def __init__(self, key: str) -> None:
+        self._key = key
+        self.transport: asyncio.Transport | None = None
+        self.started = asyncio.get_running_loop().create_future()  # done at the first event
+        self.events = 0
+        self.is_lost = False
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        assert isinstance(transport, asyncio.Transport)
+        self.transport = transport
+        transport.write(f"GET /v1/watch?key={self._key}&timeout=30s HTTP/1.1\r\nHost: x\r\n\r\n".encode())
+
+    def data_received(self, data: bytes) -> None:
+        self.events += data.count(b"event: ")
+        if self.events and not self.started.done():
+            self.started.set_result(None)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.is_lost = True
+        if not self.started.done():
+            self.started.set_exception(RunError(f"A watch was rejected: {exc}"))
+
+
+@asynccontextmanager
+async def watching(node: Node, count: int) -> AsyncIterator[list[Watcher]]:
+    """Open ``count`` watches. Raises RunError if one is lost. At the end, wait until the node is idle."""
+    loop = asyncio.get_running_loop()
+    watchers: list[Watcher] = []
+    try:
+        while len(watchers) < count:
+            numbers = range(len(watchers), min(count, len(watchers) + CONNECT_BATCH))
+            batch = [Watcher(f"idle{number}") for number in numbers]
+            watchers += batch
+            for each in batch:
+                await loop.create_connection(lambda each=each: each, node.host, node.port)  # type: ignore[misc]
+            await asyncio.gather(*(each.started for each in batch))
+        yield watchers
+        if lost := sum(each.is_lost for each in watchers):
+            raise RunError(f"{lost} of {count} watches were closed by the node")
+    finally:
+        for each in watchers:
+            if each.transport is not None:
+                each.transport.abort()
+
+    async def is_idle() -> bool:
+        return await idle_percent(node, 0.5) < IDLE_PERCENT
+
+    await until(is_idle, "the node has ended all watches")
+
+
+async def idle_percent(node: Node, seconds: float) -> float:
+    """CPU time, in percent of a core."""
+    meter = CpuMeter([node])
+    await asyncio.sleep(seconds)
+    return 100 * meter.used_s()[node.name] / seconds
+
+
+async def warm_up(url: str) -> None:
+    """Wait for a key once: the node makes some data structures at the first watch."""
+    async with aiohttp.ClientSession() as session, session.get(f"{url}/v1/kv/none?wait=1ms") as response:
+        if response.status != 304:
+            raise RunError(f"{response.status} {await response.text()}")
+
+
+async def measure_puts(leader: Node, options: argparse.Namespace) -> Run:
+    run = await run_load(leader.url, "put", options, [leader])
+    if run.failed:
+        raise RunError(f"{run.failed} PUTs failed: {run.errors}")
+    return run
+
+
+async def compare_idle(leader: Node, options: argparse.Namespace) -> None:
+    before_bytes, before_cpu = resident_bytes(leader.pid), await idle_percent(leader, options.idle_seconds)
+    async with watching(leader, options.watchers) as watchers:
+        after_bytes = resident_bytes(leader.pid)
+        after_cpu = await idle_percent(leader, options.idle_seconds)
+        events = min(each.events for each in watchers)
+    each_kib = (after_bytes - before_bytes) / 1024 / options.watchers
+    say(
+        f"Memory: {before_bytes / MIB:.0f} MiB without watchers, {after_bytes / MIB:.0f} MiB with,"
+        f" {each_kib:.1f} KiB per watcher"
+    )
+    say(
+        f"CPU over {options.idle_seconds:g} s: {before_cpu:.1f} % of a core without watchers,"
+        f" {after_cpu:.1f} % with ({events} events per watcher)"
+    )
+
+
+async def compare_puts(leader: Node, options: argparse.Namespace) -> None:
+    without: list[Run] = []
+    with_watchers: list[Run] = []
+    for number in range(1, options.repetitions + 1):
+        without.append(await measure_puts(leader, options))
+        async with watching(leader, options.watchers):
+            with_watchers.append(await measure_puts(leader, options))
+        say(f"PUT run {number}: {medians(without[-1:])} without, {medians(with_watchers[-1:])} with watchers")
+    ratio = statistics.median(
+        b.per_second / a.per_second for a, b in zip(without, with_watchers, strict=True)
+    )
+    say(
+        f"PUT medians: {medians(without)} without, {medians(with_watchers)} with watchers, ratio {ratio:.2f};"
+        f" load average {load_average():.1f}"
+    )
+
+
+def medians(runs: Sequence[Run]) -> str:
+    per_second = statistics.median(run.per_second for run in runs)
+    return f"{per_second:,.0f}/s (p99 {statistics.median(run.p99_ms for run in runs):.1f} ms)"
+
+
+async def run(options: argparse.Namespace) -> int:
+    require_tools(wrk="wrk")
+    say(f"Load average: {load_average():.1f}")
+    async with running_cluster(options.directory) as cluster:
+        leader = await cluster.leader()
+        say(f"{options.watchers:,} watchers, each of its own key, on the leader of three nodes")
+        await warm_up(leader.url)
+        await write_keys("raftkv", leader.url, options.keys, options.value_bytes)
+        if options.idle_seconds:
+            await compare_idle(leader, options)
+        await compare_puts(leader, options)
+    return 0
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = make_parser("bench watchers", "Measure what idle watchers cost a node.")
+    parser.add_argument("--watchers", type=int, default=10_000, help="number of watchers")
+    parser.add_argument(
+        "--idle-seconds", type=float, default=30.0, help="how long to measure memory and CPU; 0: don't"
+    )
+    parser.add_argument("--repetitions", type=int, default=3, help="runs of PUT, without and with watchers")
+    parser.add_argument("--seconds", type=int, default=5, help="duration of a run")
+    parser.add_argument("--connections", type=int, default=64, help="of wrk")
+    parser.add_argument("--threads", type=int, default=1, help="of wrk")
+    parser.add_argument("--keys", type=int, default=1000, help="number of keys that are written")
+    parser.add_argument("--value-bytes", type=int, default=64, help="size of a value")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,89 @@
+"""Measure each group of workloads on new clusters, and print its table. Linux only.
+
+A measurement that fails makes the run fail, after all the others. A missed target doesn't.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import math
+import re
+import sys
+from collections.abc import Mapping, Sequence
+from contextlib import AsyncExitStack
+from pathlib import Path
+
+from tools.bench.common.document import environment, write_section
+from tools.bench.common.harness import RunError, finish, make_parser, run_main, say
+from tools.bench.common.old_build import cached_build, run_step
+from tools.bench.workloads import client, etcd_api, rest
+from tools.bench.workloads.store import ETCD, NEW, OLD, find_etcd, running_store
+from tools.bench.workloads.table import HEAD
+
+# The number of nodes, and the rows.
+GROUPS = {
+    "client": (3, client.rows),
+    "rest": (3, rest.rows),
+    "etcd": (3, etcd_api.rows),
+    "growth": (1, etcd_api.growth_rows),
+}
+
+
+async def run_group(group: str, programs: Mapping[str, Path], options: argparse.Namespace) -> list[str]:
+    """Returns what has failed."""
+    size, make_rows = GROUPS[group]
+    rows = [row for row in make_rows(options) if re.search(options.rows, row.name)]
+    if not rows:
+        return []
+    lines, failed = [HEAD], []
+    say(f"\n{group}\n\n{HEAD}")
+    async with AsyncExitStack() as stack:
+        stores = [
+            await stack.enter_async_context(running_store(name, program, size, options))
+            for name, program in programs.items()
+        ]
+        for row in rows:
+            figures = await row.take_turns(stores, options.repetitions)
+            failed += [
+                f"{row.name}: failed with {name}" for name, each in figures.items() if math.isnan(each)
+            ]
+            lines.append(row.line(figures))
+            say(lines[-1])
+    version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
+    details = environment(f"old: {options.old or 'none'}, etcd {version}; turns: {options.repetitions}")
+    say(f"\n{details}")
+    if options.write:
+        write_section(f"scripts/bench workloads {group}", [*lines, "", details])
+    return failed
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("bench workloads", "Compare this checkout with an older build and with etcd.")
+    parser.add_argument("--only", nargs="+", choices=list(GROUPS), help="run only these groups")
+    parser.add_argument("--rows", default="", metavar="REGEX", help="run only matching rows")
+    parser.add_argument("--old", default="150e745", metavar="REV", help="the older build; '': none")
+    parser.add_argument("--repetitions", type=int, default=3, help="turns of each store")
+    parser.add_argument("--seconds", type=int, default=2, help="approximate duration of a turn")
+    parser.add_argument("--keys", type=int, default=150_000, help="size of the stores in the group etcd")
+    parser.add_argument("--megabytes", type=int, default=2_000, help="size of the stores in the group growth")
+    parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
+    options = parser.parse_args(arguments)
+    if min(options.repetitions, options.seconds, options.keys, options.megabytes) < 1:
+        parser.error("numbers must be at least 1")
+    if options.write and options.rows:
+        parser.error("--write replaces whole tables, so it can't be used with --rows")
+    programs = {NEW: Path(sys.executable).with_name("raftkv"), ETCD: find_etcd()}
+    if options.old:
+        programs[OLD] = cached_build(options.old)
+    failed = []
+    for group in options.only or GROUPS:
+        try:
+            failed += asyncio.run(run_group(group, programs, options))
+        except (RunError, AssertionError) as error:
+            failed.append(f"{group}: {error}")
+    return finish("bench workloads", failed)
+
+
+if __name__ == "__main__":
+    run_main(main)

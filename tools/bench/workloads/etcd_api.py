@@ -1,0 +1,187 @@
+"""Workloads over etcd's gRPC API. Every store gets the same calls.
+
+grpcio blocks the event loop, which has nothing else to do meanwhile.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import re
+import time
+from functools import partial
+from typing import Any
+
+import grpc
+
+from raftkv.etcd.formats.messages import POOL, class_of
+from tests.support.cluster.harness import Node
+from tools.bench.common.process_stats import resident_bytes, written_bytes
+from tools.bench.common.wrk import output_of, require_tools
+from tools.bench.workloads.store import DEADLINE_S, ETCD, OLD, Store
+from tools.bench.workloads.table import Row, Target, rate_of, share_of, sooner_than
+
+RANGE, TXN = "etcdserverpb.KV/Range", "etcdserverpb.KV/Txn"
+OBJECT_BYTES, GROWTH_BYTES = 2048, 4096
+BATCH, LISTED = 100, 10_000
+
+
+def connect(node: Node) -> Any:
+    options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
+    return grpc.insecure_channel(f"{node.host}:{node.port}", options)
+
+
+def encode(method: str, **fields: Any) -> bytes:
+    kind = POOL.FindMethodByName(method.replace("/", ".")).input_type
+    return bytes(class_of(kind)(**fields).SerializeToString())
+
+
+def decode(method: str, response: bytes) -> Any:
+    return class_of(POOL.FindMethodByName(method.replace("/", ".")).output_type).FromString(response)
+
+
+def send(channel: Any, method: str, request: bytes, timeout_s: float = DEADLINE_S) -> bytes:
+    return bytes(channel.unary_unary(f"/{method}")(request, timeout=timeout_s))
+
+
+def call(channel: Any, method: str, **fields: Any) -> Any:
+    return decode(method, send(channel, method, encode(method, **fields)))
+
+
+def key(number: int) -> bytes:
+    """Like those of Kubernetes."""
+    return b"/registry/pods/team-%03d/web-%08d" % (number // 5000, number)
+
+
+def put(number: int, value_bytes: int) -> dict[str, Any]:
+    return {"request_put": {"key": key(number), "value": os.urandom(value_bytes)}}
+
+
+async def load(store: Store, keys: int, value_bytes: int) -> float:
+    """Add keys until there are so many. Returns the seconds that all loading has taken."""
+    with connect(store.leader) as channel:
+        for first in range(store.loaded_keys, keys, BATCH):
+            end = min(first + BATCH, keys)
+            request = encode(TXN, success=[put(number, value_bytes) for number in range(first, end)])
+            began_s = time.perf_counter()
+            send(channel, TXN, request)
+            store.loading_s += time.perf_counter() - began_s
+            store.loaded_keys = end
+    await store.settle()
+    return store.loading_s
+
+
+async def restart_s(store: Store, keys: int, value_bytes: int) -> float:
+    """From the start of a killed follower, or of the only node, until it answers a linearizable read."""
+    await load(store, keys, value_bytes)
+    node = next(iter(store.cluster.others(store.leader)), store.leader)
+    node.kill()
+    began_s = time.perf_counter()
+    node.start()
+    while True:
+        try:
+            with connect(node) as channel:
+                response = send(channel, RANGE, encode(RANGE, key=key(keys - 1)), timeout_s=1)
+        except grpc.RpcError:
+            assert node.alive, node.log_tail(5)
+            await asyncio.sleep(0.05)
+        else:
+            assert decode(RANGE, response).kvs, "the last key is missing"
+            return time.perf_counter() - began_s
+
+
+async def memory_mb(store: Store, keys: int, value_bytes: int) -> float:
+    await load(store, keys, value_bytes)
+    return max(resident_bytes(node.pid) for node in store.cluster.nodes) / 1e6
+
+
+async def list_ms(store: Store, count: int, *, keys_only: bool = False) -> float:
+    await load(store, store.options.keys, OBJECT_BYTES)
+    with connect(store.leader) as channel:
+        call(channel, RANGE, key=key(0))  # connects
+        began_s = time.perf_counter()
+        response = send(channel, RANGE, encode(RANGE, key=key(0), range_end=key(count), keys_only=keys_only))
+        took_s = time.perf_counter() - began_s
+    assert len(decode(RANGE, response).kvs) == count, "keys are missing"
+    return took_s * 1000
+
+
+async def calls_per_second(store: Store, method: str, request: bytes, count: int, width: int) -> float:
+    """With ``width`` connections, and as many calls at a time on each."""
+    require_tools(h2load="nghttp2-client")
+    await load(store, store.options.keys, OBJECT_BYTES)
+    with connect(store.leader) as channel:
+        response_bytes = len(framed(send(channel, method, request)))
+    body = store.cluster.directory / "request"
+    body.write_bytes(framed(request))
+    command = ["h2load", f"-n{count}", f"-c{width}", f"-m{width}", "-d", str(body), "-Hte: trailers"]
+    output = await output_of([*command, "-Hcontent-type: application/grpc", f"{store.leader.url}/{method}"])
+    found = re.search(rf"([\d.]+) req/s.* {count} succeeded.*\((\d+)\) data", output, re.DOTALL)
+    assert found, output
+    # h2load doesn't see gRPC's status, but an error has no message.
+    assert int(found[2]) >= count * response_bytes, f"calls have failed:\n{output}"
+    return float(found[1])
+
+
+def framed(message: bytes) -> bytes:
+    return b"\0" + len(message).to_bytes(4, "big") + message
+
+
+def growth_rows(options: argparse.Namespace) -> list[Row]:
+    keys = options.megabytes * 1_000_000 // GROWTH_BYTES
+    size = {"keys": keys, "value_bytes": GROWTH_BYTES}
+    small, large = f"{options.megabytes / 10:,g} MB", f"{options.megabytes:,} MB"
+    written: dict[tuple[str, int], float] = {}
+
+    async def per_byte(store: Store, count: int) -> float:
+        await load(store, count, GROWTH_BYTES)
+        written[store.name, count] = written_bytes(store.leader.pid) / (count * GROWTH_BYTES)
+        return written[store.name, count]
+
+    async def spread(store: Store) -> float:
+        both = written[store.name, keys // 10], written[store.name, keys]
+        return max(both) / min(both)
+
+    disk, three = "bytes written to disk per byte loaded", Target("at most 3", at_most=3)
+    return [
+        Row(f"{disk}: {small}", partial(per_byte, count=keys // 10), three, once=True),
+        Row(f"{disk}: {large}", partial(per_byte, count=keys), three, once=True),
+        Row(f"{disk}: higher / lower", spread, Target("at most 1.25", at_most=1.25), once=True),
+        Row(f"load {large}, s", partial(load, **size), sooner_than(OLD, 2), once=True),
+        Row(f"memory with {large}, MB", partial(memory_mb, **size), share_of(OLD, 0.88), once=True),
+        Row(f"restart with {large}, s", partial(restart_s, **size), sooner_than(OLD, 2.5)),
+    ]
+
+
+def rows(options: argparse.Namespace) -> list[Row]:
+    size = {"keys": options.keys, "value_bytes": OBJECT_BYTES}
+    listed = min(LISTED, options.keys)
+    update = encode(
+        TXN,
+        compare=[{"key": key(0), "target": "MOD", "result": "GREATER"}],
+        success=[put(0, OBJECT_BYTES)],
+        failure=[{"request_range": {"key": key(0)}}],
+    )
+    updates = partial(calls_per_second, method=TXN, request=update)
+    gets = partial(calls_per_second, method=RANGE, request=encode(RANGE, key=key(0)))
+    return [
+        Row(f"load {options.keys:,} values, s", partial(load, **size), once=True),
+        Row("memory of a node, MB", partial(memory_mb, **size), once=True),
+        Row(
+            "conditional updates/s, one at a time",
+            partial(updates, count=250 * options.seconds, width=1),
+            rate_of(ETCD, 0.8),
+        ),
+        Row(
+            "conditional updates/s, 64 at a time",
+            partial(updates, count=3000 * options.seconds, width=8),
+            rate_of(ETCD, 1.4),
+        ),
+        Row("gets/s, 64 at a time", partial(gets, count=5000 * options.seconds, width=8), rate_of(ETCD, 1.2)),
+        Row(f"list {listed:,} values, ms", partial(list_ms, count=listed), sooner_than(ETCD, 1.2)),
+        Row(
+            "list all keys, ms", partial(list_ms, count=options.keys, keys_only=True), sooner_than(ETCD, 1.2)
+        ),
+        Row("restart of a follower, s", partial(restart_s, **size), sooner_than(ETCD, 1.5)),
+    ]

@@ -1,0 +1,79 @@
+"""Workloads of the REST API. etcd gets the bare requests through its JSON gateway."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import secrets
+from contextlib import ExitStack, closing
+from functools import partial
+from http.client import HTTPConnection
+
+from tools.bench.common.process_stats import CpuMeter
+from tools.bench.common.stores import write_keys
+from tools.bench.common.wrk import require_tools, run_wrk
+from tools.bench.workloads.store import DEADLINE_S, ETCD, OLD, Store
+from tools.bench.workloads.table import Row, rate_of, share_of
+
+KEYS, VALUE_BYTES, CONNECTIONS = 1_000, 64, 64
+WATCHERS, WATCHED_BYTES = 300, 1 << 20
+IDLE_S, IDLE_CPU_S = 0.3, 0.025  # a node is idle if it uses less CPU time in that interval
+
+
+async def per_second(operation: str, store: Store) -> float:
+    """``operation``: of requests.lua."""
+    require_tools(wrk="wrk")
+    kind = "etcd" if store.name == ETCD else "raftkv"
+    if not store.loaded_keys:
+        await write_keys(kind, store.leader.url, KEYS, VALUE_BYTES)
+        store.loaded_keys = KEYS
+    request = (kind, operation, str(KEYS), str(VALUE_BYTES))
+    run = await run_wrk([store.leader.url], request, CONNECTIONS, store.options.seconds)
+    assert not run.failed, f"requests have failed: {run.errors}"
+    return run.per_second
+
+
+async def until_idle(store: Store) -> None:
+    while True:
+        meter = CpuMeter([store.leader])
+        await asyncio.sleep(IDLE_S)
+        if sum(meter.used_s().values()) < IDLE_CPU_S:
+            return
+
+
+async def watched_put_ms(store: Store) -> float:
+    """The leader's CPU time, until it is idle again."""
+    leader, key = store.leader, f"watched-{secrets.token_hex(4)}"
+    with ExitStack() as stack:
+
+        def request(method: str, path: str, body: bytes | None = None) -> None:
+            connection = stack.enter_context(closing(HTTPConnection(leader.host, leader.port, DEADLINE_S)))
+            connection.request(method, path, body)
+            response = stack.enter_context(connection.getresponse())
+            assert response.status in (200, 201), response.read()
+
+        for _ in range(WATCHERS):
+            request("GET", f"/v1/watch?key={key}")
+        await until_idle(store)
+        meter = CpuMeter([leader])
+        request("PUT", f"/v1/kv/{key}", b"x" * WATCHED_BYTES)
+        await until_idle(store)
+        return meter.used_s()[leader.name] * 1000
+
+
+def rows(_: argparse.Namespace) -> list[Row]:
+    own = partial(Row, with_etcd=False)
+    return [
+        Row("bare PUTs/s", partial(per_second, "put"), rate_of(ETCD, 1.5)),
+        Row("bare GETs/s", partial(per_second, "get"), rate_of(ETCD, 1.5)),
+        own("PUTs/s with a condition", partial(per_second, "conditional"), rate_of(OLD, 1.4)),
+        own("PUTs/s with a TTL", partial(per_second, "ttl"), rate_of(OLD, 1.4)),
+        own("PUTs/s with an idempotency key", partial(per_second, "idempotent"), rate_of(OLD, 1.4)),
+        own("GETs/s as JSON", partial(per_second, "json"), rate_of(OLD, 1.3)),
+        own("lists/s of 100 keys", partial(per_second, "list"), rate_of(OLD, 1.5)),
+        own(
+            f"a PUT of 1 MiB with {WATCHERS} watchers that don't read, ms of CPU time",
+            watched_put_ms,
+            share_of(OLD, 1 / 3),
+        ),
+    ]

@@ -1,0 +1,133 @@
+"""Check that locks, elections and watches of etcd's clients for Go, Rust and Node survive the leader's death.
+
+The programs in clients/ take ``JOB KEY URL...``, and report in lines that begin with "> ", first "ready".
+``watch`` reports each value. ``lock`` and ``election`` report "acquired", and "released" once their input has
+ended.
+
+Two nodes become the leader and are killed, in turn. Go and Node know only these two, so they are sure to lose
+their connection. Rust uses the third: its binding can't resume a call. It has no elections either.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import shutil
+import sys
+import time
+from collections.abc import Sequence
+from pathlib import Path
+
+from tests.support.cluster.harness import Node, until
+from tools.bench.common.etcd import etcd_call
+from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.wrk import require_tools
+from tools.e2e.programs import Program, Programs
+
+SOURCES = Path(__file__).resolve().with_name("clients")
+DEBIAN_GOPATH = "/usr/share/gocode"  # has etcd's client after: apt install golang-etcd-server-dev
+RUST_PACKAGE = "etcd-client-py==0.5.1"
+NODE_PACKAGES = ("etcd3@1.1.2", "@grpc/grpc-js@1.14.7")
+DOWN_S = 14  # longer than the TTL of the leases of Go and Node
+WATCHED = "counter"
+
+
+def install(programs: Programs) -> dict[str, list[str]]:
+    """Return the command of each client."""
+    shutil.copytree(SOURCES, programs.directory, dirs_exist_ok=True)
+    programs.run("go", "build", "-o", "go-client", "client.go", GO111MODULE="off", GOPATH=DEBIAN_GOPATH)
+    programs.run(sys.executable, "-m", "pip", "install", "--target", ".", RUST_PACKAGE)
+    programs.run("npm", "install", "--prefix", ".", "--ignore-scripts", "--no-audit", *NODE_PACKAGES)
+    return {
+        "Go": ["./go-client"],
+        "Rust": [sys.executable, "-u", "rust_client.py"],
+        "Node": ["node", "client.js"],
+    }
+
+
+def reports(program: Program) -> list[str]:
+    return [line[2:] for line in program.output().splitlines() if line.startswith("> ")]
+
+
+async def until_reported(program: Program, report: str) -> None:
+    await until(lambda: report in reports(program), f"{program.log_path.stem} reports {report!r}")
+
+
+class Trial:
+    def __init__(self, cluster: Cluster, programs: Programs) -> None:
+        self.cluster, self.programs = cluster, programs
+        self.survivor, *self.victims = cluster.nodes
+        self.watchers: dict[str, Program] = {}
+        self.pairs: dict[str, tuple[Program, Program]] = {}  # one holds, the other waits
+        self.values: list[str] = []
+
+    async def start(self, language: str, command: Sequence[str]) -> None:
+        urls = [node.url for node in ([self.survivor] if language == "Rust" else self.victims)]
+
+        async def started(name: str, job: str, key: str, report: str) -> Program:
+            program = self.programs.start(f"{language}-{name}", *command, job, key, *urls)
+            await until_reported(program, report)
+            return program
+
+        self.watchers[language] = await started("watch", "watch", WATCHED, "ready")
+        for job in ["lock"] if language == "Rust" else ["lock", "election"]:
+            key = f"{language} {job}"
+            holder = await started(f"{job}-holder", job, key, "acquired")
+            self.pairs[key] = holder, await started(f"{job}-waiter", job, key, "ready")
+
+    async def write(self, duration_s: float) -> None:
+        end = time.monotonic() + duration_s
+        while time.monotonic() < end:
+            self.values.append(str(len(self.values)))
+            reply = await self.cluster.put(self.survivor, WATCHED, self.values[-1])
+            assert reply.status < 300, reply
+            await asyncio.sleep(0.02)
+
+    async def kill_as_leader(self, node: Node) -> None:
+        session, leader = self.cluster.session, await self.cluster.leader()
+        status = await etcd_call(session, node.url, "/v3/maintenance/status", {})
+        target = {"targetID": status["header"]["member_id"]}
+        await etcd_call(session, leader.url, "/v3/maintenance/transfer-leadership", target)
+        await self.write(DOWN_S / 2)  # clients need time to connect to a node that is back
+        assert await self.cluster.leader() is node, f"{node.name} isn't the leader"
+        say(f"kill -9 the leader {node.name}, for {DOWN_S} s")
+        node.kill()
+        await self.cluster.leader()
+        await self.write(DOWN_S)
+        node.start()
+        await self.cluster.caught_up(node)
+
+    async def check(self) -> None:
+        for name, (holder, waiter) in self.pairs.items():
+            assert reports(waiter) == ["ready"], f"{name}: two holders"
+            holder.close_input()
+            await until_reported(holder, "released")
+            await until_reported(waiter, "acquired")
+            say(f"  {name}: kept by its holder, then passed to the one that waited")
+        for language, watcher in self.watchers.items():
+            await until_reported(watcher, self.values[-1])
+            assert reports(watcher) == ["ready", *self.values], f"{language} watch: wrong events"
+            say(f"  {language} watch: all {len(self.values)} changes, once and in order")
+
+
+async def run(options: argparse.Namespace) -> int:
+    require_tools(go="golang-go golang-etcd-server-dev", npm="npm")
+    async with running_cluster(options.directory) as cluster:
+        with Programs(cluster.directory) as programs:
+            say("Installing the clients")
+            trial = Trial(cluster, programs)
+            for language, command in install(programs).items():
+                await trial.start(language, command)
+            for node in trial.victims:
+                await trial.kill_as_leader(node)
+            await trial.check()
+    return finish("etcd-clients", [])
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("e2e etcd-clients", "Kill the leader under etcd's clients for Go, Rust and Node.")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

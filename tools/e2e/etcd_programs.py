@@ -1,0 +1,160 @@
+"""Try well-known programs with raftkv, across a kill -9 of the leader. Those not on PATH are skipped."""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import re
+import shutil
+import socket
+import struct
+import time
+from collections.abc import Sequence
+from contextlib import suppress
+
+import aiohttp
+
+from raftkv.launcher import HOST, free_ports
+from tests.support.cluster.harness import until
+from tools.bench.common.etcd import etcd_call, text64
+from tools.bench.common.harness import (
+    Cluster,
+    RunError,
+    finish,
+    make_parser,
+    run_main,
+    running_cluster,
+    say,
+)
+from tools.e2e.programs import Program, Programs
+
+DEADLINE_S = 120
+TOFU_FILE = """
+terraform {
+  backend "http" {}
+}
+variable "text" {}
+resource "terraform_data" "trial" { input = var.text }
+output "text" { value = terraform_data.trial.output }
+"""
+
+
+async def kill_leader(cluster: Cluster) -> None:
+    (await cluster.leader()).kill()
+    await cluster.leader()
+
+
+async def put(cluster: Cluster, key: str, value: str) -> None:
+    body = {"key": text64(key.encode()), "value": text64(value.encode())}
+    await etcd_call(cluster.session, (await cluster.leader()).url, "/v3/kv/put", body)
+
+
+async def until_ok(session: aiohttp.ClientSession, program: Program, url: str) -> None:
+    async def is_ok() -> bool:
+        await asyncio.sleep(0.2)
+        program.output()
+        with suppress(aiohttp.ClientError):
+            async with session.get(url) as response:
+                return response.status == 200
+        return False
+
+    await until(is_ok, f"{url} responds with 200", DEADLINE_S)
+
+
+def resolve(port: int, name: str) -> str:
+    """The name's only IPv4 address, with which a DNS response ends. Empty without a response."""
+    labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
+    query = struct.pack(">6H", 1, 0, 1, 0, 0, 0) + labels + struct.pack(">BHH", 0, 1, 1)
+    with socket.socket(type=socket.SOCK_DGRAM) as udp, suppress(OSError):
+        udp.settimeout(1)
+        udp.sendto(query, (HOST, port))
+        return socket.inet_ntoa(udp.recv(512)[-4:])
+    return ""
+
+
+async def coredns(cluster: Cluster, programs: Programs) -> str:
+    (port,) = free_ports(1)
+    urls = " ".join(node.url for node in cluster.nodes)
+    programs.write("Corefile", f"example.org:{port} {{\nbind {HOST}\netcd {{\nendpoint {urls}\n}}\n}}\n")
+    programs.start("coredns", "coredns")
+
+    async def publish(address: str) -> None:
+        await put(cluster, "/skydns/org/example/www", json.dumps({"host": address}))
+        await until(lambda: resolve(port, "www.example.org") == address, f"CoreDNS answers with {address}")
+
+    await publish("192.0.2.1")
+    await kill_leader(cluster)
+    await publish("192.0.2.2")
+    return "resolves a name, and sees its new address"
+
+
+async def traefik(cluster: Cluster, programs: Programs) -> str:
+    (port,) = free_ports(1)
+    options = (
+        f"--providers.etcd.endpoints={','.join(f'{node.host}:{node.port}' for node in cluster.nodes)} "
+        f"--entrypoints.web.address={HOST}:{port} --ping.manualrouting --global.checknewversion=false"
+    )
+    await put(cluster, "traefik/http/routers/trial/service", "ping@internal")
+    await put(cluster, "traefik/http/routers/trial/rule", "Path(`/before`)")
+    server = programs.start("traefik", "traefik", *options.split())
+    await until_ok(cluster.session, server, f"http://{HOST}:{port}/before")
+    await kill_leader(cluster)
+    await put(cluster, "traefik/http/routers/trial/rule", "Path(`/after`)")
+    await until_ok(cluster.session, server, f"http://{HOST}:{port}/after")
+    return "loads a route, and sees its change"
+
+
+async def tofu(cluster: Cluster, programs: Programs) -> str:
+    leader = await cluster.leader()
+    url = f"{cluster.others(leader)[0].url}/v1/terraform/trial"
+    programs.write("main.tf", TOFU_FILE)
+    settings = ("address", "lock_address", "unlock_address")
+    programs.run("tofu", "init", *(f"-backend-config={setting}={url}" for setting in settings))
+    apply = ("tofu", "apply", "-no-color", "-auto-approve")
+    programs.run(*apply, "-var=text=before")
+    # It holds the lock while it waits for approval.
+    holder = programs.start("tofu", "tofu", "apply", "-var=text=never")
+    await until(lambda: "Enter a value" in holder.output(), "tofu asks for approval")
+    holder.kill()
+    leader.kill()
+    await cluster.leader()
+    refusal = programs.run(*apply, "-var=text=after", exit_code=1)
+    lock = re.search(r"ID=([\w-]+)", refusal)
+    assert lock, refusal
+    programs.run("tofu", "force-unlock", "-force", lock[1])
+    output = programs.run("tofu", "output", "-no-color")
+    assert 'text = "before"' in output, f"The state is lost: {output}"
+    programs.run(*apply, "-var=text=after")
+    output = programs.run("tofu", "output", "-no-color")
+    assert 'text = "after"' in output, f"The state wasn't replaced: {output}"
+    return "applies, is refused while the state is locked, and unlocks it by force"
+
+
+TRIALS = {"coredns": coredns, "traefik": traefik, "tofu": tofu}
+
+
+async def run(options: argparse.Namespace) -> int:
+    names = [options.only] if options.only else list(TRIALS)
+    if not any(map(shutil.which, names)):
+        raise RunError(f"Nothing to try. Not on PATH: {', '.join(names)}")
+    for name in names:
+        if not shutil.which(name):
+            say(f"{name} is skipped: it isn't on PATH")
+            continue
+        async with running_cluster(options.directory) as cluster:
+            with Programs(cluster.directory) as programs:
+                started = time.monotonic()
+                result = await TRIALS[name](cluster, programs)
+                say(f"{name} {result} ({time.monotonic() - started:.0f} s)")
+    return finish("etcd-programs", [])
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("e2e etcd-programs", "Try CoreDNS, Traefik and OpenTofu with raftkv.")
+    parser.add_argument("--only", choices=TRIALS, help="try only this program")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

@@ -1,0 +1,233 @@
+"""Run Kubernetes' API server on three nodes with client certificates and default limits.
+
+It needs kubeadm and kube-apiserver on PATH: ``micromamba create -p DIR -c conda-forge kubernetes``.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import random
+import secrets
+import shutil
+import ssl
+import time
+from base64 import b64encode
+from collections.abc import Sequence
+from itertools import count
+from typing import Any
+
+import aiohttp
+
+from raftkv.launcher import HOST, free_ports
+from tests.support.certificates import node_files, user_files
+from tests.support.cluster.harness import until
+from tools.bench.common.harness import (
+    Cluster,
+    RunError,
+    StandaloneNode,
+    finish,
+    make_directory,
+    make_parser,
+    run_main,
+    say,
+    started,
+)
+from tools.e2e.etcd_programs import DEADLINE_S, kill_leader, until_ok
+from tools.e2e.programs import Program, Programs
+
+NAMESPACE = "/api/v1/namespaces/default"
+SECRETS = f"{NAMESPACE}/secrets"
+SECRET_BYTES = 500_000
+WRITERS = 4
+CHANGES = 200  # before the leader is killed, and again afterwards
+METADATA = {"Accept": "application/json;as=PartialObjectMetadata;g=meta.k8s.io;v=v1"}
+
+
+class ApiServer:
+    def __init__(self, cluster: Cluster, programs: Programs) -> None:
+        (port,), token, (ca, certificate, key) = free_ports(1), secrets.token_hex(), user_files()
+        programs.write("tokens.csv", f"{token},admin,1,system:masters\n")
+        programs.run("openssl", "genrsa", "-out", "accounts.key", "2048")
+        self._programs = programs
+        self._options = (
+            f"--etcd-servers={','.join(node.url for node in cluster.nodes)} --secure-port={port} "
+            f"--etcd-cafile={ca} --etcd-certfile={certificate} --etcd-keyfile={key} --cert-dir=certs "
+            f"--bind-address={HOST} --advertise-address={HOST} --endpoint-reconciler-type=none "
+            "--token-auth-file=tokens.csv --authorization-mode=RBAC --service-cluster-ip-range=10.0.0.0/24 "
+            "--service-account-key-file=accounts.key --service-account-signing-key-file=accounts.key "
+            "--service-account-issuer=trial"
+        )
+        self.session = aiohttp.ClientSession(
+            f"https://{HOST}:{port}",
+            connector=aiohttp.TCPConnector(ssl=False),
+            headers={"Authorization": f"Bearer {token}"},
+        )
+
+    async def start(self) -> Program:
+        program = self._programs.start("kube-apiserver", "kube-apiserver", *self._options.split())
+        # A list with a selector is refused until the cache has all Secrets.
+        for path in ("/readyz", NAMESPACE, f"{SECRETS}?resourceVersion=0&labelSelector=none"):
+            await until_ok(self.session, program, path)
+        return program
+
+    async def list(self, **query: str) -> Any:
+        async with self.session.get(SECRETS, params=query) as response:
+            assert response.ok, await response.text()
+            return await response.json()
+
+    async def change(self, method: str, path: str = "", body: object = None) -> None:
+        """Repeats a request whose outcome is unknown, as controllers do."""
+        attempts = count()
+
+        async def is_done() -> bool:
+            is_repeated = next(attempts) > 0
+            async with self.session.request(method, SECRETS + path, json=body, headers=METADATA) as response:
+                text = await response.text()
+            if response.status >= 500:
+                return False
+            assert response.ok or (is_repeated and response.status in (404, 409)), text
+            return True
+
+        await until(is_done, f"{method} succeeds", DEADLINE_S)
+
+
+def check_with_kubeadm(cluster: Cluster, programs: Programs) -> None:
+    """Its other checks are about this machine, so all errors are turned into warnings."""
+    files = dict(zip(("caFile", "certFile", "keyFile"), map(str, user_files()), strict=True))
+    documents: list[dict[str, Any]] = [
+        {
+            "kind": "InitConfiguration",
+            "localAPIEndpoint": {"advertiseAddress": "192.0.2.1"},
+            "nodeRegistration": {"name": "trial", "ignorePreflightErrors": ["all"]},
+        },
+        {
+            "kind": "ClusterConfiguration",
+            "kubernetesVersion": programs.run("kubeadm", "version", "-o", "short").strip(),
+            "etcd": {"external": {"endpoints": [node.url for node in cluster.nodes], **files}},
+        },
+    ]
+    texts = [json.dumps({"apiVersion": "kubeadm.k8s.io/v1beta4", **each}) for each in documents]
+    programs.write("kubeadm.yaml", "\n---\n".join(texts))
+    command = "kubeadm init phase preflight --config=kubeadm.yaml --dry-run --v=1"
+    output = programs.run(*command.split(), KUBEADM_INIT_DRYRUN_DIR=str(programs.directory))
+    assert "validating the external etcd version" in output, output
+    assert "ExternalEtcd" not in output, output
+
+
+def data_of(name: str) -> dict[str, str]:
+    return {"blob": b64encode(random.Random(name).randbytes(SECRET_BYTES)).decode()}
+
+
+async def fill(server: ApiServer, names: Sequence[str]) -> None:
+    async def create(some: Sequence[str]) -> None:
+        for name in some:
+            await server.change("POST", body={"metadata": {"name": name}, "data": data_of(name)})
+
+    await asyncio.gather(*(create(names[at::WRITERS]) for at in range(WRITERS)))
+
+
+async def check_contents(server: ApiServer, names: Sequence[str]) -> None:
+    found, cursor = [], ""
+    while cursor is not None:
+        page = await server.list(limit="50", **{"continue": cursor})
+        for item in page["items"]:
+            found.append(name := item["metadata"]["name"])
+            assert item["data"] == data_of(name), f"The Secret {name} has other data"
+        cursor = page["metadata"].get("continue")
+    assert found == names, f"{len(found)} of {len(names)} Secrets are listed"
+
+
+async def watch_across_failover(server: ApiServer, cluster: Cluster) -> int:
+    """Returns the number of changes. One watch must get each of them once, and in its writer's order."""
+    made: list[list[tuple[str, str]]] = [[] for _ in range(WRITERS)]
+    seen: list[tuple[str, str]] = []
+    is_over = asyncio.Event()
+
+    async def write(writer: int) -> None:
+        while not is_over.is_set():
+            name = f"w{writer}-{len(made[writer])}"
+            await server.change("POST", body={"metadata": {"name": name}})
+            await server.change("DELETE", f"/{name}")
+            made[writer] += ("ADDED", name), ("DELETED", name)
+
+    async def more_changes() -> None:
+        wanted = [len(each) + CHANGES // WRITERS for each in made]
+        await until(lambda: all(map(int.__le__, wanted, map(len, made))), "all writers continue", DEADLINE_S)
+
+    async def fail_over() -> None:
+        await more_changes()
+        await kill_leader(cluster)
+        await more_changes()
+        is_over.set()
+
+    async def act() -> None:
+        await asyncio.gather(fail_over(), *map(write, range(WRITERS)))
+        await server.change("POST", body={"metadata": {"name": "last"}})
+
+    async def read(watch: aiohttp.ClientResponse) -> None:
+        while seen[-1:] != [("ADDED", "last")]:
+            line = await watch.content.readline()
+            assert line, f"The watch has ended after {len(seen)} events"
+            event = json.loads(line)
+            assert event["type"] != "ERROR", event
+            seen.append((event["type"], event["object"]["metadata"]["name"]))
+
+    version = (await server.list(limit="1"))["metadata"]["resourceVersion"]
+    async with server.session.get(f"{SECRETS}?watch=1&resourceVersion={version}") as watch:
+        await asyncio.gather(act(), read(watch))
+    for writer, expected in enumerate(made):
+        found = [each for each in seen if each[1].startswith(f"w{writer}-")]
+        assert found == expected, f"The watch got {found} instead of {expected}"
+    return len(seen)
+
+
+def plan_cluster(options: argparse.Namespace) -> Cluster:
+    directory, issued = make_directory(options.directory), node_files()
+    nodes = StandaloneNode.plan_cluster(directory, 3, options=["--client-cert-auth"])
+    for node in nodes:
+        node.tls = issued.certificate, issued.key, issued.ca
+    context = ssl.create_default_context(cafile=issued.ca)
+    context.load_cert_chain(user_files().certificate, user_files().key)
+    return Cluster([*nodes], aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=context)), directory)
+
+
+async def run(options: argparse.Namespace) -> int:
+    if missing := [name for name in ("kubeadm", "kube-apiserver", "openssl") if not shutil.which(name)]:
+        raise RunError(f"Not on PATH: {', '.join(missing)}. Install conda-forge's kubernetes and openssl.")
+    names = [f"s{number:06}" for number in range(options.megabytes * 1_000_000 // SECRET_BYTES)]
+    began_s = time.monotonic()
+
+    async def report(text: str) -> None:
+        term = (await cluster.running_status(await cluster.leader()))["term"]
+        say(f"{time.monotonic() - began_s:4.0f} s, term {term}: {text}")
+
+    async with started(plan_cluster(options)) as cluster:
+        with Programs(cluster.directory) as programs:
+            check_with_kubeadm(cluster, programs)
+            await report("kubeadm accepts the cluster as its external etcd")
+            server = ApiServer(cluster, programs)
+            async with server.session:
+                program = await server.start()
+                await report("the API server is ready")
+                await fill(server, names)
+                await report(f"it has stored {options.megabytes} MB in {len(names)} Secrets")
+                program.kill()
+                await server.start()
+                await report("it was killed, and is ready again")
+                await check_contents(server, names)
+                await report("it lists all Secrets with their data")
+                changes = await watch_across_failover(server, cluster)
+                await report(f"a watch got all {changes} changes while raftkv's leader was killed")
+        return finish("kubernetes", [line for node in cluster.nodes for line in node.unexpected_output()])
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("e2e kubernetes", "Run kubeadm's check and Kubernetes' API server with raftkv.")
+    parser.add_argument("--megabytes", type=int, default=1000, help="the size of all objects together")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

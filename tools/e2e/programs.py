@@ -1,0 +1,79 @@
+"""Run other programs beside a cluster, with their files and logs in its directory."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+from collections.abc import Sequence
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any
+
+from tools.bench.common.harness import RunError
+
+RUN_DEADLINE_S = 300
+
+
+class Program:
+    """A process in the background. ``options``: of ``subprocess.Popen``."""
+
+    def __init__(self, log_path: Path, command: Sequence[str], **options: Any) -> None:
+        self.log_path = log_path
+        with log_path.open("ab") as log:
+            self.process = subprocess.Popen(
+                command, stdin=subprocess.PIPE, stdout=log, stderr=log, start_new_session=True, **options
+            )
+
+    def output(self) -> str:
+        """So far. The program must not have failed."""
+        text = self.log_path.read_text(errors="replace")
+        assert not self.process.poll(), f"{self.log_path.stem} has failed:\n{text[-2000:]}"
+        return text
+
+    def close_input(self) -> None:
+        assert self.process.stdin is not None
+        self.process.stdin.close()
+
+    def kill(self) -> None:
+        """SIGKILL to its process group."""
+        if self.process.poll() is None:
+            with suppress(ProcessLookupError):
+                os.killpg(self.process.pid, signal.SIGKILL)
+        self.process.wait()
+        self.close_input()
+
+
+class Programs(ExitStack):
+    """Runs programs in ``directory``, and kills them at the end."""
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.directory = directory
+
+    def start(self, name: str, *command: str, **options: Any) -> Program:
+        program = Program(self.directory / f"{name}.log", command, cwd=self.directory, **options)
+        self.callback(program.kill)
+        return program
+
+    def run(self, *command: str, exit_code: int = 0, **variables: str) -> str:
+        """Wait until it exits, and return its output. ``variables``: added to the environment."""
+        try:
+            done = subprocess.run(
+                command,
+                cwd=self.directory,
+                env=os.environ | variables,
+                input="",
+                capture_output=True,
+                text=True,
+                timeout=RUN_DEADLINE_S,
+                check=False,
+            )
+        except (OSError, subprocess.TimeoutExpired) as error:
+            raise RunError(str(error)) from None
+        output = done.stdout + done.stderr
+        assert done.returncode == exit_code, f"{' '.join(command)}: exit code {done.returncode}\n{output}"
+        return output
+
+    def write(self, name: str, text: str) -> None:
+        (self.directory / name).write_text(text)

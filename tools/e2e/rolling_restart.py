@@ -1,0 +1,148 @@
+"""Restart every node in turn (SIGTERM) while clients write through all of them.
+
+No request may fail, every acknowledged write must exist exactly once, and writes should hardly pause: the
+goal is less than 50 ms between two acknowledgements of any client. A restart takes from the signal until the
+node has caught up. Gaps are measured separately while the node stops (leadership transfer) and while it
+starts, and for comparison over the same time after the restart.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import itertools
+import signal
+import statistics
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from raftkv.launcher import STOP_DEADLINE_S
+from tests.support.cluster.harness import Node
+from tests.support.cluster.load import ReconnectingLoad, Writes
+from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
+
+GOAL_MS = 50.0
+WARM_UP_ACKS = 20  # per writer
+PREFIX = "rolling/"
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """Times are from ``time.perf_counter``."""
+
+    name: str
+    was_leader: bool
+    signaled_s: float
+    exited_s: float
+    caught_up_s: float
+    exit_code: int
+
+    @property
+    def reference_until_s(self) -> float:
+        """The end of an equally long time without a restart."""
+        return self.caught_up_s + (self.caught_up_s - self.signaled_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Gaps:
+    """Longest gaps in ms: while a node stops, while it starts, and afterwards for comparison."""
+
+    stop: float
+    start: float
+    reference: float
+
+    @property
+    def longest(self) -> float:
+        return max(self.stop, self.start)
+
+
+async def restart(cluster: Cluster, node: Node) -> Restart:
+    """Stop and start ``node``, and wait until it has caught up."""
+    leader = await cluster.leader()
+    signaled_s = time.perf_counter()
+    node.signal(signal.SIGTERM)
+    exit_code = await node.exit_code(STOP_DEADLINE_S)
+    exited_s = time.perf_counter()
+    node.start()
+    await cluster.caught_up(node)
+    return Restart(node.name, leader is node, signaled_s, exited_s, time.perf_counter(), exit_code)
+
+
+def longest_gap_ms(acked_at: Sequence[float], from_s: float, until_s: float) -> float:
+    """The longest time without an acknowledgement that overlaps the span. ``acked_at`` is sorted."""
+    pairs = itertools.pairwise(acked_at)
+    gaps = (after - before for before, after in pairs if after >= from_s and before <= until_s)
+    return max(gaps, default=0.0) * 1e3
+
+
+def report(restarts: Sequence[Restart], gaps: Sequence[Gaps]) -> None:
+    for each, gap in zip(restarts, gaps, strict=True):
+        say(
+            f"restarted {each.name} ({'leader' if each.was_leader else 'follower':8})  longest gap"
+            f" {gap.stop:6.1f} ms at the stop, {gap.start:6.1f} ms at the start,"
+            f" {gap.reference:6.1f} ms after it"
+            f"  exited after {each.exited_s - each.signaled_s:5.2f} s, caught up after"
+            f" {each.caught_up_s - each.signaled_s:5.2f} s"
+        )
+    say("\nLongest gaps, median and worst:")
+    for what, was_leader in (("leader", True), ("follower", False)):
+        own = [gap for each, gap in zip(restarts, gaps, strict=True) if each.was_leader is was_leader]
+        if own:
+            say(
+                f"{what:8} restarted {len(own):3} times: {median_and_worst([gap.longest for gap in own])}"
+                f" (stop: {median_and_worst([gap.stop for gap in own])},"
+                f" start: {median_and_worst([gap.start for gap in own])})"
+            )
+    worst = max(gap.longest for gap in gaps)
+    say(f"without a restart: {median_and_worst([gap.reference for gap in gaps])}")
+    say(f"Goal, under {GOAL_MS:.0f} ms: {'met' if worst < GOAL_MS else 'MISSED'} (worst {worst:.1f} ms)")
+
+
+def median_and_worst(times_ms: Sequence[float]) -> str:
+    return f"{statistics.median(times_ms):.1f} and {max(times_ms):.1f} ms"
+
+
+async def run(options: argparse.Namespace) -> int:
+    writes = Writes()
+    restarts: list[Restart] = []
+    async with running_cluster(options.directory) as cluster:
+        async with ReconnectingLoad(cluster.nodes, PREFIX, writes=writes, writers=options.writers) as load:
+            await load.until_acknowledged(WARM_UP_ACKS)
+            for _ in range(options.rounds):
+                for node in cluster.nodes:
+                    restarts.append(await restart(cluster, node))
+                    await asyncio.sleep(restarts[-1].reference_until_s - time.perf_counter())
+        violations = [f"{key} failed: {error}" for key, error in list(writes.failures.items())[:5]]
+        for node in cluster.nodes:
+            found = writes.violations(await cluster.items(node, PREFIX))
+            violations += [f"{node.name}: {each}" for each in found]
+        violations += [f"{each.name} exited with {each.exit_code}" for each in restarts if each.exit_code]
+        cluster.keep_data = bool(violations)
+    acked_at = sorted(ack.acked_at for ack in load.acks)
+    gaps = [
+        Gaps(
+            longest_gap_ms(acked_at, each.signaled_s, each.exited_s),
+            longest_gap_ms(acked_at, each.exited_s, each.caught_up_s),
+            longest_gap_ms(acked_at, each.caught_up_s, each.reference_until_s),
+        )
+        for each in restarts
+    ]
+    report(restarts, gaps)
+    say(
+        f"{len(load.acks)} acknowledged writes, {len(writes.failures)} failed, slowest"
+        f" {max(ack.latency_s for ack in load.acks) * 1e3:.1f} ms,"
+        f" {load.reconnects} reconnects"
+    )
+    return finish("rolling-restart", violations, [cluster.directory] if violations else [])
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("e2e rolling-restart", "Restart every node in turn under load. No request may fail.")
+    parser.add_argument("--rounds", type=int, default=5, help="restarts of each node")
+    parser.add_argument("--writers", type=int, default=8, help="connections that write")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)

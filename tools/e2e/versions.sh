@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# Try raftkv at both ends of what it supports, each in a new virtual environment: the oldest Python with the lowest
+# versions that pyproject.toml allows, and the newest Python with the locked ones. Both run the smoke test and the tests
+# of HTTP, which so cover two minor releases of aiohttp. Exits with 3 if one of these Pythons can't be installed.
+. "$(dirname "$0")/../../scripts/venv.sh"
+ensure_venv dev
+
+readonly oldest_python=3.11 newest_python=3.15
+readonly http_tests=(
+  tests/unit/api/test_{accept,always_answered,bad_input,broken_bodies,clients,connections,drain,forwarding}.py
+  tests/unit/api/test_{keys,response,split_requests,tls,waiting_requests,watch}.py
+)
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+uv() { "$venv_bin/uv" --quiet "$@"; }
+
+# create VERSION: the environment $work/VERSION, with a Python of this machine, of conda-forge, or downloaded by uv.
+create() {
+  uv venv --no-python-downloads --python "$1" "$work/$1" 2>/dev/null && return
+  local python=$1
+  if command -v micromamba >/dev/null; then
+    micromamba create --quiet --yes --prefix "$work/python$1" --channel conda-forge "python=$1" && python=$work/python$1/bin/python
+  fi
+  uv venv --python "$python" "$work/$1" || { say "Python $1 is not here, and could not be installed."; exit 3; }
+}
+
+# try VERSION OPTIONS...: install raftkv for this Python with these options of uv, and run the tests.
+try() {
+  local python=$work/$1/bin/python
+  create "$1"
+  uv pip install --python "$python" --editable . --requirements pyproject.toml --extra etcd --extra cert "${@:2}"
+  uv pip install --python "$python" --constraints requirements.lock hypothesis pytest pytest-asyncio pytest-xdist
+  echo "== $("$python" --version), aiohttp $("$python" -c 'import aiohttp; print(aiohttp.__version__)')"
+  RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 -m "not deep" tests/system/test_smoke.py "${http_tests[@]}" ||
+    die "the tests failed with Python $1" # not pytest's exit code, which may be 3
+}
+
+try "$oldest_python" --resolution lowest-direct
+try "$newest_python" --constraints requirements.lock
+echo "versions: ok, $SECONDS s"

@@ -1,0 +1,253 @@
+"""Damage on several nodes at chosen places, and mutants of its repair. The simulator's checks are on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+
+from raftkv.consensus.core import Core
+from raftkv.consensus.election import RaftElection
+from raftkv.consensus.types import NOTHING_LOST, AddLearner, Remove, Term
+from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.operations import Put
+from raftkv.server.bootstrap import start
+from raftkv.server.monitors.damage import DamageMonitor
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.files import Tear
+from raftkv.storage import wal
+from raftkv.storage.files import Files
+from raftkv.storage.identity import NodeIdentity
+from raftkv.storage.repair import Repair, plan_repair
+from raftkv.storage.scan import SegmentScan
+from tools.mutants.cluster import ScriptedCluster, checked_scenario
+from tools.mutants.mutant import Mutant, Patch
+
+ELECTIONS_MS = 4_000  # enough for several
+
+
+def value(number: int) -> bytes:
+    return b"value number %03d" % number
+
+
+def write(cluster: ScriptedCluster, numbers: range) -> None:
+    for number in numbers:
+        command = encode(Put(b"k", value(number)))
+        cluster.call(cluster.leader, lambda db, until: db.service.propose(command, until))  # noqa: B023
+    cluster.wait(50)  # until all disks have them
+
+
+def damage(server: SimServer, number: int, suffix: str = ".log") -> None:
+    """Flip a bit in a value that was written, in all files with ``suffix``."""
+    found = {path: data.rfind(value(number)) for path, data in server.files.copy().items()}
+    places = [(path, at) for path, at in found.items() if at >= 0 and path.suffix == suffix]
+    assert places, f"{server.name} doesn't have value {number}"
+    for path, at in places:
+        server.files.flip_bit_at(path, at, 0)
+
+
+def take_snapshots(cluster: ScriptedCluster, servers: Sequence[SimServer]) -> None:
+    for server in servers:
+        cluster.call(server, lambda db, until: db.service.take_snapshot(until))
+
+
+def stop(cluster: ScriptedCluster, *servers: SimServer) -> None:
+    for server in servers:
+        server.power_cut(Tear.LOST)
+        for other in cluster.nodes:
+            if other is not server:
+                cluster.network.disconnect(server.name, other.name, notified=[other.name])
+
+
+def is_repairing(server: SimServer) -> bool:
+    assert server.consensus is not None, f"{server.name} doesn't run"
+    return server.consensus.is_repairing
+
+
+def expect_all_data(cluster: ScriptedCluster, servers: Sequence[SimServer], last: int) -> None:
+    cluster.heal(servers)
+    cluster.wait_until(lambda: cluster.has_converged(servers), "the nodes don't agree")
+    for server in servers:
+        item = cluster.call(server, lambda db, until: db.get(b"k", deadline=until))
+        assert item is not None
+        assert item.value == value(last), f"{server.name} has {item.value!r}"
+        assert not is_repairing(server)
+        assert not server.files.has_damage
+
+
+def expect_no_leader(cluster: ScriptedCluster) -> None:
+    elections = cluster.checks.elections
+    cluster.wait(ELECTIONS_MS)
+    assert cluster.checks.elections == elections, "a node without all committed entries was elected"
+
+
+@checked_scenario(repairs=True)
+def damage_that_snapshots_cover(cluster: ScriptedCluster) -> None:
+    """On all nodes. None needs another."""
+    write(cluster, range(6))
+    take_snapshots(cluster, cluster.nodes)
+    write(cluster, range(6, 8))
+    stop(cluster, *cluster.nodes)
+    for number, server in enumerate(cluster.nodes, start=3):
+        damage(server, number)
+    expect_all_data(cluster, cluster.nodes, 7)
+
+
+@checked_scenario(repairs=True)
+def only_intact_copy_is_down(cluster: ScriptedCluster) -> None:
+    """Two nodes have committed entries. One of them loses these, and meets the third, which never had them.
+    Also after restarts, they must wait for the other one.
+    """
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    write(cluster, range(2))
+    stop(cluster, lagging)
+    write(cluster, range(2, 6))
+    stop(cluster, intact, damaged)
+    damage(damaged, cluster.world.random.choice((1, 3, 5)))
+    cluster.heal([lagging, damaged])
+    expect_no_leader(cluster)
+    assert is_repairing(damaged)
+    stop(cluster, damaged)
+    damaged.start()
+    expect_no_leader(cluster)
+    expect_all_data(cluster, cluster.nodes, 5)
+
+
+@checked_scenario(repairs=True)
+def damaged_node_is_ahead(cluster: ScriptedCluster) -> None:
+    """What is left of its log is more than the other running node has, which would vote for it."""
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    stop(cluster, lagging)
+    write(cluster, range(6))
+    stop(cluster, intact, damaged)
+    damage(damaged, 3)
+    cluster.heal([lagging, damaged])
+    expect_no_leader(cluster)
+    expect_all_data(cluster, cluster.nodes, 5)
+
+
+@checked_scenario(repairs=True)
+def leader_remembers_acknowledgements(cluster: ScriptedCluster) -> None:
+    """A follower returns with less than it has acknowledged, and loses power during its repairs."""
+    follower, random = cluster.follower, cluster.world.random
+    write(cluster, range(6))
+    stop(cluster, follower)
+    damage(follower, 2)
+    for _ in range(3):
+        follower.start()
+        follower.files.calls_until_power_cut = random.randrange(25)
+        cluster.wait(random.choice((20, 400)))
+        if follower.is_up:
+            stop(cluster, follower)
+    expect_all_data(cluster, cluster.nodes, 5)
+
+
+@checked_scenario(repairs=True, segment_bytes=1_000)
+def majority_is_damaged(cluster: ScriptedCluster) -> None:
+    """One node loses entries, and another one all snapshots. They elect the third."""
+    write(cluster, range(8))
+    take_snapshots(cluster, cluster.nodes)
+    write(cluster, range(8, 10))
+    take_snapshots(cluster, cluster.nodes)
+    write(cluster, range(10, 14))
+    stop(cluster, *cluster.nodes)
+    one, other = cluster.world.random.sample(cluster.nodes, 2)
+    damage(one, 11)
+    damage(other, 7, ".snap")
+    expect_all_data(cluster, cluster.nodes, 13)
+
+
+@checked_scenario(repairs=True, spares=1, latest_start_ms=0.0)
+def lost_membership_change(cluster: ScriptedCluster) -> None:
+    """A member loses the entries by which another was replaced. The replaced one never heard of that, and
+    together they are a majority of the membership that both know.
+    """
+    leader, new = cluster.leader, cluster.servers[cluster.plan.names[-1]]
+    damaged, replaced = (each for each in cluster.nodes if not each.leads)
+    write(cluster, range(2))
+    stop(cluster, replaced)
+    write(cluster, range(2, 4))
+    new.start()
+    for change in (AddLearner(new.name, f"{new.name}:1"), Remove(replaced.name)):
+        cluster.call(leader, lambda db, until: db.service.change_members(change, force=False, deadline=until))  # noqa: B023
+        cluster.wait(1_000)
+    members = [leader, damaged, new]
+    assert set(cluster.checks.membership.voters) == {each.name for each in members}
+    write(cluster, range(4, 6))
+    cluster.nodes.append(new)
+    stop(cluster, *members)
+    damage(damaged, 2)
+    cluster.heal([damaged, replaced])
+    expect_no_leader(cluster)
+    stop(cluster, replaced)
+    expect_all_data(cluster, members, 5)
+
+
+@checked_scenario(repairs=True, scrub_ms=500.0)
+def damage_while_all_run(cluster: ScriptedCluster) -> None:
+    """The same entry on all nodes, which no start could repair. Then their snapshots."""
+    write(cluster, range(6))
+    for suffix in (".log", ".snap"):
+        for server in cluster.nodes:
+            damage(server, 5, suffix)
+        cluster.wait_until(lambda: not any(each.files.has_damage for each in cluster.nodes), "damage stays")
+        cluster.wait(100)
+    stop(cluster, *cluster.nodes)
+    expect_all_data(cluster, cluster.nodes, 5)
+
+
+SCENARIOS = {
+    "damage that snapshots cover": damage_that_snapshots_cover,
+    "the only intact copy is down": only_intact_copy_is_down,
+    "the damaged node is ahead": damaged_node_is_ahead,
+    "the leader remembers acknowledgements": leader_remembers_acknowledgements,
+    "a majority is damaged": majority_is_damaged,
+    "a lost membership change": lost_membership_change,
+    "damage while all run": damage_while_all_run,
+}
+
+
+def _in_the_same_term(files: Files, directory: Path, identity: NodeIdentity) -> Repair:
+    repair = plan_repair(files, directory, identity)
+    return replace(repair, term=Term(repair.term - 1))
+
+
+def _lost_end_in_memory_only() -> Patch:
+    original = wal.Wal._rewrite
+
+    def rewrite(self: wal.Wal, last: SegmentScan) -> None:
+        self._lost_end = NOTHING_LOST
+        original(self, last)
+
+    return wal.Wal, "_rewrite", rewrite
+
+
+async def _nothing(self: DamageMonitor) -> None:
+    pass
+
+
+ALL = (
+    Mutant(
+        "a damaged node votes by what is left of its log",
+        ((RaftElection, "_may_lack_lost_entries", lambda self, request: False),),
+        scenario=lost_membership_change,
+    ),
+    Mutant(
+        "a damaged node stands for election",
+        ((Core, "is_repairing", property(lambda self: False)),),
+        scenario=damaged_node_is_ahead,
+    ),
+    Mutant(
+        "a restart forgets what a damaged node has lost",
+        (_lost_end_in_memory_only(),),
+        scenario=only_intact_copy_is_down,
+    ),
+    Mutant(
+        "a damaged node stays in its term",
+        ((start, "plan_repair", _in_the_same_term),),
+        scenario=leader_remembers_acknowledgements,
+    ),
+    Mutant(
+        "scrubbing replaces no files", ((DamageMonitor, "_replace", _nothing),), scenario=damage_while_all_run
+    ),
+)

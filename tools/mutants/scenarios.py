@@ -1,0 +1,204 @@
+"""Situations that random runs never reach. The seed only varies the timing and the leader."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import replace
+from functools import partial
+from unittest.mock import patch
+
+from raftkv.consensus.types import Limits, Timing
+from raftkv.database.consistency import Consistency
+from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
+from raftkv.kv.commands.cost import SHORT_WORK, most_leased
+from raftkv.kv.commands.operations import Put, Txn
+from raftkv.kv.idempotency import keys as token_module
+from raftkv.kv.machine.restore import initial_chunks
+from raftkv.server.environment import Intervals
+from raftkv.sim.node.bootstrap import DIRECTORY
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.durable import DurableState
+from raftkv.sim.world.files import SimFiles
+from raftkv.storage.bootstrap import write_starting_data
+from tools.mutants.cluster import PLAN, ScriptedCluster, scenario
+
+MINUTE_MS = 60_000
+
+
+@scenario(snapshots=replace(PLAN.snapshots, log_bytes=2_000), limits=Limits(max_inflight_bytes=1_000))
+def slow_follower(cluster: ScriptedCluster) -> None:
+    """For a while, clients write more than a follower's link carries. It must catch up from the log."""
+    leader, follower = cluster.leader, cluster.follower
+    cluster.network.narrow(cluster.network.links_of(follower.name), bytes_per_ms=10.0)
+    for _ in range(50):
+        cluster.put(leader, bytes(200))
+    cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), f"{follower.name} doesn't catch up")
+    assert not follower.durable.has_installed, f"{follower.name} made progress, but needed a snapshot"
+
+
+@scenario(snapshots=replace(PLAN.snapshots, log_bytes=300, stream_ms=300.0))
+def slow_snapshot(cluster: ScriptedCluster) -> None:
+    """While one snapshot is sent, the leader takes several more. The follower must catch up all the same."""
+    leader, follower = cluster.leader, cluster.follower
+    follower.kill()
+    cluster.network.disconnect(leader.name, follower.name, notified=[leader.name])
+    for _ in range(20):
+        cluster.put(leader, b"missed")
+    follower.start()
+    for _ in range(150):
+        revision = cluster.put(leader, b"more")
+        cluster.wait(50)
+        if follower.machine.store.revision == revision:
+            assert follower.durable.has_installed, "the follower needed no snapshot"
+            return
+    raise AssertionError(f"{follower.name} never catches up")
+
+
+@scenario(limits=Limits(max_pending_bytes=1_000))
+def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
+    """All nodes get a large value at once, and the leader has room for one. None may wait for seconds."""
+    value, began_ms = bytes(1 << 20), cluster.world.now_ms
+    puts = [
+        cluster.send(each, lambda db, until: db.put(b"k", value, deadline=until)) for each in cluster.nodes
+    ]
+    cluster.wait_until(lambda: all(each.done() for each in puts), "a put doesn't end")
+    took_ms = cluster.world.now_ms - began_ms
+    assert took_ms < 1_000, f"three puts took {took_ms:.0f} ms"
+    assert [each.exception() for each in puts] == [None] * 3
+
+
+@scenario()
+def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
+    """The transfer must be rejected, and must not delay writes."""
+    leader, target, timing = cluster.leader, cluster.follower.name, cluster.plan.timing
+    cluster.network.cut(cluster.network.links_of(target))
+    cluster.wait(timing.election_timeout_max_ms)
+    began_ms = cluster.world.now_ms
+    transfer = cluster.send(leader, lambda db, deadline: db.service.transfer(target, deadline))
+    cluster.wait(1)
+    cluster.put(leader, b"meanwhile")
+    cluster.wait_until(transfer.done, "the transfer doesn't end")
+    error, took_ms = transfer.exception(), cluster.world.now_ms - began_ms
+    assert took_ms < timing.heartbeat_ms, f"a transfer to {target} delayed a write by {took_ms:.0f} ms"
+    assert isinstance(error, NoSuccessor), f"a transfer to {target} ended with {error!r}"
+
+
+# NB: with the usual intervals, an hour would take too many events.
+@scenario(timing=Timing(20_000.0, 60_000.0, 120_000.0), intervals=Intervals(60.0, 60.0, 60.0))
+def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
+    """Other clients fill the table. A key must be valid for its hour, and then make room."""
+    with patch.object(token_module, "MAX_BYTES", 2_000):
+        first = cluster.put(cluster.leader, b"once", "first")
+        accepted = 0
+        with suppress(TooManyKeys):
+            while accepted < 20:
+                cluster.put(cluster.leader, b"other", f"other-{accepted}")
+                accepted += 1
+        cluster.wait(59 * MINUTE_MS)
+        again = cluster.put(cluster.follower, b"once", "first")
+        assert again == first, f"a write was applied at revision {first}, and its retry at {again}"
+        assert accepted < 20, "a full table accepts new idempotency keys"
+        cluster.wait(2 * MINUTE_MS)
+        cluster.put(cluster.leader, b"later", "later")
+
+
+@scenario()
+def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
+    """A client attaches keys until that is rejected. The end of the lease must not delete more."""
+    leader, most = cluster.leader, most_leased(SHORT_WORK)
+    leader.machine.work_limit, step = SHORT_WORK, most // 10
+    lease = cluster.call(leader, lambda db, deadline: db.grant_lease(MINUTE_MS, deadline=deadline)).lease
+
+    def attach(keys: range) -> None:
+        command = Txn((), [Put(b"%d" % key, b"", lease=lease) for key in keys], ())
+        cluster.call(leader, lambda db, deadline: db.transact(command, deadline=deadline, adds_bytes=0))
+
+    with suppress(TooCostly):
+        for first in range(0, 2 * most, step):
+            attach(range(first, first + step))
+    revoked = cluster.call(leader, lambda db, deadline: db.revoke_lease(lease, deadline=deadline))
+    assert revoked.deleted == most, f"a lease ends with {revoked.deleted} keys at one revision"
+
+
+@scenario()
+def second_process_on_a_copy(cluster: ScriptedCluster) -> None:
+    """A copy is started at the address of a paused member. It must exit, and the member must continue."""
+    member, name = cluster.follower, cluster.follower.name
+    member.kill()
+    copy = SimServer(name, member.context, member.setup, member.servers, DurableState([]))
+    copy.files.replace(member.files.copy())
+    cluster.start()
+    cluster.wait(1_000)  # the start is registered
+    member.pause()
+    for other in cluster.nodes:
+        if other is not member:
+            cluster.network.disconnect(name, other.name, notified=[other.name])
+    with patch.dict(cluster.servers, {name: copy}):
+        try:
+            copy.start()
+            cluster.wait_until(lambda: not copy.is_up, f"a second process of {name} doesn't exit")
+        finally:
+            copy.loop.kill()
+    last_message = [step.text for step in cluster.world.steps if step.node == name][-1]
+    assert "another process was started from a copy" in last_message, last_message
+    cluster.start()
+    cluster.put(member, b"still a member")
+
+
+# -- restored clusters -------------------------------------------------------------------------------------
+
+
+def _back_up(cluster: ScriptedCluster) -> Callable[[SimServer], None]:
+    """Take a backup. Returns a function that stops a node, and restores the backup to a new disk of it."""
+    leader = cluster.leader
+    assert leader.node is not None
+    last = leader.node.replica.node.log.meta_at(leader.node.replica.last_applied)
+    chunks = list(initial_chunks(leader.machine.export(), leader.machine.store.revision + 1_000))
+    write = partial(write_starting_data, last=last, cluster_ids=(leader.node.service.cluster_id,))
+
+    def restore(server: SimServer) -> None:
+        disk = SimFiles(cluster.world.random)
+        write(disk, DIRECTORY, server.name, chunks=chunks)
+        server.kill()
+        server.files.replace(disk.copy())
+        server.durable.replace_by(DurableState([]))
+
+    return restore
+
+
+@scenario()
+def restore_of_different_backups(cluster: ScriptedCluster) -> None:
+    """The initial members must wait, and say why, until all have the same backup."""
+    cluster.put(cluster.leader, b"older")
+    restore_older = _back_up(cluster)
+    cluster.put(cluster.leader, b"newer")
+    restore_newer = _back_up(cluster)
+    odd = cluster.world.random.choice(cluster.nodes)
+    for server in cluster.nodes:
+        (restore_older if server is odd else restore_newer)(server)
+    cluster.heal(cluster.nodes)
+    for _ in range(500):
+        cluster.wait(10)
+        assert not any(each.is_open for each in cluster.nodes), "a cluster is created from different backups"
+    assert odd.bootstrap is not None
+    assert all("restored data differs" in reason for reason in odd.bootstrap.waiting_for.values())
+    restore_newer(odd)
+    cluster.start()
+    cluster.put(odd, b"restored")
+
+
+@scenario()
+def revision_from_before_a_restore(cluster: ScriptedCluster) -> None:
+    """A client has seen a write that the backup lacks. It must not get older data for that revision."""
+    cluster.put(cluster.leader, b"in the backup")
+    restore = _back_up(cluster)
+    seen = Consistency(min_revision=cluster.put(cluster.leader, b"lost"))
+    for server in cluster.nodes:
+        restore(server)
+    cluster.start()
+    with suppress(RevisionCompacted):
+        item = cluster.call(
+            cluster.follower, lambda db, until: db.get(b"k", deadline=until, consistency=seen)
+        )
+        raise AssertionError(f"a client that has seen revision {seen.min_revision} reads {item}")

@@ -1,0 +1,128 @@
+"""Mutants that only a scenario detects, for ``table.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import nullcontext
+from dataclasses import replace
+
+from raftkv.consensus import membership as membership_module
+from raftkv.consensus.backlog import Backlog
+from raftkv.consensus.roles import Leader
+from raftkv.consensus.runs import run_conflict
+from raftkv.consensus.transfer import Transfers
+from raftkv.consensus.types import NodeId, Run
+from raftkv.database import consistency as consistency_module
+from raftkv.database import database as database_module
+from raftkv.kv.idempotency.keys import KEPT_MS, Objection, Tokens
+from raftkv.kv.idempotency.stored_result import StoredResult
+from raftkv.kv.machine.txn import OpenTxn
+from raftkv.server.bootstrap import initial_members
+from raftkv.server.bootstrap.rules import InitialMember, missing
+from raftkv.server.snapshots.retention import Retention
+from raftkv.transport import hello as hello_module
+from raftkv.transport import peers as peers_module
+from tools.mutants import scenarios
+from tools.mutants.mutant import Mutant, Patch
+
+
+def _nothing(*_: object) -> None:
+    pass
+
+
+def _unreachable_target_accepted() -> Patch:
+    original = Transfers._objection
+
+    def objection(self: Transfers, leader: Leader, target: NodeId) -> str:
+        reason = original(self, leader, target)
+        return "" if reason.endswith("not reachable") else reason
+
+    return Transfers, "_objection", objection
+
+
+def _forwarded_dropped() -> Patch:
+    original = Backlog.add_forwarded
+
+    def add_forwarded(self: Backlog, leader: Leader, sender: NodeId, batches: Sequence[bytes]) -> None:
+        original(self, leader, sender, batches)
+        leader.backlog.clear()
+
+    return Backlog, "add_forwarded", add_forwarded
+
+
+def _oldest_evicted() -> Patch:
+    original = Tokens.look_up
+
+    def look_up(self: Tokens, token: str, time_ms: int) -> StoredResult | None:
+        while isinstance(known := original(self, token, time_ms), Objection):
+            self._forget(self.rows()[0][1].time_ms + KEPT_MS)
+        return known
+
+    return Tokens, "look_up", look_up
+
+
+def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -> dict[NodeId, str]:
+    same = {
+        node: answer if isinstance(answer, str) else replace(answer, checksum=own.checksum)
+        for node, answer in answers.items()
+    }
+    return missing(own, same)
+
+
+def _by_number_alone(known: Run, claimed: Run, *earlier: Mapping[int, str]) -> str:
+    """Two starts of a directory with the same number count as one."""
+    if (known.directory, known.number) == (claimed.directory, claimed.number):
+        return ""
+    return run_conflict(known, claimed, *earlier)
+
+
+ALL = (
+    Mutant(
+        "no log is kept for a slow follower",
+        ((Retention, "needed_after", lambda self, role, begin: {}),),
+        scenario=scenarios.slow_follower,
+    ),
+    Mutant(
+        "no log is kept while a snapshot is sent",
+        ((Retention, "sending", lambda self, peer, index: nullcontext()),),
+        scenario=scenarios.slow_snapshot,
+    ),
+    Mutant(
+        "a full leader drops forwarded batches",
+        (_forwarded_dropped(),),
+        scenario=scenarios.large_values_for_a_full_leader,
+    ),
+    Mutant(
+        "transfer to an unreachable member begins",
+        (_unreachable_target_accepted(),),
+        scenario=scenarios.transfer_to_unreachable_member,
+    ),
+    Mutant(
+        "new idempotency keys evict old ones",
+        (_oldest_evicted(),),
+        scenario=scenarios.too_many_idempotency_keys,
+    ),
+    Mutant(
+        "a lease may have any number of keys",
+        ((OpenTxn, "_check_leases", lambda self: ()),),
+        scenario=scenarios.too_many_keys_of_a_lease,
+    ),
+    Mutant(
+        "initial members don't compare their restored data",
+        ((initial_members, "missing", _any_checksum),),
+        scenario=scenarios.restore_of_different_backups,
+    ),
+    Mutant(
+        "a second process on a copy is accepted",
+        tuple(
+            (each, "run_conflict", _by_number_alone)
+            for each in (membership_module, hello_module, peers_module)
+        ),
+        scenario=scenarios.second_process_on_a_copy,
+    ),
+    Mutant(
+        "revisions from before a restore are accepted",
+        tuple((each, "check_same_history", _nothing) for each in (consistency_module, database_module)),
+        scenario=scenarios.revision_from_before_a_restore,
+    ),
+)

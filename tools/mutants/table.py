@@ -1,0 +1,361 @@
+"""Safeguards that can be taken out, to see whether the simulator notices: one it doesn't notice is a hole.
+
+For tests only. Each is a context in which one function of the real code is replaced by its mutant; the
+product has no switch for any of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from typing import Any
+
+from raftkv.consensus import election as election_module
+from raftkv.consensus.core import Core
+from raftkv.consensus.election import RaftElection
+from raftkv.consensus.follower import Following
+from raftkv.consensus.heartbeats import Heartbeats
+from raftkv.consensus.log import Log
+from raftkv.consensus.messages import (
+    AppendEntriesRefusal,
+    AppendEntriesReply,
+    Envelope,
+    Heartbeat,
+    HeartbeatReply,
+    LeaseGrant,
+    RequestVoteReply,
+)
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.quorum import VoteResult
+from raftkv.consensus.reads import Reads
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.replication import Replication
+from raftkv.consensus.roles import Follower, Leader
+from raftkv.consensus.types import Entry, Index, Mark, NodeId, Write
+from raftkv.errors import Outcome
+from raftkv.kv.commands.commands import BatchId, Sessions
+from raftkv.replica import reads as reads_module
+from raftkv.replica.replica import Replica
+from raftkv.replica.waiting import Waiter
+from raftkv.replica.writes import PendingWrites
+from raftkv.server.driver import Driver
+from raftkv.sim.world.files import SimFile, SimFiles
+from raftkv.storage.scan import SegmentScan
+from tools.mutants import costs as costs_mutants
+from tools.mutants import damage as damage_mutants
+from tools.mutants import gray as gray_mutants
+from tools.mutants import identity as identity_mutants
+from tools.mutants import leases as leases_mutants
+from tools.mutants import machine as machine_mutants
+from tools.mutants import members as members_mutants
+from tools.mutants import paxos as paxos_mutants
+from tools.mutants import reads as reads_mutants
+from tools.mutants import scripted as scripted_mutants
+from tools.mutants import shards as shards_mutants
+from tools.mutants import snapshots as snapshots_mutants
+from tools.mutants import time as time_mutants
+from tools.mutants import transfers as transfer_mutants
+from tools.mutants.mutant import Mutant, Patch
+
+ANSWERS = AppendEntriesReply | AppendEntriesRefusal | HeartbeatReply | LeaseGrant | RequestVoteReply
+
+
+# -- the disk and the promises -----------------------------------------------------------------------------
+
+
+def _vote_not_persisted() -> Patch:
+    original = Core.take_write
+
+    def take_write(self: Core) -> tuple[Write | None, Mark]:
+        write, mark = original(self)
+        if write is not None and write.hard_state is not None:
+            state = write.hard_state
+            return replace(write, hard_state=replace(state, voted_for=None)), mark
+        return write, mark
+
+    return Core, "take_write", take_write
+
+
+def _promises_before_fsync(self: Driver, ready: Ready) -> None:
+    self._transport.send(ready.messages)
+    self._transport.send(ready.promises)
+    if ready.write is not None:
+        self._promised.append([])
+        self._storage.write(ready.write, lambda: self._on_durable(ready))
+
+
+def _promises_overtake(self: Driver, ready: Ready) -> None:
+    """A turn without a write of its own doesn't wait for the write under way."""
+    self._transport.send(ready.messages)
+    if ready.write is not None:
+        self._promised.append(list(ready.promises))
+        self._storage.write(ready.write, lambda: self._on_durable(ready))
+    elif ready.promises:
+        self._transport.send(ready.promises)
+
+
+def _retry_sync() -> Patch:
+    original = SimFile.sync
+
+    def sync(self: SimFile) -> None:
+        try:
+            original(self)
+        except OSError:
+            original(self)
+
+    return SimFile, "sync", sync
+
+
+def _leader_counts_itself_at_once() -> Patch:
+    original = Replication.append
+
+    def append(self: Replication, leader: Leader, kind: Any, data: bytes) -> Index:
+        index = original(self, leader, kind, data)
+        leader.durable_index = index
+        self.maybe_commit(leader)
+        return index
+
+    return Replication, "append", append
+
+
+def _nothing(*_: Any) -> None:
+    pass
+
+
+def _always(*_: Any) -> bool:
+    return True
+
+
+def _sync_only_directories(self: SimFile) -> None:
+    self._use()
+
+
+# -- elections ---------------------------------------------------------------------------------------------
+
+
+def _one_vote_less(voters: Sequence[NodeId], votes: dict[NodeId, bool]) -> VoteResult:
+    """As if somebody's vote were counted twice."""
+    answers = [votes.get(voter) for voter in voters]
+    needed = len(answers) // 2 + 1
+    yes = sum(answer is True for answer in answers)
+    if yes + (yes > 1) >= needed or yes >= needed:
+        return VoteResult.WON
+    return VoteResult.LOST if sum(answer is not False for answer in answers) < needed else VoteResult.PENDING
+
+
+def _vote_twice(self: RaftElection, sender: NodeId, request: Any) -> None:
+    core = self._core
+    if not core.log.is_up_to_date(request.last_log_index, request.last_log_term):
+        core.send(sender, RequestVoteReply(granted=False))
+        return
+    core.voted_for = sender
+    core.role = Follower(None, self._timeout(), awaited_candidate=sender)
+    core.promise(sender, RequestVoteReply(granted=True))
+
+
+def _stale_terms_heard() -> Patch:
+    """Answers count whatever term they are of."""
+    original = ConsensusNode.step
+
+    def step(self: ConsensusNode, envelope: Envelope) -> None:
+        if envelope.term < self._core.current_term and isinstance(envelope.message, ANSWERS):
+            self._dispatch(envelope.sender, envelope.message)
+        else:
+            original(self, envelope)
+
+    return ConsensusNode, "step", step
+
+
+# -- the log -----------------------------------------------------------------------------------------------
+
+
+def _matches_anything_there(self: Log, index: Index, term: Any) -> bool:
+    return index <= self.last_index
+
+
+def _splice_always_cuts(self: Log, entries: Sequence[Entry], committed: Index) -> Sequence[Entry]:
+    if entries:
+        del self._entries[entries[0].index - self.boundary.index - 1 :]
+        self.last_index = Index(self.boundary.index + len(self._entries))
+        for entry in entries:
+            self.append(entry)
+    return entries
+
+
+def _commit_older_terms() -> Patch:
+    original = Replication.maybe_commit
+
+    def maybe_commit(self: Replication, leader: Leader) -> bool:
+        core = self._core
+        if original(self, leader):
+            return True
+        matched = self.quorum_value(leader, leader.durable_index, lambda progress: progress.match_index)
+        if matched <= core.commit_index:
+            return False
+        core.commit_index = matched
+        leader.notice_due_ms = core.now_ms + core.timing.commit_notice_ms
+        return True
+
+    return Replication, "maybe_commit", maybe_commit
+
+
+def _acknowledge_last_index() -> Patch:
+    original = Core.promise
+
+    def promise(self: Core, receiver: NodeId, message: Any) -> None:
+        if isinstance(message, AppendEntriesReply):
+            message = AppendEntriesReply(self.log.last_index)
+        original(self, receiver, message)
+
+    return Core, "promise", promise
+
+
+def _commit_whatever_is_there() -> Patch:
+    original = Following.on_append
+
+    def on_append(self: Following, sender: NodeId, request: Any) -> None:
+        original(self, sender, request)
+        core = self._core
+        core.commit_index = max(core.commit_index, min(request.leader_commit, core.log.last_index))
+
+    return Following, "on_append", on_append
+
+
+def _heartbeat_commits_whatever_is_there() -> Patch:
+    original = Following.on_heartbeat
+
+    def on_heartbeat(self: Following, follower: Follower, sender: NodeId, heartbeat: Heartbeat) -> None:
+        original(self, follower, sender, heartbeat)
+        core = self._core
+        core.commit_index = max(core.commit_index, min(heartbeat.leader_commit, core.log.last_index))
+
+    return Following, "on_heartbeat", on_heartbeat
+
+
+def _no_noop(self: ConsensusNode) -> None:
+    role = self._core.role
+    assert isinstance(role, Leader)
+    self._replication.tick(role)
+
+
+# -- reads, sessions, answers ------------------------------------------------------------------------------
+
+
+def _read_without_a_round(self: Reads, leader: Leader) -> None:
+    open_round = leader.reads_open
+    if open_round is not None:
+        open_round.round = -1
+        _confirm(self, leader)
+
+
+def _read_before_own_term(self: Reads, leader: Leader) -> None:
+    kept, leader.term_start = leader.term_start, Index(0)
+    _end_turn(self, leader)
+    leader.term_start = kept
+
+
+_confirm, _end_turn = Reads.confirm, Reads.end_turn
+
+
+def _read_before_applied() -> Patch:
+    def take_released(granted: list[tuple[Index, list[Waiter]]], applied: Index) -> list[Waiter]:
+        released = [waiter for _, waiters in granted for waiter in waiters]
+        granted.clear()
+        return released
+
+    return reads_module, "take_released", take_released
+
+
+def _admit_all(self: Sessions, batch: BatchId) -> bool:
+    return True
+
+
+def _admit_settled(self: Sessions, batch: BatchId) -> bool:
+    """What is below ``low`` is forgotten, and then taken for new."""
+    row = self._rows.get(batch.node)
+    if row is not None and row.incarnation == batch.incarnation and batch.low <= batch.seq < row.low:
+        return True
+    return _admit(self, batch)
+
+
+_admit = Sessions.admit
+
+
+def _one_incarnation() -> Patch:
+    original = Replica.__init__
+
+    def init(self: Replica, *positional: Any, **named: Any) -> None:
+        original(self, *positional, **{**named, "incarnation": 1})
+
+    return Replica, "__init__", init
+
+
+def _deny_everything() -> Patch:
+    """An unknown outcome is told as "not applied"."""
+    original = PendingWrites._fail
+
+    def refuse(self: PendingWrites, waiters: Any, error: Any) -> None:
+        error.outcome = Outcome.NOT_APPLIED
+        original(self, waiters, error)
+
+    return PendingWrites, "_fail", refuse
+
+
+_SEVERAL_PATCHES = identity_mutants.ALL | machine_mutants.ALL | time_mutants.ALL
+_ONE_PATCH = leases_mutants.ALL | reads_mutants.ALL | gray_mutants.ALL | costs_mutants.ALL
+MUTANTS: tuple[Mutant, ...] = (
+    Mutant("vote not persisted", (_vote_not_persisted(),)),
+    Mutant("promises leave before the fsync", ((Driver, "_carry_out", _promises_before_fsync),)),
+    Mutant("promises overtake earlier writes", ((Driver, "_carry_out", _promises_overtake),)),
+    Mutant("leader counts itself before its fsync", (_leader_counts_itself_at_once(),)),
+    Mutant("fsync does nothing", ((SimFile, "sync", _sync_only_directories),)),
+    Mutant("failed fsync tried again", (_retry_sync(),)),
+    Mutant("directory never synced", ((SimFiles, "sync_directory", _nothing),)),
+    Mutant("damage taken for a torn tail", ((SegmentScan, "_is_torn", _always),)),
+    Mutant("one vote less than a majority", ((election_module, "count_votes", _one_vote_less),)),
+    Mutant("two votes in a term", ((RaftElection, "on_request_vote", _vote_twice),)),
+    Mutant("leader needs no quorum to stay", ((Heartbeats, "has_quorum", _always),)),
+    Mutant("vote without comparing logs", ((Log, "is_up_to_date", _always),)),
+    Mutant("messages of older terms heard", (_stale_terms_heard(),)),
+    Mutant("log check skipped", ((Log, "matches", _matches_anything_there),)),
+    Mutant("truncation without a conflict", ((Log, "splice", _splice_always_cuts),)),
+    Mutant("older terms committed by counting", (_commit_older_terms(),)),
+    Mutant("acknowledgement beyond what was covered", (_acknowledge_last_index(),)),
+    Mutant("follower commits its unchecked tail", (_commit_whatever_is_there(),)),
+    Mutant("heartbeat commits an unchecked tail", (_heartbeat_commits_whatever_is_there(),)),
+    Mutant("no no-op at the begin of a term", ((ConsensusNode, "_begin_term", _no_noop),)),
+    Mutant("ReadIndex without the round", ((Reads, "confirm", _read_without_a_round),)),
+    Mutant("ReadIndex before a commit of the own term", ((Reads, "end_turn", _read_before_own_term),)),
+    Mutant("read answered before it is applied", (_read_before_applied(),)),
+    Mutant("duplicates applied again", ((Sessions, "admit", _admit_all),)),
+    Mutant("settled batches applied again", ((Sessions, "admit", _admit_settled),)),
+    Mutant("every life is the first", (_one_incarnation(),)),
+    Mutant("unknown told as not applied", (_deny_everything(),)),
+    Mutant("TimeoutNow of an old term obeyed", (transfer_mutants.old_terms_obeyed(),)),
+    Mutant("proposals taken during a transfer", (transfer_mutants.proposals_taken(),)),
+    Mutant("told to stand, own vote not awaited", (transfer_mutants.vote_not_awaited(),)),
+    Mutant("transfer targets get spent votes", (transfer_mutants.spent_votes_given(),)),
+    Mutant("told to stand without the whole log", (transfer_mutants.told_too_early(),)),
+    Mutant("every vote request is for a transfer", (transfer_mutants.every_request_a_transfer(),)),
+    Mutant("snapshot installed before it is durable", (snapshots_mutants.installed_before_durable(),)),
+    Mutant("log cut up to the newest snapshot", (snapshots_mutants.older_one_cannot_be_used(),)),
+    Mutant("only the newest snapshot kept", (snapshots_mutants.only_the_newest_kept(),)),
+    Mutant("sessions left out of snapshots", (snapshots_mutants.sessions_left_out(),)),
+    Mutant("snapshots hold later writes", (snapshots_mutants.later_writes_exported(),)),
+    Mutant("install cuts what follows", (snapshots_mutants.suffix_truncated(),)),
+    Mutant("machine not swapped at install", (snapshots_mutants.machine_not_swapped(),)),
+    Mutant("start applies what the snapshot has", (snapshots_mutants.applied_ignored(),)),
+    Mutant("log forgotten beyond the snapshot", (snapshots_mutants.compacted_beyond(),)),
+    Mutant("snapshot named after a later entry", (snapshots_mutants.named_too_late(),)),
+    Mutant("an earlier snapshot installed", (snapshots_mutants.stale_one_used(),)),
+    Mutant("snapshots not checked at a start", (snapshots_mutants.damage_not_noticed(),)),
+    Mutant("installed boundary not written", (snapshots_mutants.boundary_not_written(),)),
+    Mutant("pieces of two snapshots mixed", (snapshots_mutants.pieces_of_two(),)),
+    *(Mutant(name, (members_mutants.ALL[name],)) for name in members_mutants.NOTICED),
+    *(Mutant(name, patches, "paxos") for name, patches in paxos_mutants.ALL.items()),
+    *(Mutant(name, (patch,)) for name, patch in _ONE_PATCH.items()),
+    *(Mutant(name, patches) for name, patches in _SEVERAL_PATCHES.items()),
+    *(Mutant(name, (patch,), groups=3) for name, patch in shards_mutants.ALL.items()),
+    *scripted_mutants.ALL,
+    *damage_mutants.ALL,
+)

@@ -1,0 +1,40 @@
+"""The certificates of a round's nodes, which are replaced while the nodes run, and the root token."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Sequence
+from pathlib import Path
+from secrets import token_hex
+from types import TracebackType
+from typing import Self
+
+from raftkv.cli.admin.certificates import TrialCa
+from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE
+from tools.nemesis.hosts import Host
+
+
+class Certificates:
+    """Within its block, clients use TLS and the token, also in processes that are started meanwhile."""
+
+    def __init__(self, directory: Path, hosts: Sequence[Host]) -> None:
+        self._ca = TrialCa(directory / "tls")
+        self._addresses = [host.ip for host in hosts]
+        self.files: tuple[Path, Path, Path]  # certificate, key and CA
+        self.token_file = directory / "root.token"
+        self.token_file.write_text(token_hex(32))
+        self.renew()
+
+    def renew(self) -> None:
+        issued = self._ca.issue_node(["node", *self._addresses])
+        self.files = issued.certificate, issued.key, issued.ca
+
+    def __enter__(self) -> Self:
+        os.environ[CA_VARIABLE] = str(self._ca.path)
+        os.environ[TOKEN_VARIABLE] = self.token_file.read_text()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        del os.environ[CA_VARIABLE], os.environ[TOKEN_VARIABLE]

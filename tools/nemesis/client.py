@@ -1,0 +1,141 @@
+"""Clients that send requests to all nodes in turn, and the processes in which they run."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import os
+import random
+import sys
+import time
+from collections.abc import Callable, Coroutine, Iterator
+from typing import Any
+from urllib.parse import urlencode
+
+from raftkv.verify.history import Outcome
+from tests.support.cluster.connection import Connection, NoResponse, NotSent
+from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE, UnexpectedResponse
+from tools.nemesis.pause import pause
+from tools.nemesis.request_log import Recorder, Request
+
+# In reality, clients run on other machines. Here they must not slow down the nodes.
+NICENESS = 5
+SWITCH_PROBABILITY = 0.05
+FAILURE_PAUSE_S = 0.05  # a stopped node refuses connections at once
+
+
+class Client:
+    """Switches to another node now and then, and after a failure."""
+
+    def __init__(self, name: str, nodes: list[str], rng: random.Random) -> None:
+        """``nodes``: HOST:PORT of each. The caller may change the list."""
+        self.name = name
+        self.rng = rng
+        self._nodes = nodes
+        self._connections: dict[str, Connection] = {}
+        self.node = rng.choice(nodes)
+
+    def connection(self) -> Connection:
+        """To the current node."""
+        if self.node not in self._connections:
+            host, port = self.node.rsplit(":", 1)
+            self._connections[self.node] = Connection(host, int(port))
+        return self._connections[self.node]
+
+    def switch_node(self) -> None:
+        self.node = self.rng.choice(self._nodes)
+
+    async def between_requests(self, *, failed: bool, pause_s: float) -> None:
+        """Pause, for ``pause_s`` on average, and perhaps switch to another node."""
+        if failed or self.rng.random() < SWITCH_PROBABILITY:
+            self.switch_node()
+        await pause(FAILURE_PAUSE_S if failed else self.rng.uniform(0, 2 * pause_s))
+
+    def close(self) -> None:
+        for connection in self._connections.values():
+            connection.close()
+
+
+class WorkloadClient(Client):
+    """Records its requests. ``errors``: statuses that its requests may return, besides ``UNAVAILABLE``."""
+
+    errors: tuple[int, ...] = ()
+
+    def __init__(self, name: str, nodes: list[str], rng: random.Random, record: Recorder) -> None:
+        super().__init__(name, nodes, rng)
+        self.record = record
+
+    async def run(self, stopping: asyncio.Event) -> None:
+        raise NotImplementedError
+
+    async def send(
+        self,
+        kind: str,
+        method: str,
+        path: str,
+        document: dict[str, Any] | None = None,
+        *,
+        query: dict[str, str] | None = None,
+        headers: dict[str, str] | None = None,
+        params: dict[str, Any] | None = None,
+        timeout_ms: int = 1_000,
+        wait_ms: int = 0,
+    ) -> Request:
+        """Send a request once, and record it. ``wait_ms``: how long the server may wait in addition to its
+        timeout. Raises UnexpectedResponse.
+        """
+        target = f"{path}?{urlencode({**(query or {}), 'timeout': f'{timeout_ms}ms'})}"
+        body = b"" if document is None else json.dumps(document).encode()
+        params = params or {}
+        timeout_s = (timeout_ms + wait_ms) / 1000 + EXTRA_TIMEOUT_S
+        call = time.monotonic()
+        try:
+            response = await self.connection().request(method, target, timeout_s, headers or {}, body)
+        except (NotSent, NoResponse) as error:
+            outcome = Outcome.FAIL if isinstance(error, NotSent) else Outcome.UNKNOWN
+            request = Request(self.name, kind, call, math.inf, outcome, params=params)
+        else:
+            outcome = Outcome.OK
+            if response.status in UNAVAILABLE:
+                outcome = Outcome.FAIL if response.json["outcome"] == "not_applied" else Outcome.UNKNOWN
+            elif response.status >= 300 and response.status not in self.errors:
+                raise UnexpectedResponse(
+                    f"{method} {target} {body!r}: {response.status} {response.body[:300]!r}"
+                )
+            end = time.monotonic() if outcome is not Outcome.UNKNOWN else math.inf
+            request = Request(self.name, kind, call, end, outcome, response.status, params, response.json)
+        self.record(request)
+        return request
+
+
+async def follow_members(nodes: list[str], stopping: asyncio.Event) -> None:
+    """Update ``nodes`` from the lines of standard input, and set ``stopping`` at its end."""
+    while line := await asyncio.to_thread(sys.stdin.readline):
+        nodes[:] = line.strip().split(",")
+    stopping.set()
+
+
+def run_process(run: Callable[[], Coroutine[Any, Any, None]]) -> int:
+    """Run clients. Return the exit code: 1 after an UnexpectedResponse, which is printed to standard
+    error.
+    """
+    os.nice(NICENESS)
+    try:
+        asyncio.run(run())
+    except ExceptionGroup as group:
+        unexpected, others = group.split(UnexpectedResponse)
+        if others is not None or unexpected is None:
+            raise
+        sys.stderr.writelines(f"{error}\n" for error in flatten(unexpected))
+        return 1
+    return 0
+
+
+def flatten(error: Exception) -> Iterator[Exception]:
+    """The exceptions in a group and its subgroups."""
+    if isinstance(error, ExceptionGroup):
+        for each in error.exceptions:
+            yield from flatten(each)
+    else:
+        yield error

@@ -1,0 +1,49 @@
+"""Disk faults of running nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import subprocess
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+
+from tests.support.cluster.disk_faults import strace_options
+from tests.support.cluster.harness import Node, until
+
+DETACH_DEADLINE_S = 10.0
+
+
+@asynccontextmanager
+async def fdatasync_fault(node: Node, directory: Path, injection: str) -> AsyncIterator[Path]:
+    """Inject a fault into the node's fdatasync calls with strace. Yields strace's output file, which is
+    complete at the end.
+    """
+    output = directory / f"{node.name}.strace"
+    command = ["strace", "-f", *strace_options(injection, output), "-p", str(node.pid)]
+    # Not an asyncio subprocess: its own wait for the process would compete with ``terminate``.
+    tracer = await asyncio.to_thread(
+        subprocess.Popen, command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
+    try:
+        yield output
+    finally:
+        tracer.terminate()
+        await until(lambda: tracer.poll() is not None, "strace detaches", DETACH_DEADLINE_S)
+
+
+def fill_disk(path: Path) -> None:
+    """Write to ``path`` until its filesystem is full."""
+    chunk = bytes(1 << 20)
+    with path.open("wb", buffering=0) as file:
+        try:
+            while chunk:
+                if file.write(chunk) < len(chunk):
+                    chunk = chunk[: len(chunk) // 2]
+        except OSError:
+            pass  # full
+
+
+def has_reserve(data_dir: Path) -> bool:
+    """Whether its node has reserved space for a full disk. Until then, it needs free space to start."""
+    return any(data_dir.glob("RESERVE.*"))

@@ -1,0 +1,172 @@
+"""Checks at the end of a round, when all faults are repaired.
+
+All nodes must agree on the members and have the same data, and every acknowledged write must be in it. The
+listings are also part of the history, which the linearizability checker compares with all writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+from raftkv.verify.history import (
+    Deleted,
+    History,
+    Item,
+    List,
+    Listed,
+    Operation,
+    Outcome,
+    Put,
+    Written,
+)
+from tests.support.cluster.connection import Connection
+from tests.support.cluster.harness import Cluster, Node, until
+from tools.nemesis.http_client import perform
+from tools.nemesis.membership import voters
+from tools.nemesis.request_log import FIRST_KEY
+
+SETTLE_DEADLINE_S = 20.0
+PAGE_KEYS = 500
+TIMEOUT_MS = 10_000
+MAX_REPORTED = 5
+
+Data = Mapping[bytes, Item]
+
+
+@dataclass(frozen=True, slots=True)
+class NodeState:
+    """(revision, data) of a node, from a stale and a linearizable listing."""
+
+    stale: tuple[int, Data]
+    linearizable: tuple[int, Data]
+
+
+async def read_final_state(groups: Sequence[Cluster]) -> tuple[Data, History, list[str]]:
+    """Wait until the nodes of each group have applied the same entries. Return the data, the operations that
+    read it, and violations. The data is empty if the nodes don't get there.
+    """
+    nodes = [node for group in groups for node in group.nodes]
+    try:
+        for group in groups:
+            await _until_equal(group)
+        async with asyncio.timeout(SETTLE_DEADLINE_S):
+            states, operations = await _read_states(nodes)
+    except (AssertionError, TimeoutError) as error:
+        statuses = {node.name: await groups[0].status(node) for node in nodes}
+        return {}, [], [f"The nodes don't converge: {error}; {statuses}"]
+    if len(groups) > 1:  # each has its own revisions
+        states = {name: NodeState((0, s.stale[1]), (0, s.linearizable[1])) for name, s in states.items()}
+    violations = [violation for group in groups for violation in await check_members(group)]
+    return states[nodes[0].name].linearizable[1], operations, [*violations, *compare_states(states)]
+
+
+async def _until_equal(cluster: Cluster) -> None:
+    """Raises AssertionError."""
+
+    async def equal() -> bool:
+        statuses = [await cluster.status(node) for node in cluster.nodes]
+        names = ("last_applied", "commit_index", "last_index")
+        return len({tuple(s[name] for name in names) if s else None for s in statuses}) == 1 and all(statuses)
+
+    await until(equal, "all nodes have applied the same entries", SETTLE_DEADLINE_S)
+
+
+async def check_members(cluster: Cluster) -> list[str]:
+    """Every node must know that exactly these nodes are the voters."""
+    expected = sorted(node.name for node in cluster.nodes)
+    found = {node.name: await voters(cluster, node) for node in cluster.nodes}
+    return [
+        f"{name} has the members {members}, not {expected}"
+        for name, members in found.items()
+        if members != expected
+    ]
+
+
+async def _read_states(nodes: Sequence[Node]) -> tuple[dict[str, NodeState], History]:
+    history: History = []
+    states: dict[str, NodeState] = {}
+    for node in nodes:
+        stale = await _list_all(node, history, stale=True)
+        states[node.name] = NodeState(stale, await _list_all(node, history, stale=False))
+    return states, history
+
+
+async def _list_all(node: Node, history: History, *, stale: bool) -> tuple[int, Data]:
+    """Add listings of single-key operations' keys to ``history``. Raises AssertionError if the node fails."""
+    connection = Connection(node.host, node.port)
+    items: dict[bytes, Item] = {}
+    revision = 0
+    for first, end in ((b"", FIRST_KEY.encode()), (FIRST_KEY.encode(), None)):
+        start, more = first, True
+        while more:
+            action = List(start, end, PAGE_KEYS, stale=stale)
+            operation = await perform(connection, f"final-{node.name}", action, TIMEOUT_MS)
+            if end is not None:
+                history.append(operation)
+            result = operation.result
+            assert isinstance(result, Listed), f"{node.name} can't list its keys: {operation.outcome}"
+            items.update(result.items)
+            more, revision = bool(result.more), result.revision or 0
+            start = max(items, default=b"") + b"\0"
+    connection.close()
+    return revision, items
+
+
+def compare_states(states: Mapping[str, NodeState]) -> list[str]:
+    """All data and revisions must equal the first node's stale ones."""
+    violations = []
+    (first, reference), *_ = states.items()
+    expected_revision, expected = reference.stale
+    for name, state in states.items():
+        for what, found in (("stale", state.stale), ("linearizable", state.linearizable)):
+            if found == reference.stale:
+                continue
+            revision, data = found
+            keys = sorted(key for key in data.keys() | expected.keys() if data.get(key) != expected.get(key))
+            shown = [f"{key!r}: {data.get(key)} not {expected.get(key)}" for key in keys[:MAX_REPORTED]]
+            violations.append(
+                f"{name}'s {what} data at revision {revision} differs from {first}'s at {expected_revision}"
+                f" in {len(keys)} keys: {'; '.join(shown)}"
+            )
+    return violations
+
+
+def find_lost_writes(history: History, data: Data) -> list[str]:
+    """For every key, ``data`` must have the last acknowledged write, or a later one with an unknown
+    outcome.
+    """
+    last: dict[bytes, tuple[int, Operation]] = {}
+    unknown: defaultdict[bytes, int] = defaultdict(int)
+    for operation in history:
+        key = operation.key
+        if key is None or operation.reads_only:
+            continue
+        if operation.outcome is Outcome.UNKNOWN:
+            unknown[key] += 1
+        revision = operation.revision
+        if operation.changed and revision is not None and revision > last.get(key, (0,))[0]:
+            last[key] = (revision, operation)
+    violations = []
+    for key, (revision, operation) in sorted(last.items()):
+        item = data.get(key)
+        overwritten = unknown[key] and (item is None or (item.mod_revision or 0) > revision)
+        if not _is_result(item, revision, operation) and not overwritten:
+            violations.append(
+                f"{key!r}: acknowledged {operation.action} at revision {revision}, but found {item}"
+            )
+    return violations
+
+
+def _is_result(item: Item | None, revision: int, operation: Operation) -> bool:
+    if isinstance(operation.result, Deleted):
+        return item is None
+    assert isinstance(operation.action, Put)
+    assert isinstance(operation.result, Written)
+    return item is not None and (item.mod_revision, item.value, item.version) == (
+        revision,
+        operation.action.value,
+        operation.result.version,
+    )

@@ -1,0 +1,275 @@
+"""A store of one or more groups of nodes. Faults affect any group, while shards move between them.
+
+- Each group has a ``Nemesis`` of its own, and hosts that no other group uses until it is removed.
+- One fault at a time adds and removes groups, and it keeps their number. Shards move at any time.
+- A change of the groups that isn't complete after ``MOVES_DEADLINE_S`` is a violation: no fault lasts that
+  long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from raftkv.kv.store.ring import shard_of
+from raftkv.launcher import kill_all
+from tests.support.cluster.harness import Cluster, Node, until
+from tools.nemesis.fault_log import FaultLog
+from tools.nemesis.hosts import Host
+from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE
+from tools.nemesis.membership import CHANGE_DEADLINE_S, Membership
+from tools.nemesis.nemesis import Nemesis
+from tools.nemesis.network import Network, both_ways
+from tools.nemesis.pause import pause
+from tools.nemesis.plan import GROUP_FAULTS, Fault, Kind
+from tools.nemesis.single_key import draw_key
+from tools.nemesis.workloads import BUSY_KEYS
+
+MOVED_KEYS = 3  # whose shards one fault moves: so many single keys, and as many of the other workloads
+ONE_WAY = 0.4  # probability that two groups are cut in one direction only
+ABORT = 0.3  # probability that a move is aborted
+NOT_FOUND, CONFLICT = 404, 409
+REQUEST_TIMEOUT_S = 3.0
+MOVES_DEADLINE_S = 120.0  # of many shards, on a busy machine
+POLL_S = 0.2
+FAULT_LOG = "faults.log"
+
+
+@dataclass(slots=True, eq=False)
+class Group:
+    """``has_joined``: it belongs to the store, so clients use its nodes. ``faults``: of how many its nodes
+    suffer now.
+    """
+
+    name: str
+    hosts: list[Host]
+    cluster: Cluster
+    nemesis: Nemesis
+    has_joined: bool = False
+    faults: int = 0
+
+
+class Groups:
+    def __init__(
+        self,
+        hosts: Sequence[Sequence[Host]],
+        network: Network,
+        session: aiohttp.ClientSession,
+        directory: Path,
+        *,
+        seed: int,
+        small_disks: Sequence[Host],
+        make_members: Callable[[Sequence[Host], str], Membership],
+    ) -> None:
+        """``hosts``: for each group that can exist at one time. ``small_disks``: those with a small
+        filesystem. ``make_members``: plans the nodes of a group; it gets the first part of their names.
+        """
+        self.log = FaultLog(directory / FAULT_LOG)
+        self._directory = directory
+        self.groups: list[Group] = []  # the home cluster first
+        self.members: list[Node] = []  # of all groups
+        self._memberships: list[Membership] = []  # of all groups that there ever were
+        self.on_change: Callable[[], None] = lambda: None  # called when ``members`` has changed
+        self.injected: Counter[str] = Counter()  # by kind
+        self.skipped: Counter[str] = Counter()
+        self.violations: list[str] = []
+        self._hosts = list(hosts)
+        self._small_disks = small_disks
+        self._network = network
+        self._session = session
+        self._make_members = make_members
+        self._rng = random.Random(seed)
+        self._changing = asyncio.Lock()
+        self._started = 0
+
+    @property
+    def clusters(self) -> list[Cluster]:
+        """The home cluster first."""
+        return [group.cluster for group in self.groups]
+
+    @property
+    def membership_responses(self) -> Counter[str]:
+        return sum((membership.responses for membership in self._memberships), Counter())
+
+    # -- faults --------------------------------------------------------------------------------------------
+
+    def check_processes(self) -> None:
+        for group in self.groups:
+            group.nemesis.check_processes()
+
+    async def inject(self, fault: Fault) -> str | None:
+        """As ``Nemesis.inject``, in any group."""
+        if fault.kind not in GROUP_FAULTS:
+            group = self._rng.choice([group for group in self.groups if group.has_joined])
+            group.faults += 1
+            try:
+                return await group.nemesis.inject(fault)
+            finally:
+                group.faults -= 1
+        self.log.write(f"begin {fault.kind}")
+        match fault.kind:
+            case Kind.MOVE_SHARD:
+                affected = await self._move_shards(fault)
+            case Kind.ISOLATE_GROUP | Kind.CUT_GROUPS:
+                affected = await self._partition(fault)
+            case Kind.ADD_GROUP:
+                async with self._changing:
+                    added = await self.add()
+                    await pause(fault.duration_s)
+                    affected = f"{added}, and removed {await self._remove()}"
+            case _:
+                async with self._changing:
+                    affected = await self._remove()
+                    await pause(fault.duration_s)
+                    affected += f", and added {await self.add()}"
+        self.injected[fault.kind] += 1
+        self.log.write(f"end {fault.kind} {affected}")
+        return affected
+
+    async def _partition(self, fault: Fault) -> str:
+        one, *others = self._rng.sample(self.groups, len(self.groups))
+        if fault.kind is Kind.CUT_GROUPS:
+            del others[1:]
+        pairs = both_ways(one.hosts, [host for other in others for host in other.hosts])
+        is_one_way = fault.kind is Kind.CUT_GROUPS and fault.severity < ONE_WAY
+        if is_one_way:
+            pairs = [(source, target) for source, target in pairs if source in one.hosts]
+        self._network.block(pairs, reset=fault.resets)
+        await pause(fault.duration_s)
+        self._network.unblock(pairs)
+        return f"{one.name}{'>' if is_one_way else '|'}{','.join(other.name for other in others)}"
+
+    # -- groups --------------------------------------------------------------------------------------------
+
+    def start(self) -> Group:
+        """Start the nodes of a new group, which doesn't belong to the store yet."""
+        assert self._hosts, "no hosts are free, because a group wasn't removed"
+        self._started += 1
+        name, hosts = f"g{self._started}", self._hosts.pop(0)
+        membership = self._make_members(hosts, f"{name}-n")
+        cluster = Cluster(membership.members, self._session, self._directory)
+        nemesis = Nemesis(cluster, membership, self._network, self._small_disks, self.log)
+        nemesis.injected, nemesis.skipped, nemesis.violations = self.injected, self.skipped, self.violations
+        group = Group(name, list(hosts), cluster, nemesis)
+        nemesis.other_hosts = lambda: [
+            host for each in self.groups if each is not group for host in each.hosts
+        ]
+        for node in cluster.nodes:
+            nemesis.start(node)
+        self.groups.append(group)
+        self._memberships.append(membership)
+        membership.on_change = self._note_members
+        return group
+
+    def join(self, group: Group) -> None:
+        """Clients may use its nodes from now on."""
+        group.has_joined = True
+        self._note_members()
+
+    @property
+    def all_nodes(self) -> list[Node]:
+        """Including those of former groups."""
+        return [node for membership in self._memberships for node in membership.all_nodes]
+
+    def _note_members(self) -> None:
+        self.members[:] = [node for group in self.groups if group.has_joined for node in group.cluster.nodes]
+        self.on_change()
+
+    async def add(self) -> str:
+        """Start a group, and move its share of the shards there. Return its name."""
+        group = self.start()
+        await group.cluster.leader(deadline_s=CHANGE_DEADLINE_S)
+        urls = [node.url for node in group.cluster.nodes]
+        await self._request("POST", "/v1/groups", {"name": group.name, "urls": urls})
+        self.join(group)
+        await self._request("POST", "/v1/moves")
+        await self.until_settled()
+        return group.name
+
+    async def _remove(self) -> str:
+        """Remove the oldest group but the home cluster, and its nodes. Return its name."""
+        group = self.groups[1]
+        await self._request("DELETE", f"/v1/groups/{group.name}")
+        await self.until_settled(without=group.name)
+        self.groups.remove(group)
+        self._note_members()
+        await until(lambda: not group.faults, f"the faults of {group.name} are over", CHANGE_DEADLINE_S)
+        kill_all(group.cluster.nodes)
+        for node in group.cluster.nodes:
+            Membership.erase_disk(node)
+        self._hosts.append(group.hosts)
+        return group.name
+
+    # -- shards --------------------------------------------------------------------------------------------
+
+    async def _move_shards(self, fault: Fault) -> str:
+        """Move the shards of keys that clients use now."""
+        keys = [draw_key(self._rng, time.monotonic()) for _ in range(MOVED_KEYS)]
+        keys += [key.encode() for key in self._rng.sample(BUSY_KEYS, MOVED_KEYS)]
+        shards = set(map(shard_of, keys))
+        for shard in shards:
+            # If the group is being removed, the shard stays.
+            to = self._rng.choice([group.name for group in self.groups if group.has_joined])
+            await self._request("PUT", f"/v1/moves/{shard}", {"to": to})
+        if fault.severity < ABORT:
+            for shard in shards:
+                await self._request("DELETE", f"/v1/moves/{shard}")
+        await pause(fault.duration_s)
+        await self.until_settled()
+        return ",".join(map(str, sorted(shards)))
+
+    async def until_settled(self, without: str = "") -> None:
+        """Wait until no shard moves, according to all nodes of the home cluster. ``without``: the name of a
+        group that is removed by then. Raises AssertionError.
+        """
+        home = self.groups[0].cluster
+
+        async def settled() -> bool:
+            for node in home.nodes:
+                try:
+                    reply = await home.request(
+                        "GET", node, "/v1/shards", timeout=aiohttp.ClientTimeout(EXTRA_TIMEOUT_S)
+                    )
+                except (aiohttp.ClientError, TimeoutError):
+                    return False
+                body = reply.body
+                if reply.status != 200 or any(each["moves_to"] or each["wanted"] for each in body["shards"]):
+                    return False
+                if without in [group["name"] for group in body["groups"]]:
+                    if any(each["group"] == without and each["refusal"] for each in body["shards"]):
+                        # A fault has filled the target's disks. An operator then repeats the command.
+                        await self._request("DELETE", f"/v1/groups/{without}")
+                    return False
+            return True
+
+        await until(settled, f"no shard moves {without and f'and {without} is removed'}", MOVES_DEADLINE_S)
+
+    async def _request(self, method: str, path: str, body: dict[str, Any] | None = None) -> None:
+        """Repeat the request until a node of any group has done it, or finds nothing to do it with. Raises
+        AssertionError.
+        """
+        target = f"{path}?timeout={REQUEST_TIMEOUT_S:g}s"
+        timeout = aiohttp.ClientTimeout(REQUEST_TIMEOUT_S + EXTRA_TIMEOUT_S)
+        deadline = time.monotonic() + CHANGE_DEADLINE_S
+        while True:
+            node, answer = self._rng.choice(self.members), ""
+            try:
+                reply = await self.groups[0].cluster.request(method, node, target, json=body, timeout=timeout)
+                # Its group is being removed, so the shard can't stay.
+                is_refused = method == "DELETE" and reply.status == CONFLICT
+                if reply.status in (200, NOT_FOUND) or is_refused:
+                    return
+                assert reply.status in UNAVAILABLE, f"{method} {path}: {reply}"
+                answer = str(reply.body)
+            except (aiohttp.ClientError, TimeoutError) as error:
+                answer = repr(error)
+            assert time.monotonic() < deadline, f"Timed out: {method} {path} {body or ''}: {answer}"
+            await pause(POLL_S)

@@ -1,0 +1,186 @@
+"""The lease workload: leases are granted, renewed for a while, and then left alone or revoked. Each has a
+key.
+
+A lease must not expire before its TTL has passed since the last successful grant or keepalive *was sent*.
+(All processes share one clock here.) A client can see that it has expired in two ways: by the error "no such
+lease", or by a revision at which its key was deleted, or a later one. At the end, all leases must have
+expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+
+from tests.support.cluster.harness import Cluster
+from tools.nemesis.change_log import ChangeLog
+from tools.nemesis.client import WorkloadClient
+from tools.nemesis.final_state import Data
+from tools.nemesis.http_client import kv_path
+from tools.nemesis.pause import pause
+from tools.nemesis.request_log import PREFIX, Request, RevisionTimes, select
+
+KEYS = f"{PREFIX}lease/"
+TTLS_MS = (600, 1_000, 2_000)
+MAX_KEEPALIVES = 8
+# After the last keepalive and the last repair. A new leader may restart the TTL.
+EXPIRY_DEADLINE_S = 2 * max(TTLS_MS) / 1000 + 4.0
+NO_SUCH_LEASE = "no_such_lease"
+
+
+class LeaseClient(WorkloadClient):
+    errors = (404,)
+
+    _leases = 0
+
+    async def run(self, stopping: asyncio.Event) -> None:
+        while not stopping.is_set():
+            self._leases += 1
+            key = f"{KEYS}{self.name}/{self._leases}"
+            ttl_ms = self.rng.choice(TTLS_MS)
+            if self.rng.random() < 0.3:
+                await self._put(key, {"ttl": f"{ttl_ms}ms"}, {"key": key, "ttl_ms": ttl_ms})
+            else:
+                await self._use_lease(key, ttl_ms, stopping)
+            self.switch_node()
+            await pause(self.rng.uniform(0, 0.2))
+        self.close()
+
+    async def _put(self, key: str, query: dict[str, str], params: dict[str, object]) -> Request:
+        return await self.send("put", "PUT", kv_path(key), {}, query=query, params=params)
+
+    async def _use_lease(self, key: str, ttl_ms: int, stopping: asyncio.Event) -> None:
+        params: dict[str, object] = {"key": key, "ttl_ms": ttl_ms}
+        grant = {"ttl": f"{ttl_ms}ms", "key": key}
+        granted = await self.send("grant", "POST", "/v1/leases", grant, params=params)
+        if not granted.ok:
+            return
+        lease = granted.response["lease"]
+        params = {**params, "lease": lease}
+        if not (await self._put(key, {"lease": str(lease)}, params)).ok:
+            return
+        for _ in range(self.rng.randint(0, MAX_KEEPALIVES)):
+            await pause(ttl_ms / 1000 * self.rng.uniform(0.1, 0.6))
+            if stopping.is_set():
+                return
+            renewed = await self.send("keepalive", "POST", f"/v1/leases/{lease}/keepalive", params=params)
+            if renewed.error_code == NO_SUCH_LEASE:
+                return
+            if not renewed.ok:
+                self.switch_node()
+            if self.rng.random() < 0.2:
+                await self.send("read", "GET", f"/v1/leases/{lease}", params=params)
+        if self.rng.random() < 0.3:
+            await self.send("revoke", "DELETE", f"/v1/leases/{lease}", params=params)
+
+
+async def all_expired(cluster: Cluster) -> None:
+    """Wait until there are no leases. Raises AssertionError."""
+    left: list[object] = []
+
+    async def none_left() -> bool:
+        reply = await cluster.request("GET", cluster.nodes[0], "/v1/leases?timeout=2s")
+        left[:] = reply.body.get("leases", [reply])
+        return not left
+
+    try:
+        await cluster.until(none_left, "all leases have expired", EXPIRY_DEADLINE_S)
+    except AssertionError as error:
+        raise AssertionError(
+            f"leases not expired {EXPIRY_DEADLINE_S:g} s after the last keepalive: {left[:5]}"
+        ) from error
+
+
+# -- checker -----------------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Lease:
+    """A lease as its client saw it. It must exist until ``valid_until``, unless it was revoked."""
+
+    name: str = ""
+    valid_until: float = -math.inf
+    revoked: float = math.inf  # when that was requested
+    expired: list[tuple[float, str]] = field(default_factory=list)  # when and how a client noticed
+
+    def renew(self, request: Request) -> None:
+        self.valid_until = max(self.valid_until, request.call + request.params["ttl_ms"] / 1000)
+
+    def violations(self) -> Iterator[str]:
+        time, how = min(self.expired, default=(math.inf, ""))
+        if time < min(self.valid_until, self.revoked):
+            yield f"{self.name} expired at least {self.valid_until - time:.3f} s early: {how}"
+
+
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return the violations that show without the change log. ``data``: after all leases have expired."""
+    early = [violation for lease in _leases(requests).values() for violation in lease.violations()]
+    left = [key.decode() for key in data if key.startswith(KEYS.encode())]
+    return early + [f"{key} exists after all leases have expired" for key in left]
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return the differences to the change log."""
+    leases = _leases(requests)
+    for lease in leases.values():
+        lease.expired.clear()  # see ``check_responses``
+    violations: list[str] = []
+    for request in select(requests, "put"):
+        violations += _check_put(request, leases, log, times)
+    for lease in leases.values():
+        violations += lease.violations()
+    return violations
+
+
+def _leases(requests: Sequence[Request]) -> defaultdict[object, _Lease]:
+    """By id."""
+    leases: defaultdict[object, _Lease] = defaultdict(_Lease)
+    for request in select(requests, "grant", "put", "keepalive", "read", "revoke"):
+        lease_id = request.response.get("lease") or request.params.get("lease")
+        if lease_id is None:
+            continue
+        lease = leases[lease_id]
+        lease.name = f"lease {lease_id}"
+        if request.kind == "revoke":
+            lease.revoked = min(lease.revoked, request.call)
+        elif request.error_code == NO_SUCH_LEASE:
+            lease.expired.append((request.end, f"{request.kind} returned {NO_SUCH_LEASE}"))
+        elif request.ok and request.kind in ("grant", "keepalive"):
+            lease.renew(request)
+    return leases
+
+
+def _check_put(
+    request: Request, leases: defaultdict[object, _Lease], log: ChangeLog, times: RevisionTimes
+) -> Iterator[str]:
+    """Its key must exist as long as the lease. A put with a TTL makes its own lease."""
+    if not request.ok:
+        return
+    changes = log.of_key.get(request.params["key"], [])
+    put = next((change for change in changes if change.value is not None), None)
+    if put is None or put.revision != request.revision:
+        yield f"{request.params['key']} was acknowledged at {request.revision}, but found {put}"
+        return
+    lease = leases[put.lease]
+    lease.name = lease.name or f"lease {put.lease}"
+    if "lease" not in request.params:
+        lease.renew(request)
+    elif put.lease != request.params["lease"]:
+        yield f"{put} should be attached to lease {request.params['lease']}"
+    if len(changes) > 1:
+        deleted = changes[1].revision
+        lease.expired.append((times.first_seen(deleted), f"revision {deleted} deleted {put.key}"))
+
+
+def count(requests: Sequence[Request]) -> Counter[str]:
+    puts = select(requests, "put")
+    return Counter(
+        {
+            "leases granted": sum(request.ok for request in select(requests, "grant")),
+            "leases renewed": sum(request.ok for request in select(requests, "keepalive")),
+            "keys with a TTL": sum(request.ok and "lease" not in request.params for request in puts),
+        }
+    )

@@ -1,0 +1,225 @@
+"""The lock workload: clients compete for locks, write with fencing tokens, and sometimes pause while they
+hold a lock.
+
+A lock is acquired with a TTL, or with an existing lease. A client *holds* it from each response (to an
+acquisition or a keepalive) until the TTL has passed since the lease's last successful grant or keepalive was
+sent, or until it sends a release. No two clients may hold a lock at the same time, and fencing tokens must
+grow.
+
+Writes go to a key with the last writer's token, which a transaction compares. It must accept the holder's
+token, and reject tokens that are older than the last writer's.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from raftkv.verify.history import Outcome
+from tools.nemesis.change_log import ChangeLog
+from tools.nemesis.client import WorkloadClient
+from tools.nemesis.final_state import Data
+from tools.nemesis.pause import pause
+from tools.nemesis.request_log import PREFIX, Request, RevisionTimes, select
+
+LOCKS = ("one", "two")
+FENCED_KEYS = f"{PREFIX}fence/"
+TTL_MS = 1_000
+WAIT_MS = 1_500
+MAX_ATTEMPTS = 6
+# Probabilities.
+NO_RELEASE = 0.15
+LONG_PAUSE = 0.15
+
+
+class LockClient(WorkloadClient):
+    errors = (404, 409)
+
+    async def run(self, stopping: asyncio.Event) -> None:
+        while not stopping.is_set():
+            lock = self.rng.choice(LOCKS)
+            with_ttl = self.rng.random() < 0.5
+            acquired = await (self._acquire_with_ttl(lock) if with_ttl else self._acquire_with_lease(lock))
+            if acquired.ok:
+                grant = acquired.response
+                params = {**acquired.params, "lease": grant["lease"], "token": grant["fencing_token"]}
+                await self._use_lock(params)
+            await self.between_requests(failed=not acquired.ok, pause_s=0.03)
+        self.close()
+
+    async def _acquire_with_ttl(self, lock: str) -> Request:
+        wait_ms = self.rng.choice((0, WAIT_MS, WAIT_MS))
+        return await self._acquire({"ttl": f"{TTL_MS}ms"}, wait_ms, {"lock": lock, "ttl_ms": TTL_MS})
+
+    async def _acquire_with_lease(self, lock: str) -> Request:
+        """The client must renew the lease while it waits, so it waits in several short requests."""
+        params: dict[str, Any] = {"lock": lock, "ttl_ms": TTL_MS}
+        grant = {"ttl": f"{TTL_MS}ms", "key": lock}
+        request = await self.send("grant for a lock", "POST", "/v1/leases", grant, params=params)
+        for _ in range(MAX_ATTEMPTS):
+            if not request.ok:
+                break
+            lease = request.response["lease"]
+            renewed = {**params, "renewed": request.call}
+            acquired = await self._acquire({"lease": lease}, TTL_MS // 4, renewed)
+            if acquired.ok or acquired.status == 404:
+                return acquired
+            if acquired.status != 409:
+                self.switch_node()
+            request = await self.send("renew", "POST", f"/v1/leases/{lease}/keepalive", params=params)
+        return replace(request, outcome=Outcome.FAIL)
+
+    async def _acquire(self, document: dict[str, Any], wait_ms: int, params: dict[str, Any]) -> Request:
+        """``params["renewed"]``: when an existing lease was last renewed."""
+        path, query = f"/v1/locks/{params['lock']}", {"wait": f"{wait_ms}ms"}
+        return await self.send("acquire", "POST", path, document, query=query, params=params, wait_ms=wait_ms)
+
+    async def _use_lock(self, params: dict[str, Any]) -> None:
+        lease, token = params["lease"], params["token"]
+        for _ in range(self.rng.randint(1, 4)):
+            renewed = await self.send("renew lock", "POST", f"/v1/leases/{lease}/keepalive", params=params)
+            if not renewed.ok:
+                break
+            await self.send("fenced write", "POST", "/v1/txn", fenced_write(params), params=params)
+            await pause(self.rng.uniform(0, TTL_MS / 3_000))
+        if self.rng.random() < LONG_PAUSE:  # the lock expires, and the client doesn't notice
+            await pause(TTL_MS / 1000 * self.rng.uniform(1.0, 2.0))
+            await self.send("fenced write", "POST", "/v1/txn", fenced_write(params), params=params)
+        if self.rng.random() >= NO_RELEASE:
+            query = {"fencing_token": str(token)} if self.rng.random() < 0.5 else {"lease": str(lease)}
+            await self.send("release", "DELETE", f"/v1/locks/{params['lock']}", query=query, params=params)
+
+
+def fenced_write(params: dict[str, Any]) -> dict[str, Any]:
+    """A transaction that writes the token, unless the key has a larger one."""
+    key, value = f"{FENCED_KEYS}{params['lock']}", f"{params['token']:012}"
+    return {
+        "if": [{"key": key, "target": "value", "op": ">", "value": value}],
+        "else": [{"put": {"key": key, "value": value}}],
+    }
+
+
+# -- checker -----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True, order=True)
+class Hold:
+    """``client`` certainly holds the lock from ``start`` to ``end``."""
+
+    start: float
+    end: float
+    token: int
+    client: str
+
+    def __str__(self) -> str:
+        return f"{self.client} with token {self.token} (from {self.start:.3f} to {self.end:.3f})"
+
+
+def holds_by_lock(requests: Sequence[Request]) -> dict[str, list[Hold]]:
+    """Sorted by start."""
+    released = {
+        (each.params["lock"], each.params["token"]): each.call for each in select(requests, "release")
+    }
+    holds: defaultdict[str, list[Hold]] = defaultdict(list)
+    for request in select(requests, "acquire", "renew lock"):
+        if not request.ok:
+            continue
+        if request.kind == "acquire":
+            token = request.response["fencing_token"]
+            renewed = request.params.get("renewed", request.call)
+        else:
+            token, renewed = request.params["token"], request.call
+        expires = renewed + request.params["ttl_ms"] / 1000
+        end = min(expires, released.get((request.params["lock"], token), expires))
+        if request.end < end:
+            holds[request.params["lock"]].append(Hold(request.end, end, token, request.client))
+    return {lock: sorted(each) for lock, each in holds.items()}
+
+
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return the violations that show without the change log."""
+    violations: list[str] = []
+    holds = holds_by_lock(requests)
+    owners: dict[tuple[str, int], str] = {}
+    for request in select(requests, "acquire"):
+        lock, token = request.params["lock"], request.response.get("fencing_token", 0)
+        if request.ok and owners.setdefault((lock, token), request.client) != request.client:
+            violations.append(f"token {token} of lock {lock} was granted twice")
+    written = [request for request in select(requests, "fenced write") if request.ok]
+    for lock in LOCKS:
+        violations += _check_holds(lock, holds.get(lock, []))
+        writes = [request for request in written if request.params["lock"] == lock]
+        violations += _check_writes(lock, writes, holds.get(lock, []), data)
+    return violations
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return the differences to the change log."""
+    violations: list[str] = []
+    for request in select(requests, "fenced write"):
+        if request.ok and not request.response["succeeded"]:
+            violations += _check_logged(request, log)
+    for lock in LOCKS:
+        violations += _check_fenced_key(lock, log)
+    return violations
+
+
+def _check_holds(lock: str, holds: Sequence[Hold]) -> Iterator[str]:
+    last: Hold | None = None
+    for hold in holds:
+        if last is not None and hold.token != last.token:
+            if hold.start < last.end:
+                yield f"lock {lock} has two holders: {last}, and {hold}"
+            elif hold.token < last.token:
+                yield f"tokens of lock {lock} don't grow: {last}, then {hold}"
+        if last is None or hold.end > last.end:
+            last = hold
+
+
+def _check_writes(lock: str, writes: Sequence[Request], holds: Sequence[Hold], data: Data) -> Iterator[str]:
+    accepted = [request for request in writes if not request.response["succeeded"]]
+    tokens = RevisionTimes((request.end, request.params["token"]) for request in accepted)
+    for request in writes:
+        token = request.params["token"]
+        if request.response["succeeded"]:  # the key has a larger token
+            for hold in holds:
+                if hold.token == token and hold.start <= request.call and request.end <= hold.end:
+                    yield f"lock {lock}: a write with a valid token was rejected: {hold}"
+        elif token < (highest := tokens.highest_before(request.call)):
+            yield f"lock {lock}: a write with token {token} was accepted after one with {highest}"
+    final = data.get(f"{FENCED_KEYS}{lock}".encode())
+    if (int(final.value or 0) if final else 0) < (highest := tokens.highest_before(math.inf)):
+        yield f"lock {lock}: the write with token {highest} is lost: found {final}"
+
+
+def _check_logged(request: Request, log: ChangeLog) -> Iterator[str]:
+    token, lock = request.params["token"], request.params["lock"]
+    found = [(change.key, change.value) for change in log.of_revision.get(request.revision or 0, [])]
+    if found != [(f"{FENCED_KEYS}{lock}", f"{token:012}")]:
+        yield f"a write with token {token} was acknowledged at {request.revision}, but found {found}"
+
+
+def _check_fenced_key(lock: str, log: ChangeLog) -> Iterator[str]:
+    highest = ""
+    for change in log.of_key.get(f"{FENCED_KEYS}{lock}", []):
+        value = change.value or ""
+        if value < highest:
+            yield f"lock {lock}: revision {change.revision} was written with token {value}, after {highest}"
+        highest = max(highest, value)
+
+
+def count(requests: Sequence[Request]) -> Counter[str]:
+    acquired = [request for request in select(requests, "acquire") if request.ok]
+    written = [request for request in select(requests, "fenced write") if request.ok]
+    return Counter(
+        {
+            "locks acquired": len(acquired),
+            "locks acquired with a lease": sum("renewed" in request.params for request in acquired),
+            "fenced writes accepted": sum(not request.response["succeeded"] for request in written),
+            "fenced writes rejected": sum(request.response["succeeded"] for request in written),
+        }
+    )

@@ -1,0 +1,400 @@
+"""The nemesis: injects planned faults into real nodes, and repairs them.
+
+- A node is *busy* while a fault affects its process or disk. No other such fault affects it then; network
+  faults and bad clients may.
+- A node may exit by itself only if its disk fails (with that exit code), if it was removed, or if it has lost
+  data. Any other exit is a violation.
+- Synced data is never destroyed, except on a node that isn't a member any more, or is being replaced.
+- Only one fault at a time changes the members, and it keeps their number.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+import signal
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import asynccontextmanager, nullcontext, suppress
+
+import aiohttp
+
+from tests.support.cluster.harness import Cluster, Node, until
+from tools.nemesis.bad_clients import leak_connections, send_costly_commands
+from tools.nemesis.disks import fdatasync_fault, fill_disk, has_reserve
+from tools.nemesis.fault_log import FaultLog
+from tools.nemesis.hosts import Host
+from tools.nemesis.membership import CHANGE_DEADLINE_S, Membership
+from tools.nemesis.network import Network, Pair, both_ways
+from tools.nemesis.pause import pause
+from tools.nemesis.plan import CLIENT_FAULTS, MEMBERSHIP_FAULTS, NETWORK_FAULTS, Fault, Kind
+
+EXIT_DISK = 74
+EXIT_DATA = 65  # the data directory is not that of the member
+POLL_S = 0.05
+MAX_FSYNC_S = 0.4
+HUNG_FSYNC_S = 60.0  # unless the disk recovers earlier
+MIN_HANG_S = 1.5  # a shorter hang would only be a slow disk
+MAX_DELAY_S = 0.15
+SLOW_BYTES_PER_S = 1_250_000  # 10 Mbit/s
+# A removed node exits a second after it is notified. If it was unreachable, it isn't, and must be stopped.
+REMOVAL_DEADLINE_S = 3.0
+KILL_DURING_ADD = 0.5  # probability
+ALL_NODES = (Kind.KILL_ALL, Kind.ROLLING_RESTART)  # even if there are more nodes than planned
+
+
+class Nemesis:
+    def __init__(
+        self,
+        cluster: Cluster,
+        membership: Membership,
+        network: Network,
+        small_disks: Sequence[Host],
+        log: FaultLog,
+    ) -> None:
+        """``cluster.nodes`` must be ``membership.members``. ``small_disks``: the hosts with a small
+        filesystem.
+        """
+        self._cluster = cluster
+        self.other_hosts: Callable[[], list[Host]] = list  # of other groups
+        self.membership = membership
+        self.log = log
+        self._network = network
+        self._small_disks = small_disks
+        self._busy: set[str] = set()
+        self.injected: Counter[str] = Counter()  # by kind
+        self.skipped: Counter[str] = Counter()  # by kind: the targets were busy
+        self.violations: list[str] = []
+
+    def start(self, node: Node) -> None:
+        self.log.write(f"start {node.name}")
+        node.start(self.membership.host_of(node).command_prefix)
+
+    def check_processes(self) -> None:
+        """Report and restart nodes that have exited, but aren't busy."""
+        for node in self._cluster.nodes:
+            if node.name not in self._busy and not node.alive:
+                self._report_exit(node)
+                self.start(node)
+
+    def _report_exit(self, node: Node) -> None:
+        output = node.messages()[-3:]
+        self.log.write(f"{node.name} exited with {node.exit_status}")
+        self.violations.append(f"{node.name} exited with {node.exit_status}: {output}")
+
+    async def inject(self, fault: Fault) -> str | None:
+        """Inject a fault, wait for its duration, and repair it. Return the names of the affected nodes, or
+        None if all possible targets were busy.
+        """
+        async with self.membership.changing if fault.kind in MEMBERSHIP_FAULTS else nullcontext():
+            ranked = await self._ranked_nodes()
+            affected: str | None
+            if fault.kind in CLIENT_FAULTS:
+                affected = await self._run_bad_clients(fault, ranked)
+            elif fault.kind in NETWORK_FAULTS:
+                affected = await self._disturb_network(fault, ranked)
+            else:
+                affected = await self._disturb_nodes(fault, ranked)
+        (self.injected if affected else self.skipped)[fault.kind] += 1
+        return affected
+
+    async def _ranked_nodes(self) -> list[Node]:
+        """The leader first, if it is known, then the others by name."""
+        responsive = [node for node in self._cluster.nodes if node.alive and node.name not in self._busy]
+        statuses = await asyncio.gather(*(self._cluster.status(node) for node in responsive))
+        terms = {
+            n.name: s["term"]
+            for n, s in zip(responsive, statuses, strict=True)
+            if s and s["role"] == "leader"
+        }
+        leader = max(terms, key=lambda name: terms[name], default="")
+        return sorted(self._cluster.nodes, key=lambda node: (node.name != leader, node.name))
+
+    async def _run_bad_clients(self, fault: Fault, ranked: Sequence[Node]) -> str:
+        node = select_nodes(ranked, fault.ranks)[0]
+        self.log.write(f"begin {fault.kind} {node.name}")
+        misbehave = leak_connections if fault.kind is Kind.LEAK else send_costly_commands
+        await misbehave(node, fault.duration_s)
+        self.log.write(f"end {fault.kind} {node.name}")
+        return node.name
+
+    # -- network -------------------------------------------------------------------------------------------
+
+    async def _disturb_network(self, fault: Fault, ranked: Sequence[Node]) -> str:
+        nodes = select_nodes(ranked, fault.ranks)
+        self.log.write(f"begin {fault.kind} {names(nodes)}")
+        targets = [self.membership.host_of(node) for node in nodes]
+        others = [self.membership.host_of(node) for node in ranked if node not in nodes]
+        others += self.other_hosts()
+        pairs: list[Pair]
+        match fault.kind:
+            case Kind.ISOLATE | Kind.SPLIT | Kind.SLOW_LINKS:
+                pairs = both_ways(targets, others)
+            case Kind.BRIDGE:
+                pairs = both_ways(targets, others[1:])
+            case Kind.MUTE:
+                pairs = [(targets[0], other) for other in others]
+            case Kind.DEAF:
+                pairs = [(other, targets[0]) for other in others]
+            case Kind.CUT_PAIR:
+                pairs = both_ways(targets[:1], targets[1:])
+            case _:
+                pairs = [(targets[0], targets[1])]
+        if fault.kind is Kind.SLOW_LINKS:
+            self._network.slow(pairs, MAX_DELAY_S * fault.severity, SLOW_BYTES_PER_S)
+            await pause(fault.duration_s)
+            self._network.restore_speed(pairs)
+        else:
+            self._network.block(pairs, reset=fault.resets)
+            await pause(fault.duration_s)
+            self._network.unblock(pairs)
+        self.log.write(f"end {fault.kind} {names(nodes)}")
+        return names(nodes)
+
+    # -- processes, disks and members ----------------------------------------------------------------------
+
+    async def _disturb_nodes(self, fault: Fault, ranked: Sequence[Node]) -> str | None:
+        async with self._reserve(fault, ranked) as nodes:
+            if not nodes:
+                self.log.write(f"skip {fault.kind}: all targets are busy")
+                return None
+            self.log.write(f"begin {fault.kind} {names(nodes)}")
+            directory = self._cluster.directory
+            match fault.kind:
+                case Kind.KILL | Kind.KILL_ALL:
+                    await self._kill(nodes, fault.duration_s)
+                case Kind.RESTART_STORM:
+                    await self._restart_storm(nodes, fault.duration_s)
+                case Kind.STOP:
+                    await self._stop(nodes[0])
+                    await pause(fault.duration_s)
+                case Kind.ROLLING_RESTART:
+                    await self._rolling_restart(nodes)
+                case Kind.PAUSE | Kind.PAUSE_MAJORITY:
+                    await self._pause(nodes, fault.duration_s)
+                case Kind.SLOW_DISK:
+                    delay_us = int(1e6 * MAX_FSYNC_S * max(0.05, fault.severity))
+                    async with fdatasync_fault(nodes[0], directory, f"delay_enter={delay_us}"):
+                        await pause(fault.duration_s)
+                case Kind.HUNG_DISK:
+                    async with fdatasync_fault(nodes[0], directory, f"delay_enter={int(1e6 * HUNG_FSYNC_S)}"):
+                        await pause(MIN_HANG_S + fault.duration_s)
+                case Kind.BAD_DISK:
+                    await self._bad_disk(nodes[0], fault.duration_s)
+                case Kind.FULL_DISK:
+                    await self._full_disk(nodes[0], fault.duration_s)
+                case Kind.SNAPSHOT:
+                    await self._kill_during_snapshot(nodes[0], fault.duration_s)
+                case Kind.ADD_MEMBER:
+                    await self._add_and_remove(nodes[0], fault)
+                case Kind.REMOVE_MEMBER:
+                    await self._remove(nodes[0])
+                    await pause(fault.duration_s)
+                    await self.membership.add(self._cluster, self._start_new_node())
+                case Kind.REPLACE_MEMBER:
+                    await self._kill(nodes, 0.0)
+                    self.membership.erase_disk(nodes[0])
+                    await self._reject_and_replace(nodes[0])
+                case Kind.OLD_COPY:
+                    await self._restore_old_copy(nodes[0])
+                    await self._reject_and_replace(nodes[0])
+                case _:
+                    raise AssertionError(fault.kind)
+            for node in nodes:
+                if node in self.membership.members and not node.alive:
+                    self.start(node)
+            self.log.write(f"end {fault.kind} {names(nodes)}")
+            return names(nodes)
+
+    @asynccontextmanager
+    async def _reserve(self, fault: Fault, ranked: Sequence[Node]) -> AsyncIterator[list[Node]]:
+        """Mark the targets as busy. If some are busy already, take others. Yields [] if too few are free."""
+        candidates = select_nodes(ranked, fault.ranks, count=len(ranked))
+        if fault.kind is Kind.FULL_DISK:
+            candidates = [node for node in candidates if self.membership.host_of(node) in self._small_disks]
+        count = len(ranked) if fault.kind in ALL_NODES else min(len(fault.ranks), len(ranked))
+        # The members may have changed since they were ranked.
+        members = self.membership.members
+        free = [node for node in candidates if node in members and node.name not in self._busy]
+        nodes = free[:count] if len(free) >= count else []
+        self._busy.update(node.name for node in nodes)
+        try:
+            for node in nodes:
+                if not node.alive:
+                    self._report_exit(node)
+                    self.start(node)
+            yield nodes
+        finally:
+            self._busy.difference_update(node.name for node in nodes)
+
+    async def _kill(self, nodes: Sequence[Node], down_s: float) -> None:
+        for node in nodes:
+            node.signal(signal.SIGKILL)
+        for node in nodes:
+            await self._expect_exit(node, -signal.SIGKILL)
+        await pause(down_s)
+
+    async def _restart_storm(self, nodes: Sequence[Node], duration_s: float) -> None:
+        """Kill and restart each node twice. Some are killed before they serve."""
+        for node in (*nodes, *nodes):
+            node.signal(signal.SIGKILL)
+            await self._expect_exit(node, -signal.SIGKILL)
+            self.start(node)
+            await pause(duration_s / (2 * len(nodes)))
+
+    async def _stop(self, node: Node) -> None:
+        """SIGTERM: the node transfers its leadership, finishes requests, and exits with 0."""
+        codes: tuple[int, ...] = (0,)
+        if await self._cluster.status(node) is None:  # while it starts, it may not handle signals yet
+            codes = (0, -signal.SIGTERM)
+        if node.alive:
+            node.signal(signal.SIGTERM)
+        await self._expect_exit(node, *codes)
+
+    async def _rolling_restart(self, nodes: Sequence[Node]) -> None:
+        for node in nodes:
+            await self._stop(node)
+            self.start(node)
+            await self._cluster.until_serving(node)
+
+    async def _pause(self, nodes: Sequence[Node], duration_s: float) -> None:
+        for node in nodes:
+            node.signal(signal.SIGSTOP)
+        try:
+            await pause(duration_s)
+        finally:
+            for node in nodes:
+                node.signal(signal.SIGCONT)
+
+    async def _kill_during_snapshot(self, node: Node, duration_s: float) -> None:
+        deadline = time.monotonic() + duration_s
+        while time.monotonic() < deadline and node.alive:
+            with suppress(aiohttp.ClientError, TimeoutError):  # its disk may be full
+                await self._cluster.request("POST", node, "/v1/snapshot")
+            await pause(POLL_S)
+        await self._kill([node], 0.0)
+
+    async def _bad_disk(self, node: Node, duration_s: float) -> None:
+        """Every fsync fails. If there is one, the node must exit."""
+        async with fdatasync_fault(node, self._cluster.directory, "error=EIO") as trace:
+            await self._until_exited(node, duration_s)
+        if "INJECTED" in trace.read_text(errors="replace"):
+            await self._expect_exit(node, EXIT_DISK)
+
+    async def _full_disk(self, node: Node, duration_s: float) -> None:
+        """The node must keep running, and must be able to start."""
+        await until(lambda: has_reserve(node.data_dir) or not node.alive, f"{node.name} has started once")
+        filler = node.data_dir.with_name("filler")
+        fill_disk(filler)
+        try:
+            await pause(duration_s)
+            if not node.alive:
+                self._report_exit(node)
+            await self._kill([node], 0.0)
+            self.start(node)
+            await self._cluster.until_serving(node)
+            if not node.alive:
+                self._report_exit(node)
+        finally:
+            filler.unlink()
+
+    async def _add_and_remove(self, old: Node, fault: Fault) -> None:
+        """Add a new node, perhaps while ``old`` is down. Then remove ``old``."""
+        adding = self.membership.add(self._cluster, self._start_new_node())
+        if fault.severity < KILL_DURING_ADD:
+            await asyncio.gather(adding, self._kill([old], fault.duration_s))
+            self.start(old)
+        else:
+            await adding
+            await pause(fault.duration_s)
+        await self._remove(old)
+
+    async def _reject_and_replace(self, node: Node) -> None:
+        """``node`` has lost data, so the others must reject it. Then replace it in one step."""
+        self.start(node)
+
+        async def rejected() -> bool:
+            status = await self._cluster.status(node)
+            return not node.alive or bool(status and status.get("rejected_by"))
+
+        await until(rejected, f"{node.name} is rejected because it has lost data", CHANGE_DEADLINE_S)
+        self.log.write(f"{node.name} is rejected")
+        if node.alive:  # it exits only if a majority rejects it
+            await self._kill([node], 0.0)
+        else:
+            await self._expect_exit(node, EXIT_DATA)
+        await self.membership.add(self._cluster, self._start_new_node(), replaces=node)
+        self.membership.discard(node)
+
+    async def _restore_old_copy(self, node: Node) -> None:
+        """Restore the node's disk from before its last start.
+
+        All others must have applied the entry that registers that start: they recognize the old copy by it.
+        """
+        copy = node.data_dir.with_name(f"{node.name}.copy")
+        await self._kill([node], 0.0)
+        await asyncio.to_thread(shutil.copytree, node.data_dir, copy)
+        before = node.starts_registered()
+        self.start(node)
+        await until(
+            lambda: node.starts_registered() > before, f"{node.name} is registered", CHANGE_DEADLINE_S
+        )
+        registered = await self._last_applied(node)
+        for other in self._cluster.others(node):
+
+            async def has_applied(other: Node = other) -> bool:
+                return await self._last_applied(other) >= registered > 0
+
+            await until(has_applied, f"{other.name} knows the start of {node.name}", CHANGE_DEADLINE_S)
+        await self._kill([node], 0.0)
+        self.membership.erase_disk(node)
+        copy.rename(node.data_dir)
+
+    async def _last_applied(self, node: Node) -> int:
+        """Index of its last applied entry; 0 if it doesn't respond."""
+        status = await self._cluster.status(node)
+        return status["last_applied"] if status else 0
+
+    def _start_new_node(self) -> Node:
+        node = self.membership.new_node()
+        self.start(node)
+        return node
+
+    async def _remove(self, node: Node) -> None:
+        """The node exits when it is notified. If it isn't, because it was unreachable, stop it."""
+        await self.membership.remove(self._cluster, node)
+        self.log.write(f"{node.name} is removed")
+        await self._until_exited(node, REMOVAL_DEADLINE_S)
+        self.membership.responses["removed node stopped" if node.alive else "removed node exited"] += 1
+        await (self._stop(node) if node.alive else self._expect_exit(node, 0))
+        self.membership.discard(node)
+
+    async def _until_exited(self, node: Node, timeout_s: float) -> None:
+        """Wait until the node has exited, or for ``timeout_s``."""
+        deadline = time.monotonic() + timeout_s
+        while node.alive and time.monotonic() < deadline:
+            await pause(POLL_S)
+
+    async def _expect_exit(self, node: Node, *codes: int) -> None:
+        """Wait until the node has exited, and check its exit code. Raises AssertionError if it doesn't
+        exit.
+        """
+        if await node.exit_code() not in codes:
+            self._report_exit(node)
+
+
+def select_nodes(ranked: Sequence[Node], ranks: Sequence[int], count: int | None = None) -> list[Node]:
+    """The nodes with these ranks, then those that follow the first rank: ``count`` in total, by default as
+    many as ranks.
+
+    During a membership change, there may be more or fewer nodes than planned.
+    """
+    size = len(ranked)
+    following = ((ranks[0] + step) % size for step in range(size))
+    order = dict.fromkeys([*(rank for rank in ranks if rank < size), *following])
+    return [ranked[rank] for rank in order][: len(ranks) if count is None else count]
+
+
+def names(nodes: Sequence[Node]) -> str:
+    return ",".join(node.name for node in nodes)

@@ -1,0 +1,196 @@
+"""The partition workload: workers that divide partitions are killed and paused, as well as the nodes.
+
+Each worker is a process with the Python client, and repeatedly prints the partitions that it owns, with their
+fencing tokens. In the order of these observations, the tokens of a partition must never decrease. If it had
+two owners, the tokens would alternate. Late writes with a former owner's token must be rejected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import os
+import random
+import signal
+import sys
+import time
+from collections import Counter, defaultdict
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from subprocess import PIPE
+
+from raftkv import AsyncClient, Put, RaftkvError
+from raftkv.client.recipes.partitions import AsyncPartitions
+from raftkv.verify.history import Outcome
+from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
+from tools.nemesis.change_log import ChangeLog
+from tools.nemesis.final_state import Data
+from tools.nemesis.http_client import UnexpectedResponse
+from tools.nemesis.pause import pause
+from tools.nemesis.request_log import PREFIX, Recorder, Request, RevisionTimes, select
+
+NAME = "work"
+PARTITIONS = 8
+WORKERS = 3
+TTL_S = 1.5
+LOOK_S = 0.05
+FENCED_KEYS = f"{PREFIX}partition/{{{NAME}}}/"  # in the shard of the partitions
+LIFE_S = (3.0, 12.0)  # of a worker
+
+
+async def run_workers(
+    nodes: list[str], rng: random.Random, record: Recorder, stopping: asyncio.Event
+) -> None:
+    async with asyncio.TaskGroup() as group:
+        for number in range(WORKERS):
+            name = f"Worker.{number}"
+            own = random.Random(f"{rng.random()} {name}")
+            group.create_task(_run_worker(name, nodes, own, record, stopping))
+
+
+async def _run_worker(
+    name: str, nodes: list[str], rng: random.Random, record: Recorder, stopping: asyncio.Event
+) -> None:
+    """Start it again and again. Some are paused for a while, and some can end normally."""
+
+    def note(kind: str) -> None:
+        now = time.monotonic()
+        record(Request(name, kind, now, now, Outcome.OK))
+
+    async def live() -> None:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stopping.wait(), rng.uniform(*LIFE_S) / 2)
+
+    while not stopping.is_set():
+        command = (sys.executable, "-m", "tools.nemesis.partitions", name, *nodes)
+        process = await asyncio.create_subprocess_exec(*command, stdout=PIPE)
+        reading = asyncio.create_task(_read(process, name, record))
+        try:
+            await live()
+            if rng.random() < 0.5 and not stopping.is_set():
+                process.send_signal(signal.SIGSTOP)
+                await pause(TTL_S * rng.uniform(0.5, 2.5))
+                process.send_signal(signal.SIGCONT)
+                note("pause worker")
+            await live()
+            if rng.random() < 0.3:
+                process.terminate()
+                await process.wait()
+        except ProcessLookupError:  # it has failed
+            pass
+        finally:
+            if process.returncode is None:
+                process.kill()
+                note("kill worker")
+        await reading
+        if await process.wait() not in (0, -signal.SIGKILL, -signal.SIGTERM):
+            raise UnexpectedResponse(f"{name} exited with {process.returncode}")
+
+
+async def _read(process: asyncio.subprocess.Process, name: str, record: Recorder) -> None:
+    assert process.stdout is not None
+    async for line in process.stdout:
+        if line.endswith(b"\n"):
+            begun, ended, owned = json.loads(line)
+            record(Request(name, "own partitions", begun, ended, Outcome.OK, response={"owned": owned}))
+
+
+# -- a worker ------------------------------------------------------------------------------------------------
+
+
+async def work(name: str, nodes: Sequence[str]) -> None:
+    """Until SIGTERM."""
+    task = asyncio.current_task()
+    assert task is not None
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, task.cancel)
+    ca, token = os.environ.get(CA_VARIABLE), os.environ.get(TOKEN_VARIABLE)
+    async with AsyncClient([*map(url_of, nodes)], timeout=1, ca=ca, token=token) as client:
+        while True:
+            with suppress(RaftkvError):  # it couldn't join
+                async with (
+                    client.partitions(NAME, PARTITIONS, ttl=TTL_S, value=name) as partitions,
+                    asyncio.TaskGroup() as group,
+                ):
+                    group.create_task(_observe(partitions))
+                    group.create_task(_write(client, partitions))
+                    async for change in partitions.changes():
+                        await pause(0.1 if change.lost else 0)
+            await pause(0.1)
+
+
+async def _observe(partitions: AsyncPartitions) -> None:
+    while True:
+        begun = time.monotonic()
+        owned = partitions.owned
+        print(json.dumps((begun, time.monotonic(), owned)), flush=True)
+        await pause(LOOK_S)
+
+
+async def _write(client: AsyncClient, partitions: AsyncPartitions) -> None:
+    """Write the tokens of owned partitions."""
+    while True:
+        for partition, token in partitions.owned.items():
+            with suppress(RaftkvError):
+                put = Put(f"{FENCED_KEYS}{partition}", f"{token:012}")
+                await client.txn().when(partitions.held(partition)).then(put).commit()
+        await pause(LOOK_S)
+
+
+# -- checker -------------------------------------------------------------------------------------------------
+
+
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return the violations that show without the change log."""
+    spans = spans_by_partition(requests)
+    return [violation for partition, each in spans.items() for violation in _check(partition, each)]
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return the violations in the change log."""
+    violations = []
+    for partition in range(PARTITIONS):
+        tokens = [change.value or "" for change in log.of_key.get(f"{FENCED_KEYS}{partition}", [])]
+        if tokens != sorted(tokens):
+            violations.append(f"partition {partition}: a former owner has written: {tokens}")
+    return violations
+
+
+Span = tuple[int, str, float, float]
+"""A token, its owner, and when the owner was first and last seen to own the partition."""
+
+
+def spans_by_partition(requests: Sequence[Request]) -> dict[str, list[Span]]:
+    """Ordered by token."""
+    seen: defaultdict[str, dict[tuple[int, str], tuple[float, float]]] = defaultdict(dict)
+    for request in select(requests, "own partitions"):
+        for partition, token in request.response["owned"].items():
+            first, last = seen[partition].get((token, request.client), (request.end, request.call))
+            seen[partition][token, request.client] = min(first, request.end), max(last, request.call)
+    return {
+        partition: sorted((*owner, *span) for owner, span in owners.items())
+        for partition, owners in seen.items()
+    }
+
+
+def _check(partition: str, spans: Sequence[Span]) -> Iterator[str]:
+    last: Span | None = None
+    for span in spans:
+        if last is not None and (span[0] == last[0] or span[2] < last[3]):
+            yield f"partition {partition} has two owners: {last}, and {span}"
+        if last is None or span[3] > last[3]:
+            last = span
+
+
+def count(requests: Sequence[Request]) -> Counter[str]:
+    return Counter(
+        {
+            "partitions gained": sum(map(len, spans_by_partition(requests).values())),
+            "workers killed": len(select(requests, "kill worker")),
+            "workers paused": len(select(requests, "pause worker")),
+        }
+    )
+
+
+if __name__ == "__main__":
+    with suppress(asyncio.CancelledError, BrokenPipeError):
+        asyncio.run(work(sys.argv[1], sys.argv[2:]))

@@ -1,0 +1,207 @@
+"""Run a node with a planted bug: ``python -m tools.nemesis.planted NAME serve ...``.
+
+The nemesis must find every one of them. Functions are replaced before the node starts, as in
+``tools.mutants.table``, which has most of these bugs. Released code has no switch for them.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import threading
+from collections.abc import Collection, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from unittest import mock
+
+from raftkv.cli import main as command_line
+from raftkv.database import locks
+from raftkv.database.auth.sessions import Session
+from raftkv.kv.machine.sharding import copying
+from raftkv.kv.machine.state import State
+from raftkv.kv.store.lease import Leases
+from raftkv.kv.store.locks import Place
+from raftkv.server.driver import Driver
+from raftkv.server.revisions import RevisionWaiters
+from raftkv.storage.disk import OsAppendFile
+from tools.mutants.table import MUTANTS
+
+FLUSH_DELAY_S = 5.0
+
+# Mutants of the simulator that also affect real nodes: name -> name in the table.
+MUTANT_NAMES = {
+    "readindex-without-round": "ReadIndex without the round",
+    "reads-before-applied": "read answered before it is applied",
+    "duplicates-applied": "duplicates applied again",
+    "unknown-as-not-applied": "unknown told as not applied",
+    "votes-without-comparing-logs": "vote without comparing logs",
+    "idempotency-keys-ignored": "a token is applied each time",
+    "transactions-not-atomic": "a revision for each part of a transaction",
+    "watches-lose-events": "a resumed watch leaves one revision out",
+    "watches-repeat-events": "a resumed watch tells of a revision again",
+    "leases-expire-early": "cluster time runs ahead of all clocks",
+    "keepalives-ignored": "a renewed lease ends as if it were not",
+}
+
+
+def _done() -> asyncio.Future[None]:
+    done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+    done.set_result(None)
+    return done
+
+
+@contextmanager
+def reads_without_readindex() -> Iterator[None]:
+    """Every node answers linearizable reads from its own state."""
+
+    def barrier(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
+        return _done()
+
+    with mock.patch.object(Driver, "barrier", barrier):
+        yield
+
+
+@contextmanager
+def acknowledge_before_fsync() -> Iterator[None]:
+    """Entries are written to the disk ``FLUSH_DELAY_S`` after they are acknowledged. kill -9 loses them, as a
+    power failure loses data that isn't synced. The first write to a file isn't delayed.
+    """
+    append, close = OsAppendFile.append, OsAppendFile.close
+    pending: dict[OsAppendFile, list[bytes]] = {}
+    started: set[OsAppendFile] = set()
+    lock = threading.Lock()
+
+    def flush(file: OsAppendFile) -> None:
+        with lock, suppress(OSError):  # a full disk isn't reported, either
+            for data in pending.pop(file, []):
+                append(file, data)
+
+    def append_later(self: OsAppendFile, data: bytes) -> None:
+        with lock:
+            if self not in started:
+                started.add(self)
+                append(self, data)
+                return
+            if self in pending:
+                pending[self].append(data)
+                return
+            pending[self] = [data]
+        timer = threading.Timer(FLUSH_DELAY_S, flush, (self,))
+        timer.daemon = True
+        timer.start()
+
+    def flush_and_close(self: OsAppendFile) -> None:
+        flush(self)
+        close(self)
+
+    with (
+        mock.patch.object(OsAppendFile, "append", append_later),
+        mock.patch.object(OsAppendFile, "sync", return_value=None),
+        mock.patch.object(OsAppendFile, "close", flush_and_close),
+    ):
+        yield
+
+
+@contextmanager
+def reads_without_vote() -> Iterator[None]:
+    """Nodes that aren't voters answer linearizable reads from their own state. Only membership changes make
+    such nodes.
+    """
+    barrier = Driver.barrier
+
+    def confirmed(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
+        node = self._replica.node
+        if node.node_id in node.membership.electorate:
+            return barrier(self, deadline, by_lease=by_lease)
+        return _done()
+
+    with mock.patch.object(Driver, "barrier", confirmed):
+        yield
+
+
+@contextmanager
+def lease_reads_without_lease() -> Iterator[None]:
+    """Every node answers lease reads from its own state."""
+    barrier = Driver.barrier
+
+    def confirmed(self: Driver, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
+        if not by_lease:
+            return barrier(self, deadline)
+        return _done()
+
+    with mock.patch.object(Driver, "barrier", confirmed):
+        yield
+
+
+def max_staleness_ignored() -> AbstractContextManager[object]:
+    """Nodes assume that their state is fresh."""
+    return mock.patch.object(Driver, "confirmed_age_ms", return_value=0.0)
+
+
+@contextmanager
+def min_revision_ignored() -> Iterator[None]:
+    """Nodes don't wait for a read's min_revision."""
+
+    async def reached(self: RevisionWaiters, revision: int, deadline: float) -> None:
+        pass
+
+    with mock.patch.object(RevisionWaiters, "reached", reached):
+        yield
+
+
+@contextmanager
+def locks_without_queue() -> Iterator[None]:
+    """Every client believes to be the first in the queue for a lock."""
+    look = locks._Waiter._look
+
+    def look_at_own(self: locks._Waiter) -> tuple[Place, Place | None]:
+        return look(self)[0], None
+
+    with mock.patch.object(locks._Waiter, "_look", look_at_own):
+        yield
+
+
+def leases_never_expire() -> AbstractContextManager[object]:
+    """Expired leases are kept."""
+    return mock.patch.object(Leases, "first_ended", return_value=None)
+
+
+def permissions_ignored() -> AbstractContextManager[object]:
+    """Every user may use every single key."""
+    return mock.patch.object(Session, "require_key", return_value=None)
+
+
+def moves_lose_keys() -> AbstractContextManager[object]:
+    """A move copies only the changes that are made meanwhile."""
+    read_rows = copying.read_rows
+
+    def read_none(state: State, shards: Collection[int], after: bytes) -> copying.Piece:
+        return read_rows(state, (), after)
+
+    return mock.patch.object(copying, "read_rows", read_none)
+
+
+BUGS = {
+    "moves-lose-keys": moves_lose_keys,
+    "permissions-ignored": permissions_ignored,
+    "leases-never-expire": leases_never_expire,
+    "lease-reads-without-lease": lease_reads_without_lease,
+    "max-staleness-ignored": max_staleness_ignored,
+    "min-revision-ignored": min_revision_ignored,
+    "locks-without-queue": locks_without_queue,
+    "reads-without-readindex": reads_without_readindex,
+    "ack-before-fsync": acknowledge_before_fsync,
+    "reads-without-vote": reads_without_vote,
+}
+NAMES = (*BUGS, *MUTANT_NAMES)
+
+
+def planted(name: str) -> AbstractContextManager[object]:
+    """Plant a bug while the context is active. Raises KeyError."""
+    if name in BUGS:
+        return BUGS[name]()
+    return next(each for each in MUTANTS if each.name == MUTANT_NAMES[name]).applied()
+
+
+if __name__ == "__main__":
+    with planted(sys.argv.pop(1)):
+        command_line()

@@ -1,0 +1,170 @@
+"""The workload for consistency levels. It reads and writes the keys of the single-key workload.
+
+Its operations are in the history, too, where the linearizability checker finds out whether they returned a
+state that existed. This module checks how fresh that state must be. A read must return at least:
+
+- lease: the highest revision that any client had seen before it started;
+- bounded staleness: the highest that any client had seen ``max_staleness`` before that;
+- session: the revision in ``min_revision``, which is the highest that any client of this workload has seen;
+- stale: what the same connection, so the same process, has returned or written before.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+
+from raftkv.verify.history import Get, Operation, Outcome, Put
+from tools.nemesis.change_log import ChangeLog
+from tools.nemesis.client import Client
+from tools.nemesis.http_client import perform
+from tools.nemesis.request_log import Recorder, Request, RevisionTimes, select
+from tools.nemesis.single_key import draw_key
+
+PAUSE_S = 0.02
+MAX_STALENESS_MS = (50, 200, 1_000)
+WRITE_TIMEOUT_MS = 1_000
+READ_TIMEOUT_MS = 300
+# After a failure, the client usually stays: stale reads of a partitioned node are the most interesting ones.
+STAY_PROBABILITY = 0.7
+
+
+@dataclass(frozen=True, slots=True)
+class Level:
+    name: str
+    stale: bool
+    max_staleness_ms: int | None = None
+    by_lease: bool = False
+    session: bool = False
+
+    def query(self, min_revision: int) -> dict[str, str]:
+        """Query parameters."""
+        return {
+            **({"consistency": "lease"} if self.by_lease else {}),
+            **({} if self.max_staleness_ms is None else {"max_staleness": f"{self.max_staleness_ms}ms"}),
+            **({"min_revision": str(min_revision)} if self.session else {}),
+        }
+
+
+def draw_level(rng: random.Random) -> Level:
+    match rng.randrange(8):
+        case 0 | 1:
+            return Level("lease", stale=False, by_lease=True)
+        case 2 | 3:
+            return Level("bounded", stale=True, max_staleness_ms=rng.choice(MAX_STALENESS_MS))
+        case 4:
+            return Level("stale", stale=True)
+        case 5 | 6:
+            return Level("session", stale=True, session=True)
+        case _:
+            return Level("session", stale=False, by_lease=rng.random() < 0.5, session=True)
+
+
+@dataclass(slots=True)
+class Session:
+    """Shared by all clients of this workload."""
+
+    highest_revision: int = 0
+
+
+class LevelClient(Client):
+    def __init__(
+        self,
+        name: str,
+        nodes: list[str],
+        rng: random.Random,
+        record: Recorder,
+        *,
+        record_operation: Callable[[Operation], None],
+        session: Session,
+    ) -> None:
+        super().__init__(name, nodes, rng)
+        self._record = record
+        self._record_operation = record_operation
+        self._session = session
+        self._writes = 0
+
+    async def run(self, stopping: asyncio.Event) -> None:
+        while not stopping.is_set():
+            key = draw_key(self.rng, time.monotonic())
+            if self.rng.random() < 0.15:
+                operation = await self._write(key)
+            else:
+                operation = await self._read(key, draw_level(self.rng))
+            self._session.highest_revision = max(self._session.highest_revision, operation.revision or 0)
+            failed = operation.outcome is not Outcome.OK and self.rng.random() >= STAY_PROBABILITY
+            await self.between_requests(failed=failed, pause_s=PAUSE_S)
+        self.close()
+
+    async def _write(self, key: bytes) -> Operation:
+        self._writes += 1
+        action = Put(key, f"{self.name}-{self._writes}".encode())
+        operation = await perform(self.connection(), self.name, action, WRITE_TIMEOUT_MS)
+        return self._recorded("write", operation, {})
+
+    async def _read(self, key: bytes, level: Level) -> Operation:
+        min_revision = self._session.highest_revision
+        action, query = Get(key, stale=level.stale), level.query(min_revision)
+        operation = await perform(self.connection(), self.name, action, READ_TIMEOUT_MS, query)
+        params: dict[str, object] = {"linearizable": not level.stale}
+        if level.max_staleness_ms is not None:
+            params["max_staleness_ms"] = level.max_staleness_ms
+        if level.session:
+            params["min_revision"] = min_revision
+        return self._recorded(level.name, operation, params)
+
+    def _recorded(self, kind: str, operation: Operation, params: dict[str, object]) -> Operation:
+        self._record_operation(operation)
+        # A restarted node has another connection, so its number identifies the process.
+        params["connection"] = f"connection {self.connection().opened} of {self.name} to {self.node}"
+        call, end, outcome = operation.call, operation.end, operation.outcome
+        response = {"revision": operation.revision}
+        self._record(Request(self.name, kind, call, end, outcome, params=params, response=response))
+        return operation
+
+
+# -- checker -----------------------------------------------------------------------------------------------
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return violations."""
+    violations = []
+    last: dict[str, int] = {}  # highest revision by connection
+    operations = select(requests, "write", "lease", "bounded", "stale", "session")
+    for request in sorted(operations, key=lambda request: request.call):
+        revision = request.revision
+        if revision is None:
+            continue
+        params = request.params
+        required, why = params.get("min_revision", 0), "is its min_revision"
+        if params.get("linearizable"):
+            seen = times.highest_before(request.call)
+            required, why = (seen, "was seen before") if seen > required else (required, why)
+        if "max_staleness_ms" in params:
+            staleness_s = params["max_staleness_ms"] / 1000
+            required = times.highest_before(request.call - staleness_s)
+            why = f"was seen {staleness_s:g} s before"
+        connection = params["connection"]
+        previous = last.get(connection, 0)
+        if previous > required:
+            required, why = previous, f"was seen before on the same connection ({connection})"
+        if revision < required:
+            violations.append(
+                f"{request.kind} request at {request.call:.3f} returned revision {revision},"
+                f" but {required} {why}"
+            )
+        last[connection] = max(previous, revision)
+    return violations
+
+
+def count(requests: Sequence[Request]) -> Counter[str]:
+    return Counter(
+        {
+            f"{kind} reads": sum(request.outcome is Outcome.OK for request in select(requests, kind))
+            for kind in ("lease", "bounded", "stale", "session")
+        }
+    )

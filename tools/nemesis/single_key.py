@@ -1,0 +1,142 @@
+"""A process of clients that read and write single keys, and record a history for the linearizability checker.
+
+``python -m tools.nemesis.single_key --nodes HOST:PORT,... --history FILE ...``. Each line of standard input
+is a new list of nodes. When the input ends, the clients finish their requests. The exit code is 1 if there
+was an ``UnexpectedResponse``.
+
+Some keys are used all the time. Others belong to an *epoch*, and are replaced every ``EPOCH_S``: the
+checker's search needs short histories per key.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import sys
+import time
+from pathlib import Path
+from typing import TextIO
+
+from raftkv.verify import write_history
+from raftkv.verify.history import (
+    Action,
+    Condition,
+    ConditionKind,
+    ConditionNotMet,
+    Delete,
+    Deleted,
+    Get,
+    List,
+    Operation,
+    Outcome,
+    Put,
+    Read,
+    Written,
+)
+from tools.nemesis.client import Client, follow_members, run_process
+from tools.nemesis.http_client import perform
+from tools.nemesis.request_log import FIRST_KEY
+
+EPOCH_S = 15.0
+EPOCH_KEYS = 8
+LASTING_KEYS = 3
+TIMEOUTS_MS = (400, 1_000, 2_000)
+
+
+class SingleKeyClient(Client):
+    def __init__(self, name: str, nodes: list[str], rng: random.Random, pause_s: float) -> None:
+        super().__init__(name, nodes, rng)
+        self._pause_s = pause_s
+        self._mod_revisions: dict[bytes, int] = {}  # the last that this client has seen; 0: no such key
+        self._writes = 0
+
+    async def run(self, stopping: asyncio.Event, history: TextIO) -> None:
+        while not stopping.is_set():
+            action, timeout_ms = self.draw_action(time.monotonic()), self.rng.choice(TIMEOUTS_MS)
+            operation = await perform(self.connection(), self.name, action, timeout_ms)
+            history.writelines(write_history([operation]))
+            self._learn(operation)
+            await self.between_requests(failed=operation.outcome is not Outcome.OK, pause_s=self._pause_s)
+        self.close()
+
+    def draw_action(self, now_s: float) -> Action:
+        rng, key = self.rng, draw_key(self.rng, now_s)
+        draw = rng.random()
+        if draw < 0.30:
+            return Put(key, self._new_value())
+        if draw < 0.45:
+            return Put(key, self._new_value(), self._draw_condition(key))
+        if draw < 0.49:
+            return Delete(key)
+        if draw < 0.55:
+            return Delete(key, self._draw_condition(key))
+        if draw < 0.80:
+            return Get(key)
+        if draw < 0.94:
+            return Get(key, stale=True)
+        reverse, stale = rng.random() < 0.3, rng.random() < 0.4
+        return List(key, FIRST_KEY.encode(), rng.randint(1, 6), reverse=reverse, stale=stale)
+
+    def _new_value(self) -> bytes:
+        """Unique among all writes."""
+        self._writes += 1
+        return f"{self.name}-{self._writes}".encode()
+
+    def _draw_condition(self, key: bytes) -> Condition:
+        revision = self._mod_revisions.get(key, 0)
+        draw = self.rng.random()
+        if revision and draw < 0.7:
+            return Condition(ConditionKind.REVISION_IN, (revision,))
+        if revision and draw < 0.8:
+            return Condition(ConditionKind.REVISION_NOT_IN, (revision,))
+        return Condition(ConditionKind.ABSENT if draw < 0.9 else ConditionKind.EXISTS)
+
+    def _learn(self, operation: Operation) -> None:
+        key = operation.key
+        if key is None or operation.outcome is not Outcome.OK or operation.stale:
+            return
+        match operation.result:
+            case Written(int(revision)) | ConditionNotMet(int(revision)):
+                self._mod_revisions[key] = revision
+            case Deleted():
+                self._mod_revisions[key] = 0
+            case Read(item):
+                self._mod_revisions[key] = 0 if item is None else item.mod_revision or 0
+
+
+def draw_key(rng: random.Random, now_s: float) -> bytes:
+    if rng.random() < 0.1:
+        return b"lasting/%d" % rng.randrange(LASTING_KEYS)
+    return b"epoch/%06d/%d" % (now_s // EPOCH_S, rng.randrange(EPOCH_KEYS))
+
+
+async def run(options: argparse.Namespace) -> None:
+    nodes = options.nodes.split(",")
+    stopping = asyncio.Event()
+    with options.history.open("w", encoding="utf-8") as history:
+        async with asyncio.TaskGroup() as group:
+            for number in range(options.clients):
+                name = f"{options.name}.{number}"
+                rng = random.Random(f"{options.seed} {name}")
+                client = SingleKeyClient(name, nodes, rng, options.pause_ms / 1000)
+                group.create_task(client.run(stopping, history))
+            await follow_members(nodes, stopping)
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Read and write single keys, and record a history.")
+    parser.add_argument("--nodes", required=True, help="HOST:PORT,... of all nodes at the start")
+    parser.add_argument(
+        "--history", required=True, type=Path, help="output file, with a JSON object per line"
+    )
+    parser.add_argument("--name", required=True, help="prefix of the clients' names")
+    parser.add_argument("--clients", type=int, default=8)
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--pause-ms", type=float, default=15.0, help="average pause between requests")
+    options = parser.parse_args()
+    return run_process(lambda: run(options))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,192 @@
+"""A process that runs all workloads beyond single keys: access, bank, leases, locks, partitions, watches and
+consistency levels. The last two compare revisions, so they need a store of one group.
+
+``python -m tools.nemesis.workloads --nodes HOST:PORT,... --requests FILE --history FILE ...``. Its standard
+input works as in ``single_key``. When it ends, ``watchers.LAST`` is written, and the watchers read on until
+they receive it. ``check_responses`` and ``check`` check the requests afterwards, and ``missing_coverage``
+makes sure that everything in ``REQUIRED`` has happened.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import random
+import sys
+from collections import Counter
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from raftkv.verify import write_history
+from raftkv.verify.history import Operation
+from tools.nemesis import access, bank, leases, locks, partitions, read_levels, watchers
+from tools.nemesis.change_log import ChangeLog
+from tools.nemesis.client import WorkloadClient, follow_members, run_process
+from tools.nemesis.final_state import Data
+from tools.nemesis.http_client import kv_path
+from tools.nemesis.request_log import Request, RevisionTimes, to_json
+
+WATCHERS_DEADLINE_S = 10.0
+LEVEL_CLIENTS = 4
+MAX_REPORTED = 5
+
+# Workloads that are checked by their responses and the final data,
+ANY_STORE = {"access": access, "bank": bank, "leases": leases, "locks": locks, "partitions": partitions}
+# and by the change log, which only a single group has.
+ONE_GROUP = {
+    "bank": bank,
+    "leases": leases,
+    "locks": locks,
+    "partitions": partitions,
+    "levels": read_levels,
+    "watches": watchers,
+}
+WORKLOADS = ANY_STORE | ONE_GROUP
+REQUIRED = (
+    "transactions succeeded",
+    "transactions not succeeded",
+    "transactions retried",
+    "totals read",
+    "leases granted",
+    "leases renewed",
+    "keys with a TTL",
+    "locks acquired",
+    "locks acquired with a lease",
+    "fenced writes accepted",
+    "fenced writes rejected",
+    "partitions gained",
+    "workers killed",
+    "workers paused",
+    "refused: no credentials",
+    "refused: no permission",
+    "tokens revoked",
+)
+REQUIRED_OF_ONE_GROUP = (
+    "events received",
+    "watches resumed on another node",
+    "lease reads",
+    "bounded reads",
+    "stale reads",
+    "session reads",
+)
+# Each is in a shard that the workloads use all the time.
+BUSY_KEYS = (bank.KEYS, partitions.FENCED_KEYS, *locks.LOCKS)
+
+
+class LastKeyWriter(WorkloadClient):
+    """Writes ``watchers.LAST`` at the end."""
+
+    async def run(self, stopping: asyncio.Event) -> None:
+        await stopping.wait()
+        while not (await self.send("last", "PUT", kv_path(watchers.LAST), {})).ok:
+            await self.between_requests(failed=True, pause_s=0.0)
+        self.close()
+
+
+async def run(options: argparse.Namespace) -> None:
+    nodes = options.nodes.split(",")
+    stopping = asyncio.Event()
+    with (
+        options.requests.open("w", encoding="utf-8") as requests,
+        options.history.open("w", encoding="utf-8") as history,
+    ):
+
+        def record(request: Request) -> None:
+            requests.write(to_json(request))
+
+        def record_operation(operation: Operation) -> None:
+            history.writelines(write_history([operation]))
+
+        def rng(name: str) -> random.Random:
+            return random.Random(f"{options.seed} {name}")
+
+        def client(kind: Callable[..., WorkloadClient], name: str, *arguments: str) -> WorkloadClient:
+            return kind(name, nodes, rng(name), record, *arguments)
+
+        is_sharded = options.groups > 1
+        banker = bank.ShardedBankClient if is_sharded else bank.BankClient
+        counts = {banker: 4, leases.LeaseClient: 3, locks.LockClient: 4}
+        clients = [
+            client(kind, f"{kind.__name__}.{n}") for kind, count in counts.items() for n in range(count)
+        ]
+        if options.admin_token:
+            clients += [
+                client(access.Intruder, "a client without credentials", ""),
+                client(access.Intruder, "a client without permission", options.guest_token),
+                client(access.FormerWorker, "a client with a revoked token", options.admin_token),
+            ]
+        async with asyncio.TaskGroup() as watching:
+            for each in () if is_sharded else watchers.RANGES:
+                name = f"watcher.{each}"
+                watching.create_task(run_watcher(watchers.Watcher(name, nodes, rng(name), record), stopping))
+            async with asyncio.TaskGroup() as working:
+                for worker in clients:
+                    working.create_task(worker.run(stopping))
+                working.create_task(partitions.run_workers(nodes, rng("partitions"), record, stopping))
+                session = read_levels.Session()
+                for number in range(0 if is_sharded else LEVEL_CLIENTS):
+                    name = f"LevelClient.{number}"
+                    reader = read_levels.LevelClient(
+                        name, nodes, rng(name), record, record_operation=record_operation, session=session
+                    )
+                    working.create_task(reader.run(stopping))
+                await follow_members(nodes, stopping)
+            await client(LastKeyWriter, "last").run(stopping)
+
+
+async def run_watcher(watcher: watchers.Watcher, stopping: asyncio.Event) -> None:
+    """Stop it ``WATCHERS_DEADLINE_S`` after the end: then the checker reports what it hasn't received."""
+    running = asyncio.create_task(watcher.run())
+    ending = asyncio.create_task(stopping.wait())
+    await asyncio.wait((running, ending), return_when=asyncio.FIRST_COMPLETED)
+    with suppress(TimeoutError):
+        await asyncio.wait_for(running, WATCHERS_DEADLINE_S)
+    ending.cancel()
+
+
+def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
+    """Return violations, which begin with the name of the workload. ``data``: at the end."""
+    return _named({name: workload.check_responses(requests, data) for name, workload in ANY_STORE.items()})
+
+
+def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> list[str]:
+    """Return the further violations that the change log shows."""
+    return _named({name: workload.check(requests, log, times) for name, workload in ONE_GROUP.items()})
+
+
+def _named(violations: Mapping[str, Sequence[str]]) -> list[str]:
+    return [f"{name}: {violation}" for name, each in violations.items() for violation in each[:MAX_REPORTED]]
+
+
+def count(requests: Sequence[Request]) -> Counter[str]:
+    """What has happened, and how often."""
+    counts: Counter[str] = Counter()
+    for workload in WORKLOADS.values():
+        counts.update(workload.count(requests))
+    return counts
+
+
+def missing_coverage(counts: Counter[str], *, is_sharded: bool) -> list[str]:
+    """Return a violation for everything that is required, but never happened in a run."""
+    required = REQUIRED + (() if is_sharded else REQUIRED_OF_ONE_GROUP)
+    return [f"not covered: {what}" for what in required if not counts[what]]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description="Run the workloads that go beyond single keys.")
+    parser.add_argument("--nodes", required=True, help="HOST:PORT,... of all nodes at the start")
+    parser.add_argument(
+        "--requests", required=True, type=Path, help="output file, with a JSON object per line"
+    )
+    parser.add_argument("--history", required=True, type=Path, help="output file for single-key operations")
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument("--groups", type=int, default=1, help="of the store")
+    parser.add_argument("--admin-token", default="", help="of a secured store")
+    parser.add_argument("--guest-token", default="", help="of a secured store")
+    options = parser.parse_args()
+    return run_process(lambda: run(options))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
