@@ -11,16 +11,12 @@ import pytest
 import tests.support.scale  # noqa: F401 # loads the profile of hypothesis
 from raftkv.testing import LocalCluster
 
-if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
-    # A shell makes what it runs in the background ignore SIGINT, children included; some tests send one.
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite",
         action="store_true",
-        help="renew the output in tests/unit/scripts and the examples in docs; read the diff before you commit it",
+        help="renew the golden scripts and the examples in docs; read the diff before you commit it",
     )
     parser.addoption(
         "--configurations",
@@ -39,6 +35,22 @@ def pytest_collection_finish() -> None:
     """Thousands of tests and their modules stay until the end: don't search them for garbage each time."""
     gc.freeze()
     gc.set_threshold(10_000)
+
+
+@pytest.fixture(scope="session", autouse=True)
+def default_signals() -> None:
+    """Give the processes that tests start the default behavior for signals, however pytest was started.
+
+    A process inherits the signals that its parent ignores or blocks. ``nohup`` ignores SIGHUP, and a shell
+    ignores SIGINT and SIGQUIT for what it runs in the background.
+    """
+    signal.pthread_sigmask(signal.SIG_SETMASK, ())
+    # Handlers aren't inherited, so this process can still survive the end of its terminal.
+    handlers = {signal.SIGINT: signal.default_int_handler, signal.SIGHUP: lambda *_: None}
+    # Python itself ignores these two signals, and restores them for the processes that it starts.
+    for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:
+        if signal.getsignal(number) is signal.SIG_IGN:
+            signal.signal(number, handlers.get(number, signal.SIG_DFL))
 
 
 @pytest.fixture(scope="module")
