@@ -82,33 +82,3 @@ def _on_loop(
         assert not complaints, complaints
 
     return run
-
-
-async def advance(ms: float) -> None:
-    """Let virtual time pass."""
-    loop = asyncio.get_running_loop()
-    passed = loop.create_future()
-    # NB: the task may be cancelled in the same pass of the event loop in which the timer is due.
-    timer = loop.call_later(ms / 1000, lambda: passed.done() or passed.set_result(None))
-    try:
-        await passed
-    finally:
-        timer.cancel()
-
-
-async def settle() -> None:
-    """Let everything run that can without time passing."""
-    for _ in range(20):
-        await asyncio.sleep(0)
-
-
-def stand_still(ms: float) -> None:
-    """Let virtual time pass as for a process that is paused: no timer runs meanwhile."""
-    loop = asyncio.get_running_loop()
-    assert isinstance(loop, _Loop)
-    loop._virtual.now_s += ms / 1000
-
-
-def after(delay_ms: float) -> float:
-    """The loop's time then: a deadline."""
-    return asyncio.get_running_loop().time() + delay_ms / 1000

@@ -13,8 +13,6 @@ import pytest
 
 from tests.support.cluster.harness import Cluster, Node, running
 
-pytestmark = pytest.mark.cluster
-
 PAGES = Path(__file__).parents[2] / "docs" / "operations"
 
 

@@ -15,7 +15,6 @@ MISUNDERSTOOD = ("bad_request", "not_found", "method_not_allowed", "unsupported_
 # Streams and waits end with exit code 28.
 CURL = """curl() { command curl -sS -w '\\n' --max-time 0.5 "$@" || [ $? = 28 ]; }; set -e\n"""
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed"),
 ]
 

@@ -16,7 +16,6 @@ from tests.support.cluster.harness import Cluster, running
 
 ROOT = Path(__file__).parents[2]
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed"),
 ]
 

@@ -21,7 +21,6 @@ PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "secure-cluster.md")
 DEADLINE_S = 60.0
 # Copies to the directory of the other host.
 SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${to#*:}"; }\n'
-pytestmark = pytest.mark.cluster
 
 
 @pytest.fixture

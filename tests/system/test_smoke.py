@@ -13,8 +13,6 @@ import pytest
 
 from raftkv.testing import LocalCluster
 
-pytestmark = pytest.mark.cluster
-
 # At the end of each run, one worker holds the lock, and the others wait for it.
 SIMULATED_TEST = """
 import asyncio

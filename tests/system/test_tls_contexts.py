@@ -35,7 +35,6 @@ def test_no_context_has_the_defaults_of_this_python() -> None:
     assert [each.name for each in files if creating.search(each.read_text("utf-8"))] == ["tls_contexts.py"]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("is_intermediate", [False, True])
 async def test_a_ca_without_key_usage(tmp_path: Path, is_intermediate: bool) -> None:
     """If it is an intermediate one, its root isn't in any file."""

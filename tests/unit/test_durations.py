@@ -16,7 +16,8 @@ from raftkv.cli import main
 from raftkv.cli.node.serve import ms
 from raftkv.config import Config
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
+from tests.support.loop_thread import LoopThread
 
 
 @pytest.mark.parametrize(

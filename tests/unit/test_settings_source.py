@@ -106,7 +106,6 @@ def test_what_is_invalid_is_named() -> None:
             load(items(values))
 
 
-@pytest.mark.cluster
 def test_settings_follow_a_view(raftkv_client: Client) -> None:
     view = raftkv_client.view("")
     raftkv_client.put("threads", "9")

@@ -34,7 +34,9 @@ IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input"
 # does it: that place is named here, "file::function" -> why.
 SLEEPS = {
     "tests/support/etcd/servers.py::until": "real processes are polled, with a deadline",
-    "tests/support/cluster/harness.py::until": "real processes are polled, with a deadline and their logs on failure",
+    "tests/support/cluster/harness.py::until": "real processes are polled, with a deadline",
+    "tests/support/waiting.py::until": "conditions are polled, with a deadline",
+    "tests/support/waiting.py::block_until": "conditions are polled, with a deadline",
     "tests/system/administration/machines.py::until": "real processes are polled, with a deadline",
     "tests/support/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
     "tools/nemesis/pause.py::pause": "faults have a duration, and clients pause; no test depends on it",
@@ -158,7 +160,7 @@ def dead_links(source: Source) -> Iterator[str]:
 
 def sleeps(source: Source) -> Iterator[str]:
     """Calls of anything named sleep, but ``sleep(0)``, which only lets others run."""
-    if source.path.startswith("tests/unit/programs/"):  # simulated programs, in virtual time
+    if source.path.startswith("tests/unit/"):  # in virtual time
         return
     if source.path.startswith(("tools/bench/", "tools/e2e/")) and "/test_" not in source.path:
         return  # they run load for a given time, and pytest doesn't collect them

@@ -1,14 +1,16 @@
 """TCP connections between programs and nodes, in virtual time.
 
 Data arrives completely and in order. While a host is cut off, its data waits, as if it were retransmitted.
-When a process ends, the other ends see their connections close. Buffers have no limit.
-A ``Proxy`` may stand between the processes and the nodes.
+When a process ends, the other ends see their connections close. A writer must wait once
+``Sockets.window_bytes`` of its data are unread. A ``Proxy`` may stand between the processes and
+the nodes.
 """
 
 from __future__ import annotations
 
 import asyncio
 import errno
+import sys
 from collections import Counter, deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass
@@ -21,6 +23,7 @@ from raftkv.sim.world.world import Call, World
 Manner = Literal["closes", "drops", "answers"]
 
 _MIN_DELAY_MS, _MEAN_DELAY_MS = 0.5, 1.0
+_HIGH_WATER_BYTES = 64 << 10  # asyncio's default
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,8 +39,12 @@ class Proxy:
 
 
 class Sockets:
+    """All connections of a simulation."""
+
     def __init__(self, world: World) -> None:
         self.world = world
+        # The kernels of both ends buffer this much in each direction of a new connection.
+        self.window_bytes = sys.maxsize
         self.listeners: dict[str, tuple[VirtualLoop, Callable[[], asyncio.Protocol]]] = {}  # by host
         self.cuts: Counter[str] = Counter()  # by host
         self.slow_ms: dict[str, float] = {}  # additional delay, by host
@@ -135,6 +142,13 @@ class _Socket(asyncio.Transport):
         self._protocol = asyncio.Protocol()
         self._arrived: deque[bytes] = deque()  # b"": the end
         self._is_reading = True
+        self._is_closing = False
+        # The window is the room for more unread data. What doesn't fit waits in the transport's buffer.
+        self._window_bytes = sockets.window_bytes
+        self._unsent = bytearray()
+        self._must_send_end = False
+        self._is_writing_paused = False
+        self.set_write_buffer_limits()
         self._written_ms = self._received_ms = sockets.world.now_ms  # the last time
         self._open[self] = None
 
@@ -142,10 +156,56 @@ class _Socket(asyncio.Transport):
         self._protocol = protocol
         protocol.connection_made(self)
 
+    def get_protocol(self) -> asyncio.Protocol:
+        return self._protocol
+
+    def set_protocol(self, protocol: Any) -> None:
+        self._protocol = protocol
+
     def write(self, data: Any) -> None:
         if data and not self.is_closing():
             self._written_ms = self._world.now_ms
-            self._outgoing.send(partial(self._arrive, bytes(data)))
+            self._unsent += data
+            self._flush()
+            if len(self._unsent) > self._high_bytes and not self._is_writing_paused:
+                self._is_writing_paused = True
+                self._protocol.pause_writing()
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def write_eof(self) -> None:
+        self._must_send_end = True
+        self._flush()
+
+    def _flush(self) -> None:
+        """Send as much as the window allows."""
+        if self not in self._open:
+            return
+        if size_bytes := min(len(self._unsent), self._window_bytes):
+            self._outgoing.send(partial(self._arrive, bytes(self._unsent[:size_bytes])))
+            self._window_bytes -= size_bytes
+            del self._unsent[:size_bytes]
+        if self._unsent:
+            if self.peer is not None and self.peer not in self._open:
+                self._end(ConnectionResetError(errno.ECONNRESET, "Connection reset by peer"))
+        elif self._is_closing:
+            self._end(None)
+        elif self._must_send_end:
+            self._must_send_end = False
+            self._outgoing.send(partial(self._arrive, b""))
+
+    def _open_window(self, size_bytes: int) -> None:
+        """The other end has read so much, or has closed the connection."""
+        self._window_bytes += size_bytes
+        if self._unsent:
+            self.loop.call_soon(self._write_on)
+
+    def _write_on(self) -> None:
+        self._flush()
+        if self._is_writing_paused and len(self._unsent) <= self._low_bytes and self in self._open:
+            self._is_writing_paused = False
+            self._protocol.resume_writing()
 
     def _arrive(self, data: bytes) -> None:
         if self.peer is not None:
@@ -177,11 +237,16 @@ class _Socket(asyncio.Transport):
             peer.end_with(b"")
 
     def _read(self) -> None:
-        while self._arrived and self._is_reading and not self.is_closing():
+        while self._arrived and self.is_reading():
             if data := self._arrived.popleft():
+                if self.peer is not None:
+                    self.peer._open_window(len(data))
                 self._protocol.data_received(data)
             elif not self._protocol.eof_received():
                 self.close()
+
+    def is_reading(self) -> bool:
+        return self._is_reading and not self._is_closing
 
     def pause_reading(self) -> None:
         self._is_reading = False
@@ -191,15 +256,33 @@ class _Socket(asyncio.Transport):
         self.loop.call_soon(self._read)
 
     def get_write_buffer_size(self) -> int:
-        return 0
+        return len(self._unsent)
+
+    def get_write_buffer_limits(self) -> tuple[int, int]:
+        return self._low_bytes, self._high_bytes
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        self._high_bytes = _HIGH_WATER_BYTES if high is None else high
+        self._low_bytes = self._high_bytes // 4 if low is None else low
 
     def is_closing(self) -> bool:
-        return self not in self._open
+        return self._is_closing
 
     def close(self) -> None:
-        if not self.is_closing():
-            del self._open[self]
-            self._outgoing.send(partial(self._arrive, b""))
-            self.loop.call_soon(lambda: self._protocol.connection_lost(None))
+        """Close the connection when all that was written has been sent."""
+        self._is_closing = True
+        self._flush()
 
-    abort = close
+    def abort(self) -> None:
+        """Close the connection at once, and drop what hasn't been sent."""
+        if self in self._open:
+            self._end(None)
+
+    def _end(self, error: Exception | None) -> None:
+        del self._open[self]
+        self._is_closing = True
+        self._unsent.clear()
+        self._outgoing.send(partial(self._arrive, b""))
+        self.loop.call_soon(lambda: self._protocol.connection_lost(error))
+        if self.peer is not None:
+            self.peer._open_window(0)

@@ -70,6 +70,16 @@ class World:
             self._hash.update("".join(self._lines[:-SHOWN_LINES]).encode())
             del self._lines[:-SHOWN_LINES]
 
+    def step(self) -> bool:
+        """Execute the next event, for a caller that decides when to stop. Returns whether there was one."""
+        if not self._heap:
+            return False
+        at_ms, _, call = heapq.heappop(self._heap)
+        self.now_ms = max(self.now_ms, at_ms)
+        self.events += 1
+        call()
+        return True
+
     @property
     def digest(self) -> str:
         """32 hexadecimal digits; equal for equal traces."""

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
 
-from tests.support.api.node import DEADLINE_S, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.tls_socket import TlsSocket
 
 Headers = Iterable[tuple[str, str | bytes]]
@@ -33,7 +33,7 @@ class Connection:
     """One keep-alive connection. Every read has a deadline, so that a server that hangs fails the test."""
 
     def __init__(self, node: RestNode) -> None:
-        made = socket.create_connection(("127.0.0.1", node.port), timeout=DEADLINE_S)
+        made = node.loop.connect(node.port)
         certificates = node.certificates
         self._socket = made if certificates is None else TlsSocket(made, certificates.current.outgoing)
         self._file = self._socket.makefile("rb")

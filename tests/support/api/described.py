@@ -19,7 +19,7 @@ from raftkv.api.app import ROUTES
 from raftkv.api.http.events import NDJSON, SSE
 from raftkv.api.http.openapi import document
 from raftkv.base.durations import PATTERN
-from tests.support.api.node import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 DOCUMENT = document(ROUTES)
 SCHEMA = schemathesis.openapi.from_dict(DOCUMENT)

@@ -1,13 +1,11 @@
-"""A node's REST server on a loopback socket. Its service answers at once, and fails when told to.
+"""A node's real REST server and state machine, over a service that answers at once, and fails when told to.
 
-The server's event loop has a thread of its own, so that tests are plain code with blocking sockets. The
-machine is the real one: what a condition or a revision means is not told twice.
+On a ``MemoryLoop``, the server listens in memory. On a ``LoopThread``, it listens on a loopback socket.
 """
 
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
@@ -37,17 +35,18 @@ from raftkv.kv.store.store import Store
 from raftkv.kv.store.watch import Hub
 from raftkv.replica.excerpt import Excerpt
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.os_environment import client_acceptor
 from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.segment import FileOwner
 from raftkv.transport.tls.reloading import Certificates
 from tests.support.archive.archived import SameThread
 from tests.support.kv.encoded import encode_level
+from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop, Pending
+from tests.support.waiting import until
 
 T = TypeVar("T")
 N1, N2 = NodeId("n1"), NodeId("n2")
 OWNER, BACKED_UP = FileOwner("0123456789abcdef", N1), SnapshotMeta(Index(7), Term(2), 1234)
-DEADLINE_S = 60.0  # for what takes milliseconds
 
 LIMITS = ApiLimits(
     max_key_bytes=64,
@@ -56,47 +55,6 @@ LIMITS = ApiLimits(
     request_timeout_ms=5000,
     max_request_timeout_ms=60_000,
 )
-
-
-class _SkippingLoop(asyncio.SelectorEventLoop):
-    skipped_s = 0.0
-    stands_at_s: float | None = None
-
-    def time(self) -> float:
-        return super().time() + self.skipped_s if self.stands_at_s is None else self.stands_at_s
-
-
-class LoopThread:
-    """An event loop that runs in the background."""
-
-    def __init__(self) -> None:
-        self.loop = _SkippingLoop()
-        self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
-        self._thread.start()
-
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
-        return asyncio.run_coroutine_threadsafe(work, self.loop).result(DEADLINE_S)
-
-    def skip(self, seconds: float) -> None:
-        """Let so much time pass at once."""
-
-        async def skip() -> None:
-            self.loop.skipped_s += seconds
-
-        self.run(skip())
-
-    def close(self) -> None:
-        self.run(self._cancel_all())
-        self.loop.call_soon_threadsafe(self.loop.stop)
-        self._thread.join(DEADLINE_S)
-        self.loop.close()
-
-    @staticmethod
-    async def _cancel_all() -> None:
-        tasks = asyncio.all_tasks() - {asyncio.current_task()}
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
 
 
 @dataclass
@@ -266,7 +224,6 @@ class FakeService:
 
 
 def _left_ms(deadline: float) -> int:
-    """Exact only with the fixture ``still_clock``."""
     left_s = deadline - asyncio.get_running_loop().time()
     return 0 if left_s == inf else round(left_s * 1000)
 
@@ -278,7 +235,7 @@ class RestNode:
 
     def __init__(
         self,
-        thread: LoopThread,
+        loop: MemoryLoop | LoopThread,
         limits: ApiLimits = LIMITS,
         *,
         cluster_id: str = OWNER.cluster_id,
@@ -287,7 +244,7 @@ class RestNode:
         other_groups: OtherGroups | None = None,
         archive: Path | None = None,
     ) -> None:
-        self._thread = thread
+        self.loop = loop
         self._limits = limits
         self.service = FakeService(
             cluster_id=cluster_id, root_token=root_token, other_groups=other_groups, archive_path=archive
@@ -295,14 +252,23 @@ class RestNode:
         self.service.machine.work_limit = limits.work_budget
         self._audit_log = audit_log
         self._audit: AuditLog | None = None
-        self._server: RestServer | None = None
-        self.port: int = thread.run(self._start(0))
+        self._start(0)
+
+    async def __aenter__(self) -> RestNode:
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await self.aclose()
+
+    @property
+    def url(self) -> str:
+        return f"{'http' if self.certificates is None else 'https'}://127.0.0.1:{self.port}"
 
     def restart(self, service: FakeService) -> None:
         """At the same port, over another service; all connections are lost."""
         self.close()
         self.service = service
-        self._thread.run(self._start(self.port))
+        self._start(self.port)
 
     @property
     def store(self) -> Store:
@@ -312,59 +278,48 @@ class RestNode:
     @property
     def budget(self) -> ByteBudget:
         """What clients make it hold."""
-        assert self._server is not None
         return self._server.clients.budget
 
     @property
     def connections(self) -> list[Any]:
         """The server's ends of them."""
-        assert self._server is not None
         return self._server.clients.all()
 
     @property
     def is_idle(self) -> bool:
         """Whether it has answered or given up all requests."""
-        assert self._server is not None
         traffic = self._server.traffic
         return traffic.begun == traffic.ended
 
-    async def _start(self, port: int) -> int:
+    def _start(self, port: int) -> None:
         if self._audit_log is not None:
             self._audit = AuditLog(self._audit_log, self.service.node_id)
-        self._server = RestServer(self.service.database, self._limits, self._audit, EtcdApi)
-        self._acceptor = client_acceptor(self._server, self.certificates, self._server.clients.make_room)
-        await self._acceptor.open("127.0.0.1", port)
-        return self._acceptor.port
+        self._server = self.loop.call(RestServer, self.service.database, self._limits, self._audit, EtcdApi)
+        self._acceptor = self.loop.listen(
+            self._server, port, self.certificates, self._server.clients.make_room
+        )
+        self.port = self._acceptor.port
 
-    def drain(self, within_s: float) -> Future[None]:
+    def drain(self, within_s: float) -> Future[None] | Pending[None]:
         """Begin to let the connections go, as a node that stops does."""
-        assert self._server is not None
-        return asyncio.run_coroutine_threadsafe(self._server.drain(within_s), self._thread.loop)
+        return self.loop.start(self._server.drain(within_s))
 
     def wait_for_no_connections(self) -> None:
-        """Until the server has seen that its clients are gone."""
-        server = self._server
-        assert server is not None
-        self.wait(lambda: not (server.clients or server._http.connections))
+        """Wait until the server has seen that its clients are gone."""
+        self.wait(lambda: not (self._server.clients or self._server._http.connections))
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
-        """Have ``work`` done on the server's loop."""
-        return self._thread.run(work)
+        """Run ``work`` on the server's loop, and return its result."""
+        return self.loop.run(work)
 
-    def wait(self, condition: Callable[[], bool]) -> None:
-        """Until ``condition``, which is asked on the server's loop, holds."""
-        self._thread.run(self._holds(condition))
-
-    async def _holds(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(DEADLINE_S):
-            while not condition():  # noqa: ASYNC110 (nothing tells of it)
-                await asyncio.sleep(0)
+    def wait(self, condition: Callable[[], object]) -> None:
+        """Wait until ``condition`` holds. It is checked on the server's loop."""
+        self.loop.run(until(condition))
 
     def close(self) -> None:
-        self._thread.run(self._close())
+        self.loop.run(self.aclose())
 
-    async def _close(self) -> None:
-        assert self._server is not None
+    async def aclose(self) -> None:
         await self._acceptor.close()
         await self._server.close(1.0)
         if self._audit is not None:

@@ -3,19 +3,19 @@
 from __future__ import annotations
 
 import json
-import socket
 from typing import Any
 
 from tests.support.api.client import Headers, request_bytes
-from tests.support.api.node import DEADLINE_S, LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.kv.encoded import encode_compact
+from tests.support.virtual_time import MemoryLoop
 
 
 class Stream:
     """One watch, as its bytes come; each chunk of the answer is what the server wrote at once."""
 
     def __init__(self, node: RestNode, query: str = "", headers: Headers = ()) -> None:
-        self._socket = socket.create_connection(("127.0.0.1", node.port), timeout=DEADLINE_S)
+        self._socket = node.loop.connect(node.port)
         self._file = self._socket.makefile("rb")
         self._socket.sendall(request_bytes("GET", f"/v1/watch{query}", headers))
         self.status = int(self._file.readline().split(b" ")[1])
@@ -52,5 +52,5 @@ def parse(text: str) -> dict[str, Any]:
     return {"event": fields["event"], "id": fields.get("id"), **json.loads(fields["data"])}
 
 
-def compact(node: RestNode, loop_thread: LoopThread, revision: int) -> None:
-    loop_thread.run(node.service.propose(encode_compact(revision)))
+def compact(node: RestNode, loop: MemoryLoop, revision: int) -> None:
+    loop.run(node.service.propose(encode_compact(revision)))

@@ -2,8 +2,8 @@
 and connected again without anybody being told, crash and restart; an unreliable network delays, loses and
 reorders.
 
-The checks of ``tests/support/consensus/checks.py`` run after every turn: what the labs check at every apply, and
-more.
+The checks of ``tests/support/consensus/checks.py`` run after every turn: what the labs check at every
+apply, and more.
 """
 
 from __future__ import annotations

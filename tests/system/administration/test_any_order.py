@@ -16,8 +16,6 @@ from tests.support.scale import examples
 from tests.system.administration.commands import Operator
 from tests.system.administration.model import GUEST, TAGS
 
-pytestmark = pytest.mark.cluster
-
 
 @pytest.mark.parametrize(("stories", "steps"), [(2, 6), pytest.param(10, 20, marks=pytest.mark.deep)])
 def test_commands_in_any_order(tmp_path: Path, stories: int, steps: int) -> None:

@@ -12,7 +12,8 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
+from tests.support.loop_thread import LoopThread
 
 Run = Callable[..., tuple[int, str]]
 
@@ -64,7 +65,6 @@ def test_from_a_role_to_a_token(run: Run, node: RestNode, tmp_path: Path) -> Non
     assert run("token", "delete", listed["id"]) == (1, f"Error: there is no token {listed['id']}\n")
 
 
-@pytest.mark.slow
 def test_passwords_come_from_a_file_or_the_terminal(run: Run, tmp_path: Path) -> None:
     file = tmp_path / "password"
     file.write_text("correct horse\n")

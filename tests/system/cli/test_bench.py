@@ -4,13 +4,10 @@ from __future__ import annotations
 
 import json
 
-import pytest
 from click.testing import CliRunner
 
 from raftkv import Client
 from raftkv.cli import main
-
-pytestmark = pytest.mark.cluster
 
 
 def test_it_puts_gets_and_leaves_nothing(raftkv_client: Client) -> None:

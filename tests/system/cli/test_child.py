@@ -20,13 +20,12 @@ import pytest
 
 from raftkv.cli.coordination import child, watchdog
 from raftkv.kv.store.locks import LOCK, Places, Queue
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, says, started
 from tests.support.kv.encoded import encode_revoke
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 from tests.support.scale import spread, spread_rows
-
-pytestmark = pytest.mark.cluster
 
 TTL = "6s"  # a busy machine must not lose it
 WORKER = "while :; do sleep 0.05; done"

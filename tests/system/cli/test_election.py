@@ -12,9 +12,10 @@ import pytest
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.store.locks import ELECTION, Places, Queue
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 
 CRON = Queue(ELECTION, b"cron")
 
@@ -133,7 +134,6 @@ def test_a_lease_leaves_the_queue_when_its_wait_is_over(node: RestNode) -> None:
     assert queued(node) == 1
 
 
-@pytest.mark.cluster
 @pytest.mark.parametrize("how", [signal.SIGINT, signal.SIGTERM])
 def test_a_lease_leaves_the_queue_when_its_command_is_stopped(node: RestNode, how: int) -> None:
     lead(node, b"other")

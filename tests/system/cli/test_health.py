@@ -40,7 +40,6 @@ def test_dead() -> None:
     assert health(endpoints=dead_url())[0] == 1
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("command", [["health"], ["put", "k", "v"], ["get", "k"], ["list"]], ids=" ".join)
 def test_what_takes_long_to_import_is_not_imported(command: list[str]) -> None:
     code = """

@@ -20,8 +20,8 @@ from raftkv.api.rest import rollback
 from raftkv.cli import main
 from raftkv.errors import QuotaExceeded
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.node import LoopThread
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 from tests.unit.api.test_groups import url_of
 from tests.unit.api.test_history import Store, single, store  # noqa: F401 - a fixture
 

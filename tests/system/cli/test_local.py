@@ -21,8 +21,6 @@ from raftkv.cli.output import Failure
 from raftkv.launcher import free_ports
 from tests.support.scale import spread
 
-pytestmark = pytest.mark.cluster
-
 ROOT = Path(__file__).resolve().parents[3]
 DEADLINE_S = 120.0
 LOCAL = """

@@ -22,14 +22,13 @@ from raftkv.cli.coordination.queues import CommandPrevented, run_while_valid
 from raftkv.database import QueueRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.store.locks import LOCK, Places, Queue
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, url
 from tests.support.cli.run_commands import started as started_command
 from tests.support.cli.stub import dead_url
 from tests.support.kv.encoded import encode_keep_alive, encode_put, encode_tick
 from tests.support.logs import capture_logs
-
-pytestmark = pytest.mark.cluster
+from tests.support.loop_thread import LoopThread
 
 JOB = Queue(LOCK, b"job")
 

@@ -12,7 +12,8 @@ from raftkv.cli.options import connect
 from raftkv.errors import NoQuorum, RaftkvError, RevisionCompacted
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import initial_chunks
-from tests.support.api.node import FakeService, LoopThread, RestNode
+from tests.support.api.node import FakeService, RestNode
+from tests.support.loop_thread import LoopThread
 
 RESTORED = "2" * 16
 
@@ -47,7 +48,6 @@ def restore(node: RestNode, *, bump: int) -> None:
     node.restart(FakeService(restored, cluster_id=RESTORED, previous_cluster_ids=("old",)))
 
 
-@pytest.mark.slow
 def test_a_node_of_another_cluster_is_not_used(nodes: tuple[RestNode, RestNode]) -> None:
     one, two = nodes
     with of(one, two) as client:

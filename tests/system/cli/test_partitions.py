@@ -9,9 +9,10 @@ import pytest
 
 from raftkv import Client
 from raftkv.cli.output import ranges
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started, url
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 
 
 @pytest.fixture

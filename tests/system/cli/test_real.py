@@ -9,7 +9,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
@@ -19,7 +18,6 @@ from raftkv.cli.options import connect
 from raftkv.launcher import free_ports
 from tests.system.cli.test_local import DEADLINE_S, ROOT, Local
 
-pytestmark = pytest.mark.cluster
 KEYS = ["a/b", ".", "..", "a/../b", "//", "ke y", "100%", "é", "\udcff\udcfe", "?x=1", "#", "%2F"]
 
 

@@ -11,8 +11,6 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = pytest.mark.cluster
-
 ROOT = Path(__file__).parents[3]
 FOUND = ("--cluster", "n1=127.0.0.1:9001")
 # NB: a data directory below a file: it ends where it would begin to read.

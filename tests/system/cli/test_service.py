@@ -11,10 +11,11 @@ import pytest
 from raftkv.cli import output
 from raftkv.errors import NoQuorum
 from raftkv.kv.store.locks import SERVICE, Places, Queue
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started
 from tests.support.kv.encoded import encode_revoke
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 
 WEB = Queue(SERVICE, b"web")
 LISTED = "ID  ADDRESS  LEASE  META\n"
@@ -67,7 +68,6 @@ def test_an_instance_goes_with_a_lease_that_is_there(node: RestNode) -> None:
     assert run(node, "service", "register", "web", "h:80", "--lease", "7").exit_code == 1
 
 
-@pytest.mark.slow
 def test_it_is_listed_while_its_command_runs_and_again_when_it_was_taken_for_dead(node: RestNode) -> None:
     command = (
         "--ttl",

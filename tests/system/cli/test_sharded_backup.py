@@ -21,9 +21,10 @@ from raftkv.kv.machine.shards import Holding, Stage
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.node import BACKED_UP, OWNER, FakeService, LoopThread, RestNode
+from tests.support.api.node import BACKED_UP, OWNER, FakeService, RestNode
 from tests.support.database.sharded import ShardedStore
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 from tests.support.pipes import piped
 from tests.unit.api.test_groups import KEY, SHARD, Groups, url_of
 from tests.unit.cli.test_backup import backup, restore, run, started

@@ -21,10 +21,10 @@ from raftkv.cli.admin.shards import _moved, _view, moving, settled
 from raftkv.cli.options import connect
 from raftkv.database.sharding.mover import Mover
 from raftkv.kv.store.ring import shard_of
-from tests.support.api.node import LoopThread
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started
 from tests.support.client.stub import Answer, Stub, problem
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 from tests.unit.api.test_groups import Groups, url_of
 
 WIDTH = 55  # of all columns but the nodes
@@ -64,7 +64,6 @@ def table(groups: Groups, *rows: str) -> str:
     return "\n".join(["GROUP  SHARDS  MOVING  RING 0-255                        NODES", *lines, ""])
 
 
-@pytest.mark.slow
 def test_the_groups_and_their_shards(groups: Groups, thread: LoopThread) -> None:
     empty, full = "·" * 32, "█" * 32
     before = table(groups, f"g1     256     -       {full}", f"g2     0       -       {empty}")

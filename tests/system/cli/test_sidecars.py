@@ -11,11 +11,10 @@ from pathlib import Path
 import pytest
 
 from raftkv.kv.store.locks import SERVICE, Places, Queue
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started, url
 from tests.support.logs import capture_logs
-
-pytestmark = pytest.mark.cluster
+from tests.support.loop_thread import LoopThread
 
 
 @pytest.fixture

@@ -30,7 +30,6 @@ def follower(**more: Any) -> Stub:
     return Stub("n2", status=report("n2", "follower", 3, "n1"), **more)
 
 
-@pytest.mark.slow
 def test_a_line_a_node_dead_ones_too() -> None:
     with running(follower(), leader(), Stub(fail=CUT), Stub(fail=HANG)) as (two, one, cut, mute):
         endpoints = f"{two.url},{one.url},{cut.url},{mute.url},{dead_url()}"
@@ -142,7 +141,6 @@ def test_discover_sends_no_credentials_without_tls() -> None:
             assert client.nodes.urls() == (node.url, "http://a:1", "https://b:1")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
 def test_watch_in_a_pipe_tells_events_until_it_is_stopped(number: signal.Signals) -> None:
     with running(leader(), follower()) as (one, two):

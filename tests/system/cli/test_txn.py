@@ -15,10 +15,11 @@ from click.testing import CliRunner, Result
 from raftkv.cli import main
 from raftkv.kv.commands.cost import OPERATION, RANGE
 from raftkv.kv.commands.features import FEATURE_LEVEL
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.cli.stub import Stub, running
 from tests.support.kv.encoded import encode_level
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 
 LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
 

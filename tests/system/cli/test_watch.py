@@ -12,9 +12,10 @@ import pytest
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.cli.stub import dead_url
 from tests.support.kv.encoded import encode_compact, encode_delete, encode_put
+from tests.support.loop_thread import LoopThread
 
 DEADLINE_S = 60.0
 

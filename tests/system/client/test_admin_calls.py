@@ -10,9 +10,9 @@ import pytest
 
 from raftkv import Client, LockHeld, NoQuorum, NotFound, NotHolder, Permission, Role, Unauthenticated, User
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.node import LoopThread
 from tests.support.cli.stub import dead_url
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 from tests.unit.api.test_groups import Groups, url_of
 
 

@@ -19,7 +19,8 @@ from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NoQuorum
 from tests.support.client.stub import HANGS, LOST, Answer, Stub, problem, until
-from tests.support.virtual_time import advance, in_connected_time
+from tests.support.old_clocks import in_connected_time
+from tests.support.virtual_time import advance
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 NOBODY = "http://127.0.0.1:1"  # nobody listens there

@@ -12,8 +12,6 @@ from raftkv import AsyncClient, Client, Event, LockLost, Put
 from raftkv.launcher import NodeProcess
 from raftkv.testing import LocalCluster
 
-pytestmark = pytest.mark.cluster
-
 DEADLINE_S = 60.0
 TASKS = 8
 

@@ -56,7 +56,6 @@ async def test_a_cluster_that_was_created_anew_is_told_of_at_once() -> None:
         assert len(one.requests) == 1
 
 
-@pytest.mark.slow
 async def test_a_restored_cluster_is_followed_and_the_old_one_never_used_again() -> None:
     async with (
         node(PUT, LOST, LOST, PUT) as one,

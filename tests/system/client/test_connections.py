@@ -163,7 +163,6 @@ async def test_a_large_body_is_sent_completely(exchange: Exchange) -> None:
         assert (await exchange(Request("PUT", "/", body=body), url, DEADLINE_S))[2] == body
 
 
-@pytest.mark.slow
 async def test_the_timeout_is_for_the_whole_response(exchange: Exchange) -> None:
     async def endless(_: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         with closing(writer), suppress(OSError):

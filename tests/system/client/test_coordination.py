@@ -32,7 +32,6 @@ from raftkv import (
 from raftkv.testing import LocalCluster
 from tests.support.cluster.harness import until
 
-pytestmark = pytest.mark.cluster
 SHORT_S = 6.0  # a TTL, after a third of which a client notices that its lease was revoked
 
 

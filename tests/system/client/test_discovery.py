@@ -12,7 +12,7 @@ import pytest
 from raftkv import AsyncClient, Get, Put, Value
 from raftkv.kv.store.ring import SHARDS, shard_of
 from tests.support.client.stub import DEADLINE_S, Answer, Stub
-from tests.support.virtual_time import in_connected_time
+from tests.support.old_clocks import in_connected_time
 
 KEY = "{tag}/key"
 FIRST_LEASE = 1024

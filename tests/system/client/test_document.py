@@ -11,8 +11,6 @@ import pytest
 from raftkv import Client
 from raftkv.testing import LocalCluster
 
-pytestmark = pytest.mark.cluster
-
 DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "clients.md"
 ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002"
 

@@ -9,9 +9,8 @@ from textwrap import dedent
 
 import pytest
 
-from tests.support.api.node import LoopThread, RestNode
-
-pytestmark = pytest.mark.cluster
+from tests.support.api.node import RestNode
+from tests.support.loop_thread import LoopThread
 
 DEADLINE_S = 60.0
 

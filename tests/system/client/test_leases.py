@@ -15,7 +15,8 @@ from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from tests.support.client.stub import DEADLINE_S, HANGS, LOST, Answer, Slow, Stub, problem
-from tests.support.virtual_time import advance, in_connected_time, in_virtual_time
+from tests.support.old_clocks import in_connected_time, in_virtual_time
+from tests.support.virtual_time import advance
 
 GRANTED = Answer({"lease": 7, "ttl_ms": 300, "revision": 1}, 201)
 LONG = Answer({"lease": 7, "ttl_ms": 60_000, "revision": 1}, 201)
@@ -269,7 +270,6 @@ def test_what_one_event_loop_has_begun_can_be_ended_on_the_next(raftkv_endpoints
     gc.collect()
 
 
-@pytest.mark.slow
 def test_leaving_a_loop_over_events_prints_nothing(
     raftkv_endpoints: str, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -24,8 +24,9 @@ from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.server.os_environment import client_acceptor
 from tests.support.api.node import LIMITS, FakeService
 from tests.support.kv.encoded import encode_tick
+from tests.support.old_clocks import in_connected_time
 from tests.support.scale import scaled
-from tests.support.virtual_time import advance, in_connected_time
+from tests.support.virtual_time import advance
 
 COUNT = 16
 TTL_S = 3.0
@@ -267,7 +268,6 @@ async def test_a_worker_whose_registration_is_deleted_joins_again() -> None:
         await crew.until(lambda: gained(crew) > COUNT and crew.is_even())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(scaled(3)))
 def test_no_partition_has_two_owners_whatever_happens(seed: int) -> None:
     @in_quick_time

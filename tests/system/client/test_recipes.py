@@ -18,8 +18,6 @@ import pytest
 from raftkv import Client
 from raftkv.testing import LocalCluster
 
-pytestmark = pytest.mark.cluster
-
 TEXT = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text()
 PARTS = {
     part.partition("\n")[0]: re.findall(r"```(\w+)\n(.*?)```", part, re.DOTALL)

@@ -11,7 +11,7 @@ import pytest
 from raftkv import AsyncClient, Client, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
 from raftkv.client import requests
 from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub, problem, until
-from tests.support.virtual_time import in_connected_time
+from tests.support.old_clocks import in_connected_time
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True})
 RESULTS = Answer({"succeeded": True, "revision": 7, "results": [{"get": {"item": None}}]})

@@ -19,8 +19,9 @@ from raftkv.cli import main
 from raftkv.client.http.tls import why_no_tls
 from raftkv.client.http.transport import Absent
 from raftkv.client.requests import Request
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.certificates import ca, certificates, node_files, user_files
+from tests.support.loop_thread import LoopThread
 
 OWN_CA = str(node_files().ca)
 
@@ -82,7 +83,6 @@ def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyP
         assert users_of(node) == ["alice"]
 
 
-@pytest.mark.slow
 def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Path) -> None:
     other, alice = ca("another").issue_user("mallory"), user_files()
     cases = [

@@ -27,7 +27,6 @@ def page(value: str) -> Answer:
     return Answer({"items": [item], "cursor": None, "revision": 9})
 
 
-@pytest.mark.cluster
 def test_a_blocking_view_starts_when_it_is_read_and_stays_closed(raftkv_client: Client) -> None:
     view = raftkv_client.view("config/")
     raftkv_client.put("config/colour", "red")
@@ -39,7 +38,6 @@ def test_a_blocking_view_starts_when_it_is_read_and_stays_closed(raftkv_client: 
     assert (view["config/colour"].text, view.is_current) == ("blue", False)
 
 
-@pytest.mark.cluster
 def test_callbacks_and_iterators_keep_a_view_alive(
     raftkv_client: Client, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -12,7 +12,7 @@ from raftkv.client.http.idempotency import WriteKeys
 from raftkv.kv.commands.commands import MAX_SPAN
 from raftkv.kv.idempotency.numbers import ClientToken, parse_token
 from tests.support.client.stub import LOST, Answer, Stub, problem
-from tests.support.virtual_time import in_connected_time
+from tests.support.old_clocks import in_connected_time
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 
@@ -67,7 +67,6 @@ async def test_what_was_given_up_is_settled_too() -> None:
         assert (last.seq, last.low) == (2, 2)
 
 
-@pytest.mark.slow
 @in_connected_time
 async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
     monkeypatch: pytest.MonkeyPatch,

@@ -7,11 +7,8 @@ from io import BytesIO
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from tests.support.cluster.harness import Cluster, running
 
-pytestmark = pytest.mark.cluster
 QUOTA_BYTES = 100_000
 
 

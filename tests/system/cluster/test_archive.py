@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from raftkv import AsyncClient, Put
 from tests.support.cluster.harness import Cluster, Node, running
-
-pytestmark = pytest.mark.cluster
 
 OPTIONS = ("--history-ms", "1", "--snapshot-margin-bytes", "0", "--max-kept-log-bytes", "1")
 LARGE = "x" * 300_000  # fills a block of the history in memory

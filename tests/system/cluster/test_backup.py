@@ -13,8 +13,6 @@ import pytest
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.load import Load, Writes
 
-pytestmark = pytest.mark.cluster
-
 KEYS = 10_000
 WRITERS = 48
 LOAD_DEADLINE_S = 240.0  # takes five seconds on an idle machine

@@ -11,8 +11,6 @@ import pytest
 from raftkv.launcher import PROGRAM
 from tests.support.cluster.harness import DEADLINE_S, ERROR_PREFIX, Node, running
 
-pytestmark = pytest.mark.cluster
-
 USAGE, UNUSABLE, CONFIG = 2, 73, 78
 
 

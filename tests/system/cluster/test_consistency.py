@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tools.e2e.partition_demo import LEVELS, MAX_STALENESS, partition
-
-pytestmark = pytest.mark.cluster
 
 
 async def test_reads_during_a_partition(tmp_path: Path) -> None:

@@ -31,8 +31,6 @@ from tests.support.certificates import node_files
 from tests.support.etcd.servers import until
 from tests.support.s3 import BUCKET, s3_server
 
-pytestmark = pytest.mark.cluster
-
 ROOT = "r" * 64
 MAX_LOSS_S = 5.0
 CLOCKS_S = 0.05  # nodes read the clock in another way than this test

@@ -12,8 +12,6 @@ from tests.support.cluster.disks import FILLER, fill, limit_file_size, small_fil
 from tests.support.cluster.harness import ERROR_PREFIX, LONG_ELECTION_TIMEOUT, Cluster, Node, running
 from tests.support.cluster.load import Load, Writes
 
-pytestmark = pytest.mark.cluster
-
 EXIT_DISK = 74
 
 

@@ -6,12 +6,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from raftkv.server.monitors.state_comparison import EXIT_DIVERGED
 from tests.support.cluster.harness import Node, running
-
-pytestmark = pytest.mark.cluster
 
 
 async def test_a_node_with_diverged_data_exits(tmp_path: Path) -> None:

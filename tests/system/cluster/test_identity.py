@@ -14,8 +14,6 @@ import pytest
 from raftkv.launcher import free_ports
 from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
 
-pytestmark = pytest.mark.cluster
-
 
 async def end(*nodes: Node, by: signal.Signals = signal.SIGKILL) -> None:
     for node in nodes:

@@ -7,15 +7,12 @@ import os
 from pathlib import Path
 
 import aiohttp
-import pytest
 
 from raftkv.consensus.types import GroupId, NodeId
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from raftkv.transport.wire.reports import Hello, encode_hello
 from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
-
-pytestmark = pytest.mark.cluster
 
 UPGRADE = (
     f"GET {LINK_PATH} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"

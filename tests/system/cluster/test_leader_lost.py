@@ -1,4 +1,4 @@
-"""Conditional writes while leaders are killed. For plain writes and paused leaders, see tests/system/contract."""
+"""Conditional writes while leaders are killed. The contract suite has plain writes and paused leaders."""
 
 from __future__ import annotations
 
@@ -9,8 +9,6 @@ import aiohttp
 import pytest
 
 from tests.support.cluster.harness import Cluster, Node, running
-
-pytestmark = pytest.mark.cluster
 
 
 @pytest.mark.deep

@@ -18,8 +18,6 @@ import pytest
 
 from tests.support.cluster.harness import Cluster, Node, Reply, running, until
 
-pytestmark = pytest.mark.cluster
-
 
 async def post(cluster: Cluster, node: Node, path: str, **body: object) -> Reply:
     return await cluster.request("POST", node, path, json=body)

@@ -15,8 +15,6 @@ from raftkv.launcher import free_ports
 from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, Reply, running
 from tests.support.cluster.load import Load, Writes
 
-pytestmark = pytest.mark.cluster
-
 DAMAGED = 65
 LONG_S = 60.0
 

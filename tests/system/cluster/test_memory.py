@@ -13,8 +13,6 @@ import pytest
 from raftkv.server.memory import Budget
 from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, Reply, running
 
-pytestmark = pytest.mark.slow
-
 MIB = 1 << 20
 LIMITED = ("sh", "-c", f'ulimit -d {300 << 10} && exec "$@"', "sh")
 

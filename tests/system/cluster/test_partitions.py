@@ -11,8 +11,6 @@ import pytest
 from tests.support.cluster.load import Load, Writes
 from tests.support.cluster.relays import running_with_relays
 
-pytestmark = pytest.mark.cluster
-
 
 async def test_a_leader_with_half_open_connections(tmp_path: Path) -> None:
     """The others' connections to it are reset, and they elect a new leader within milliseconds. The old

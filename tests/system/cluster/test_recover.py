@@ -16,8 +16,6 @@ from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.load import Load, Writes
 from tests.system.cluster.test_members import add, start_new_node, until_voters
 
-pytestmark = pytest.mark.cluster
-
 BUMP_REVISION = 1_000_000
 OPTIONS = ("--snapshot-bytes", "20000", "--snapshot-margin-bytes", "1000")
 

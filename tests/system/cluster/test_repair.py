@@ -4,11 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
-
-pytestmark = pytest.mark.cluster
 
 EXIT_DAMAGED = 65
 

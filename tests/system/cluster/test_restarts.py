@@ -14,8 +14,6 @@ from raftkv import AsyncClient
 from tests.support.cluster.harness import DEADLINE_S, Cluster, running
 from tests.support.cluster.load import Load, Writes
 
-pytestmark = pytest.mark.cluster
-
 
 async def crash_all(cluster: Cluster, rng: random.Random) -> None:
     for node in rng.sample(cluster.nodes, len(cluster.nodes)):

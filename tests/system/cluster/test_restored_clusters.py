@@ -11,8 +11,6 @@ from raftkv import AsyncClient, RevisionCompacted
 from tests.support.cluster.harness import DEADLINE_S, running
 from tests.system.cluster.test_backup import backup, raftkv, restore
 
-pytestmark = pytest.mark.cluster
-
 
 @pytest.mark.parametrize(
     ("how", "bump", "left"),

@@ -20,7 +20,7 @@ from tests.support.certificates import node_files
 from tests.support.cluster.harness import DEADLINE_S, Node, Reply
 from tests.support.etcd.servers import until
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+pytestmark = pytest.mark.deep
 
 ROOT = "r" * 64
 

@@ -4,12 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import pytest
-
 from tests.support.cluster.harness import Node, running
 from tests.support.cluster.load import Load, Writes
-
-pytestmark = pytest.mark.cluster
 
 
 async def test_a_cluster_grows_while_its_leader_is_killed(tmp_path: Path) -> None:

@@ -11,8 +11,6 @@ from tests.support.cluster.disks import limit_file_size
 from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
 from tests.support.cluster.load import Load, Writes
 
-pytestmark = pytest.mark.cluster
-
 OFTEN = ("--segment-bytes", "16384", "--snapshot-bytes", "100000", "--snapshot-margin-bytes", "20000")
 STEADY = (*OFTEN, *LONG_ELECTION_TIMEOUT)  # an election would change who sends what, and what the log keeps
 SLOWLY = (*STEADY, "--snapshot-send-bytes-per-s", "150000")

@@ -11,8 +11,6 @@ import pytest
 from tests.support.cluster.harness import running
 from tests.support.cluster.load import Load, Writes
 
-pytestmark = pytest.mark.cluster
-
 
 async def test_sigterm_answers_requests_in_flight(tmp_path: Path) -> None:
     """Without a majority, requests wait. A node that stops must respond to them with their outcome."""

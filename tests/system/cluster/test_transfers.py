@@ -13,8 +13,6 @@ import pytest
 from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
 from tests.support.cluster.load import Load, ReconnectingLoad, Writes
 
-pytestmark = pytest.mark.cluster
-
 
 async def transfer(cluster: Cluster, through: Node, to: Node | None) -> str:
     body = json.dumps({} if to is None else {"id": to.name}).encode()

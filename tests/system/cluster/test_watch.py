@@ -12,11 +12,8 @@ from pathlib import Path
 from typing import Any
 
 import aiohttp
-import pytest
 
 from tests.support.cluster.harness import Cluster, Node, running
-
-pytestmark = pytest.mark.cluster
 
 WRITERS = 4
 STALL_S = 5.0

@@ -40,7 +40,9 @@ TESTED_ELSEWHERE = {
     "the log is damaged on disk": "tests/unit/storage",
     "memory errors or bugs change a node's data": "tests/system/cluster/test_diverged_data.py",
     "a member loses its disk": "tests/system/cluster/test_identity.py",
-    "clients use too many connections or too much memory, through any API": "tests/unit/api/test_connections.py",
+    "clients use too many connections or too much memory, through any API": (
+        "tests/unit/api/test_connections.py"
+    ),
     "clients store more than fits in memory": "tests/system/cluster/test_memory.py",
     "a node was away for long": "tests/system/cluster/test_snapshots.py",
     "a member on a slow link is far behind": "tests/unit/sim",

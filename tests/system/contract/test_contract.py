@@ -42,7 +42,6 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
     metafunc.parametrize("configuration", parameters)
 
 
-@pytest.mark.cluster
 async def test_promises(
     configuration: Configuration, tmp_path: Path, subtests: pytest.Subtests, pytestconfig: pytest.Config
 ) -> None:

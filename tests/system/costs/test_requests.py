@@ -17,10 +17,11 @@ import pytest
 
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.costs.requests import LIMITS, Sizes, each, fill, of_etcd
 from tests.support.kv.encoded import encode_delete_range, encode_level, encode_put
+from tests.support.loop_thread import LoopThread
 
 SIZES = Sizes(
     keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000, waiters=30_000

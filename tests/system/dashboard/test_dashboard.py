@@ -15,7 +15,7 @@ from raftkv.testing import LocalCluster
 from tests.support.dashboard.browser import click, row_of, see
 from tests.support.etcd.servers import Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+pytestmark = pytest.mark.deep
 
 Check = Callable[[], None]
 

@@ -14,7 +14,7 @@ from raftkv.testing import LocalCluster
 from tests.support.dashboard.browser import click, see
 from tests.support.etcd.servers import Server
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+pytestmark = pytest.mark.deep
 
 TOKEN = "0123456789abcdef0123"
 

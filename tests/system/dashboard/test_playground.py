@@ -15,7 +15,7 @@ from raftkv.launcher import PROGRAM
 from raftkv.playground.stories import STORIES
 from tests.support.dashboard.browser import click, leader_on, playground, row_of, see
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+pytestmark = pytest.mark.deep
 
 
 @pytest.fixture(scope="module")

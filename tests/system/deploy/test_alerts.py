@@ -32,7 +32,6 @@ def test_every_alert_is_tested() -> None:
     assert set(re.findall(r'alertname="(\w+)"', CASES.read_text())) == alerts()
 
 
-@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool isn't installed (Debian: prometheus)")
 def test_alerts_are_raised_by_their_problems() -> None:
     done = subprocess.run(["promtool", "test", "rules", CASES], capture_output=True, text=True, check=False)

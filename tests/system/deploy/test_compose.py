@@ -20,7 +20,6 @@ from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
 
 ROOT = Path(__file__).parents[3]
 DEADLINE_S = 60.0
-pytestmark = pytest.mark.cluster
 
 
 def image_environment() -> dict[str, str]:

@@ -7,10 +7,11 @@ from dataclasses import replace
 
 import pytest
 
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.etcd.grpc_client import Grpc
 from tests.support.etcd.servers import Server
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 from tests.unit.api import test_cluster
 
 

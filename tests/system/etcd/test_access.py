@@ -1,4 +1,4 @@
-"""Who may call each method of etcd's API. The table for the REST API is in ``tests/unit/api/test_access.py``."""
+"""Who may call each method of etcd's API. The REST API's table is in ``tests/unit/api/test_access.py``."""
 
 from __future__ import annotations
 
@@ -70,7 +70,6 @@ def error_of(rpc: Grpc, name: str, request: dict[str, Any]) -> str:
         return str(error.details())
 
 
-@pytest.mark.slow
 def test_permissions(rpc: Grpc) -> None:
     rpc("AuthEnable")
     others = METHODS.keys() - {row[0] for row in ROWS} - {"Authenticate"}
@@ -87,7 +86,6 @@ def test_permissions(rpc: Grpc) -> None:
             )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("token", "text"),
     [("", "user name is empty"), ("login.x", "invalid auth token"), ("x", "invalid auth token")],

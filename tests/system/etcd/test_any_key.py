@@ -26,7 +26,6 @@ def exercise(server: Server) -> list[object]:
     return [server.send(*each) for each in requests]
 
 
-@pytest.mark.cluster
 @pytest.mark.deep
 def test_responses_checksums_and_snapshots_equal_those_of_etcd(tmp_path: Path) -> None:
     from_etcd, from_raftkv = tmp_path / "etcd.db", tmp_path / "raftkv.db"

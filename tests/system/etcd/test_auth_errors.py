@@ -107,7 +107,6 @@ def _cheap_passwords(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.database.auth.passwords._N", 2)
 
 
-@pytest.mark.cluster
 def test_the_errors_are_those_of_etcd(tmp_path: Path, rpc: Grpc) -> None:
     with etcd(tmp_path / "etcd") as server, (real := Grpc(server.port)).channel:
         assert outcomes(rpc) == outcomes(real)

@@ -179,7 +179,6 @@ def test_requests_are_limited(rpc: Grpc) -> None:
         rpc("Put", key=b"k", value=bytes(3 << 20))
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("node", [{"max_stall_ms": 1}], indirect=True)
 @pytest.mark.parametrize("size_bytes", [PART_BYTES // 2, 2 * PART_BYTES])
 def test_a_client_that_opens_no_window_loses_its_response(node: RestNode, size_bytes: int) -> None:
@@ -259,7 +258,6 @@ def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> 
     assert message.header.revision == message.events[-1].kv.mod_revision < node.store.revision
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
 def test_an_unread_watch_ends_alone(node: RestNode, rpc: Grpc) -> None:
     fill(node, 40, bytes(1 << 20))

@@ -13,9 +13,10 @@ import pytest
 
 from raftkv.config import MAX_KEY_BYTES
 from raftkv.kv.commands.commands import Trim, encode
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server
+from tests.support.loop_thread import LoopThread
 
 TESTS = Path(__file__).parents[1]
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -122,7 +123,7 @@ def test_a_quiet_watch_reports_progress_with_each_heartbeat(node: RestNode, rpc:
     assert next(stream).created
     for _ in range(2):
         revision = rpc("Put", key=b"other").header.revision
-        node._thread.loop.call_soon_threadsafe(node.service.hub.beat)
+        node.loop.call(node.service.hub.beat)
         assert next(stream).header.revision == revision
 
 

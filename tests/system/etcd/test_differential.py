@@ -17,7 +17,7 @@ from tests.support.etcd.differential import PASSWORD, Both, Fields, both_servers
 from tests.support.etcd.workload import KEYS, Workload
 from tests.support.scale import scaled
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+pytestmark = pytest.mark.deep
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 MANY = {"key": b"many/", "range_end": b"many0"}

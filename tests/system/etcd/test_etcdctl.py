@@ -12,7 +12,7 @@ import pytest
 
 from tests.support.etcd.servers import etcd, program, raftkv, without_ids
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep]
+pytestmark = pytest.mark.deep
 
 IGNORED = {
     r'\{"level":.*\n': "",  # the client's own log

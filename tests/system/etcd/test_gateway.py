@@ -13,8 +13,6 @@ import pytest
 from tests.support.etcd.servers import Server, encoded, etcd, raftkv, without_ids
 from tests.support.etcd.workload import Workload
 
-pytestmark = pytest.mark.cluster
-
 Pair = tuple[Server, Server]
 ALL = {"key": b"\0", "range_end": b"\0"}
 PUT = {"request_put": {"key": b"a"}}

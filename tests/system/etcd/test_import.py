@@ -16,8 +16,6 @@ from tests.support.certificates import node_files, user_files
 from tests.support.etcd.servers import DEADLINE_S, VERSIONS, Server, etcd, program, raftkv, until
 from tests.support.etcd.workload import LEASES, Workload
 
-pytestmark = pytest.mark.cluster
-
 ALL = {"key": b"\0", "range_end": b"\0"}
 
 

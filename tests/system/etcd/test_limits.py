@@ -160,7 +160,7 @@ def test_streams_are_limited(node: RestNode, gateway: Server, rpc: Grpc) -> None
 
 
 def test_streams_end_in_batches(node: RestNode, gateway: Server) -> None:
-    server, loop = node._server.extension.gateway.server, node._thread.loop
+    server, loop = node._server.extension.gateway.server, node.loop.loop
     passes, done = [], threading.Event()
     with open_streams(node, "LeaseKeepAlive", 100, b"\0"):
         node.wait(lambda: len(server._waiting) == 100)
@@ -205,7 +205,7 @@ def test_connections_that_end_at_once_are_cleaned_up_in_batches(
             passes.append(traffic.begun - traffic.ended)
         return passes
 
-    passes = node._thread.run(requests_in_each_pass())
+    passes = node.loop.run(requests_in_each_pass())
     assert max(before - after for before, after in pairwise(passes)) < 50
 
 
@@ -250,7 +250,7 @@ def test_idle_connections_are_only_closed_to_make_room(node: RestNode, gateway: 
     node.wait(lambda: len(node.connections) == 1)
     with open_streams(node, "Range", 0, b"") as idle, idle.makefile("rb") as file:
         assert file.read(1)
-        node._thread.skip(3600)
+        node.loop.skip(3600)
         rpc("Range", key=b"k")
         assert len(node.connections) == 2
         gateway.call("kv/put", key=b"k")

@@ -30,7 +30,6 @@ from tests.unit.api.test_metrics import scraped
 REMEDY = "etcdctl alarm disarm"
 
 
-@pytest.mark.cluster
 def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
     monitoring = Server(*free_ports(1))
     with raftkv(tmp_path, "--quota-bytes=100000", f"--metrics-listen=127.0.0.1:{monitoring.port}") as server:

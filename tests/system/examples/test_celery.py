@@ -9,7 +9,7 @@ import pytest
 from tests.support.cluster.harness import until
 from tests.support.examples.programs import EXAMPLES, Site, needs
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("redis-server")]
+pytestmark = [pytest.mark.deep, needs("redis-server")]
 
 GREETING = r"Greeting (\d+): (\w+)"
 SENDING = r"\[(\S+ \S+): INFO/MainProcess\] Scheduler: Sending due task"

@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.examples.programs import Site, needs
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("nginx")]
+pytestmark = [pytest.mark.deep, needs("nginx")]
 
 WORKERS = 3  # more than the semaphore's limit
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.cluster.harness import until
 from tests.support.examples.programs import Site, needs
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("nginx")]
+pytestmark = [pytest.mark.deep, needs("nginx")]
 
 QUOTA = 50
 POLLING = r"\[(\d+)\] INFO Polling with token (\d+)"

@@ -10,7 +10,7 @@ from raftkv import AsyncClient, Client, ConnectionState
 from tests.support.cluster.harness import until
 from tests.support.examples.programs import Site, needs
 
-pytestmark = [pytest.mark.cluster, pytest.mark.deep, needs("nginx")]
+pytestmark = [pytest.mark.deep, needs("nginx")]
 
 KEYS = ["a/b", "a//b", "/a", "a/", "a/../b", "../../b", "..", ".", "a b+c", "a%2Fb", "a?b#c", "é", "a\nb"]
 

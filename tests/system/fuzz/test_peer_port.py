@@ -264,7 +264,6 @@ def test_handshakes(method: str, target: str, heads: Any, tail: bytes) -> None:
     asyncio.run(scenario())
 
 
-@pytest.mark.slow
 async def test_a_crowd_of_strangers() -> None:
     """Many half-open handshakes and much noise at a time; the pair goes on, and says little."""
     with capture_logs() as lines:

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from tests.support.api.client import Connection, Reply, chunked, quote, request_bytes
-from tests.support.api.node import N2, LoopThread, RestNode
+from tests.support.api.node import N2, RestNode
+from tests.support.loop_thread import LoopThread
 from tests.support.scale import examples
 from tests.support.transport.wire.strategies import json_values
 
@@ -301,7 +302,6 @@ FLOODS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", FLOODS)
 @pytest.mark.deep
 def test_a_flood_takes_no_memory(node: RestNode, name: str) -> None:

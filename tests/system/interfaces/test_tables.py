@@ -27,8 +27,6 @@ from tests.system.interfaces.grants import CLUSTER, LEASES
 from tests.system.interfaces.rows import KEYS, Row
 from tests.system.interfaces.rules import COMMANDS, READS, RULES, WITHOUT_A_MAJORITY
 
-pytestmark = pytest.mark.cluster
-
 ROWS = (*KEYS, *LEASES, *CLUSTER, *READS, *RULES, *COMMANDS)
 WAYS = ("curl", "client", "cli")
 DEADLINE_S = 30.0

@@ -85,7 +85,6 @@ def run_pytest(directory: Path, *arguments: str, hash_seed: str = "0") -> str:
     ).stdout
 
 
-@pytest.mark.cluster
 @pytest.mark.deep
 def test_the_story_is_replayed_by_its_last_line_in_another_process(tmp_path: Path, rewrite: bool) -> None:
     output = run_pytest(tmp_path, "-k", FIRST, hash_seed="1")
@@ -99,7 +98,6 @@ def test_the_story_is_replayed_by_its_last_line_in_another_process(tmp_path: Pat
         assert story in TEXT, "pytest --rewrite updates the page"
 
 
-@pytest.mark.cluster
 def test_pytest_sets_the_number_of_seeds(tmp_path: Path) -> None:
     (tmp_path / "test_seeds.py").write_text(
         "from raftkv.testing import simulate\n@simulate\nasync def test(sim): print(sim.seed, end=',')"

@@ -92,7 +92,6 @@ async def client(nodes: list[Node]) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-@pytest.mark.slow
 async def test_every_key_works(nodes: list[Node], client: AsyncClient) -> None:
     await check_lists(client)
     await check_operations(client)
@@ -183,7 +182,6 @@ async def check_history(client: AsyncClient) -> None:
     assert (await client.history.versions("\0")).removed == "purged"
 
 
-@pytest.mark.slow
 async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncClient) -> None:
     before = (await client.history.diff("", since="0s")).until
     await client.users.set("ada")
@@ -219,7 +217,6 @@ async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncCli
 
 
 @pytest.mark.parametrize("nodes", ["single"], indirect=True)
-@pytest.mark.slow
 async def test_watches_and_exports_show_only_clients_keys(
     nodes: list[Node], client: AsyncClient, tmp_path: Path
 ) -> None:
@@ -235,7 +232,6 @@ async def test_watches_and_exports_show_only_clients_keys(
     assert exported == KEYS
 
 
-@pytest.mark.slow
 async def test_requests_with_stored_keys_reject_reserved_ones(tmp_path: Path) -> None:
     key = b"\0auth/user/ada"
     async with Node(with_token(tmp_path)[0]) as node, node.client(timeout=DEADLINE_S) as client:

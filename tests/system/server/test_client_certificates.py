@@ -139,7 +139,6 @@ async def test_before_the_cluster_is_created(tmp_path: Path) -> None:
             assert await response.json() == {"status": "waiting for members", "node": "n1"}
 
 
-@pytest.mark.slow
 async def test_groups_reach_each_other(tmp_path: Path) -> None:
     ca, cert, key = user_files()
     async with asyncio.timeout(2 * DEADLINE_S), AsyncExitStack() as stack:

@@ -40,7 +40,6 @@ def role(*prefixes: str) -> dict[str, object]:
     return {"permissions": [{"actions": ["read", "write"], "prefix": prefix} for prefix in prefixes]}
 
 
-@pytest.mark.slow
 async def test_a_cluster_with_credentials(tmp_path: Path, token_file: Path) -> None:
     """The last node is started without the option."""
     *members, last = configs(tmp_path, 3)

@@ -182,7 +182,6 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
-@pytest.mark.slow
 def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_path: Path) -> None:
     listen, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
     done = subprocess.run(

@@ -158,7 +158,6 @@ async def test_a_watch_ends_with_its_root_token(tmp_path: Path) -> None:
         await watch_until_rotation(node, file, "k", {"Authorization": f"Bearer {OLD}"})
 
 
-@pytest.mark.slow
 async def test_a_forwarded_watch_ends_with_the_root_token_of_its_node(tmp_path: Path) -> None:
     """If nothing else proves that its client has shown a certificate."""
     (config, file), (other_config, _) = with_token(tmp_path / "a"), with_token(tmp_path / "b")
@@ -246,7 +245,6 @@ async def shard(other: Node, client: AsyncClient) -> None:
         await call(Request("GET", "/v1/shards"))
 
 
-@pytest.mark.slow
 async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         groups = []
@@ -425,7 +423,6 @@ async def test_a_node_shows_other_groups_only_a_certificate_that_it_has_loaded(t
         await shard(node, client)
 
 
-@pytest.mark.slow
 async def test_a_node_waits_for_its_certificate_to_become_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

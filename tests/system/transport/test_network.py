@@ -226,7 +226,6 @@ asyncio.run(main())
 """
 
 
-@pytest.mark.slow
 async def test_a_killed_process_is_noticed_at_once() -> None:
     """kill -9: the kernel closes its connections, and that is the news."""
     limits = LinkLimits(ping_interval_ms=3_600_000, backoff_min_ms=5)
@@ -237,7 +236,6 @@ async def test_a_killed_process_is_noticed_at_once() -> None:
         assert one.lost == [N2]
 
 
-@pytest.mark.slow
 async def test_a_stopped_process_is_noticed_by_its_silence() -> None:
     """SIGSTOP: connections stay open, but nothing answers the pings."""
     limits = LinkLimits(ping_interval_ms=200, backoff_min_ms=5)

@@ -24,8 +24,8 @@ from raftkv.transport.snapshot_transfer import (
 )
 from raftkv.transport.wire.reports import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamEncoder
+from tests.support.old_clocks import in_connected_time
 from tests.support.transport.nodes import DEADLINE_S, hello, identity, moved, until
-from tests.support.virtual_time import in_connected_time
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 OFFER = SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")

@@ -1,4 +1,4 @@
-"""Fixtures: one background event loop for all tests, one server per test, and a check for hidden errors."""
+"""Fixtures: a server in memory for each test, a connection to it, and its log."""
 
 from __future__ import annotations
 
@@ -8,38 +8,16 @@ from typing import Any
 import pytest
 
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.logs import capture_logs
-
-
-@pytest.fixture(scope="package", autouse=True)
-def _no_lingering() -> Iterator[None]:
-    """A server that waits for the rest of a refused body does so briefly."""
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftkv.api.http.connection._LINGER_S", 0.1)
-        yield
-
-
-@pytest.fixture(scope="package")
-def loop_thread() -> Iterator[LoopThread]:
-    thread = LoopThread()
-    yield thread
-    thread.close()
+from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.fixture
-def node(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread)
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop)
     yield node
     node.close()
-
-
-@pytest.fixture
-def still_clock(loop_thread: LoopThread, node: RestNode) -> Iterator[None]:
-    """No time passes for ``node``, so that a test can compare the time that is left for a request."""
-    loop_thread.loop.stands_at_s = loop_thread.loop.time()
-    yield
-    loop_thread.loop.stands_at_s = None  # NB: before the node closes, which needs timers
 
 
 @pytest.fixture

@@ -20,8 +20,9 @@ from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.etcd import EtcdImport, FinishImport
 from tests.support.api.accounts import ROLES, ROOT_TOKEN, Accounts, create_accounts
 from tests.support.api.client import Connection, Headers, Reply, request_bytes
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.encoded import encode_grant, encode_put
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api import test_cluster, test_metrics
 
 
@@ -135,8 +136,8 @@ SITE = "https://app.example"
 
 
 @pytest.fixture(scope="module")
-def secured(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread, replace(LIMITS, allow_origin=(SITE,)), root_token=ROOT_TOKEN)
+def secured(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop, replace(LIMITS, allow_origin=(SITE,)), root_token=ROOT_TOKEN)
     node.service.status_report = test_cluster.STATUS | test_metrics.STATUS
     yield node
     node.close()

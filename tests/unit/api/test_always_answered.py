@@ -11,13 +11,15 @@ import pytest
 
 from raftkv.errors import RequestTimeout
 from tests.support.api.client import Connection, request_bytes
-from tests.support.api.node import DEADLINE_S, LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
-def stopping(loop_thread: LoopThread) -> Iterator[RestNode]:
+def stopping(loop: MemoryLoop) -> Iterator[RestNode]:
     """A node that the test closes."""
-    node = RestNode(loop_thread)
+    node = RestNode(loop)
     yield node
     node.close()
 
@@ -41,7 +43,7 @@ def test_a_request_that_has_arrived_is_answered_although_its_connection_seems_id
     with Connection(node) as client:
         assert client.request("GET", "/livez").status == 200
         node.wait(lambda: node.connections[0].unused_since_s is not None)
-        node._thread.skip(1)
+        node.loop.skip(1)
         node.run(close_after_it_has_arrived())
         assert client.reply().status == 201
         assert len(node.connections) == 1, "it counts again"
@@ -127,10 +129,10 @@ def test_a_node_that_ends_answers_what_hangs(
 
 
 def test_a_client_that_sends_first_and_reads_then_learns_that_it_was_too_much(
-    loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftkv.api.http.connection._LINGER_S", DEADLINE_S)
-    node = RestNode(loop_thread)
+    node = RestNode(loop)
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/a", body=bytes(1000 * LIMITS.max_request_bytes)).status == 413
     node.close()

@@ -13,16 +13,17 @@ from raftkv.api.http import audit
 from raftkv.api.http.audit import AuditLog, AuditRecord
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, basic, bearer, create_accounts
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.logs import capture_logs
+from tests.support.virtual_time import MemoryLoop
 
 VALUE = b"secret value"
 
 
 @pytest.fixture
-def node(loop_thread: LoopThread, tmp_path: Path) -> Iterator[RestNode]:
-    node = RestNode(loop_thread, root_token=ROOT_TOKEN, audit_log=tmp_path / "audit.log")
+def node(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
+    node = RestNode(loop, root_token=ROOT_TOKEN, audit_log=tmp_path / "audit.log")
     yield node
     node.close()
 

@@ -9,7 +9,8 @@ import pytest
 
 from raftkv.api import ApiLimits
 from tests.support.api.client import Connection, Headers, chunked, request_bytes
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
 
 CHUNKED = [("Transfer-Encoding", "chunked")]
 PROBLEM_FIELDS = {"type", "title", "status", "detail", "code", "outcome"}
@@ -78,8 +79,8 @@ def test_a_body_of_a_delete_has_the_same_limit(client: Connection) -> None:
     refused(client, 413, "too_large", "DELETE")
 
 
-def test_a_value_may_be_as_large_as_a_request(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, ApiLimits(64, 1000, 1000, 5000, 60_000))
+def test_a_value_may_be_as_large_as_a_request(loop: MemoryLoop) -> None:
+    node = RestNode(loop, ApiLimits(64, 1000, 1000, 5000, 60_000))
     with Connection(node) as client:
         for headers, body in (([], b"v" * 1000), (CHUNKED, chunked(b"v" * 1000))):
             assert client.request("PUT", "/v1/kv/a", headers, body).status in (200, 201)

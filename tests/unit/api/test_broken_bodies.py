@@ -13,16 +13,15 @@ from dataclasses import replace
 import pytest
 
 from tests.support.api.client import Connection
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
 
 SENT_BYTES = 900_000
 
 
 @pytest.fixture
-def node(loop_thread: LoopThread) -> Iterator[RestNode]:
-    with closing(
-        RestNode(loop_thread, replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=1 << 20))
-    ) as node:
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    with closing(RestNode(loop, replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=1 << 20))) as node:
         yield node
 
 

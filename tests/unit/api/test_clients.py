@@ -13,7 +13,9 @@ from typing import Any
 import pytest
 
 from tests.support.api.client import Connection, request_bytes
-from tests.support.api.node import DEADLINE_S, LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
 
 MOST = 4
 
@@ -24,12 +26,12 @@ def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def small(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
+def small(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
     """A node for ``MOST`` clients, which counts them as idle at once."""
     monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", 0.0)
     monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_SILENT_S", 0.0)
     monkeypatch.setattr("raftkv.api.http.connection_limits._CLOSED_AT_ONCE", 1)
-    node = RestNode(loop_thread, replace(LIMITS, max_connections=MOST))
+    node = RestNode(loop, replace(LIMITS, max_connections=MOST))
     yield node
     node.close()
 
@@ -100,8 +102,8 @@ def test_where_none_is_idle_a_new_client_is_told_so(small: RestNode, monkeypatch
 
 
 @pytest.fixture
-def impatient(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread, replace(LIMITS, keep_alive_s=0.05))
+def impatient(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop, replace(LIMITS, keep_alive_s=0.05))
     yield node
     node.close()
 
@@ -137,11 +139,11 @@ def test_headers_without_end_are_refused(client: Connection) -> None:
 
 @pytest.mark.parametrize("target", ["/v1/kv?limit=1000", "/v1/kv/0"])
 def test_a_client_that_does_not_read_is_disconnected(
-    loop_thread: LoopThread, looks_often: None, target: str
+    loop: MemoryLoop, looks_often: None, target: str
 ) -> None:
     """Of a response in pieces, and of a whole one. One that reads, if slowly, is not."""
     large = replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=2 << 20, max_stall_ms=50.0)
-    node = RestNode(loop_thread, large)
+    node = RestNode(loop, large)
     with Connection(node) as writer:
         for key in range(8):
             assert writer.request("PUT", f"/v1/kv/{key}", body=bytes(1 << 20)).status == 201

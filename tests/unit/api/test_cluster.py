@@ -69,7 +69,6 @@ def test_liveness_asks_nobody(node: RestNode, client: Connection) -> None:
 
 
 @pytest.mark.parametrize("query", ["", "?verbose", "?verbose=true"])
-@pytest.mark.usefixtures("still_clock")
 def test_readiness_asks_a_majority(node: RestNode, client: Connection, query: str) -> None:
     node.service.peer_views = [peer("n2", connected=True, commit_index=1)]
     ready = client.request("GET", f"/readyz{query}")

@@ -38,7 +38,6 @@ def test_a_recently_confirmed_state_needs_no_request(node: RestNode, client: Con
 
 @READS
 @pytest.mark.parametrize("age", [500.1, None])
-@pytest.mark.usefixtures("still_clock")
 def test_an_older_one_asks_the_leader(
     node: RestNode, client: Connection, target: str, age: float | None
 ) -> None:
@@ -71,7 +70,6 @@ def test_and_is_refused_when_no_leader_answers(
 
 @READS
 @pytest.mark.parametrize("level", ["linearizable", "lease", "stale"])
-@pytest.mark.usefixtures("still_clock")
 def test_min_revision_goes_with_every_level(
     node: RestNode, client: Connection, target: str, level: str
 ) -> None:

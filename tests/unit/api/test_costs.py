@@ -14,16 +14,17 @@ from raftkv.errors import NoQuorum
 from raftkv.kv.commands.cost import MAX_DELETED, SHORT_WORK
 from raftkv.kv.idempotency.numbers import client_token
 from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.encoded import encode_puts
+from tests.support.virtual_time import MemoryLoop
 
 KEYS = 15_000
 
 
 @pytest.fixture
-def node(loop_thread: LoopThread) -> Iterator[RestNode]:
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
     node = RestNode(
-        loop_thread,
+        loop,
         replace(LIMITS, max_request_bytes=2 << 20, max_value_bytes=1 << 20, work_budget=SHORT_WORK),
     )
     yield node
@@ -31,10 +32,10 @@ def node(loop_thread: LoopThread) -> Iterator[RestNode]:
 
 
 @pytest.fixture
-def full(node: RestNode, loop_thread: LoopThread) -> RestNode:
+def full(node: RestNode, loop: MemoryLoop) -> RestNode:
     for start in range(0, KEYS, 1_000):
         puts = [(b"jobs/%06d" % number, b"x") for number in range(start, start + 1_000)]
-        loop_thread.run(node.service.propose(encode_puts(puts)))
+        loop.run(node.service.propose(encode_puts(puts)))
     return node
 
 
@@ -201,7 +202,6 @@ def test_all_parts_of_a_batch_together_return_no_more_than_one_request(
     assert "was applied" in outcome["detail"]
 
 
-@pytest.mark.slow
 def test_accounts_are_deleted_although_that_exceeds_the_work_budget(node: RestNode) -> None:
     known = node.service.database.accounts
 

@@ -1,4 +1,4 @@
-"""Which pages may use a node, and what its own page may do. ``tests/system/dashboard`` uses a real browser."""
+"""Which pages may use a node, and what its own page may do. ``tests/system/dashboard`` uses a browser."""
 
 from __future__ import annotations
 

@@ -15,8 +15,9 @@ from raftkv import Node, node_config
 from raftkv.launcher import free_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.described import DOCUMENT, OPERATIONS, Caller, calls, has_parts, unpack
-from tests.support.api.node import DEADLINE_S, LoopThread
 from tests.support.scale import examples, spread
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
 
 # What a healthy node may answer with a status of 500 or more: (method and path, code).
 EXPECTED = {
@@ -26,7 +27,7 @@ EXPECTED = {
 
 
 @pytest.fixture(scope="module")
-def caller(loop_thread: LoopThread, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
+def caller(loop: MemoryLoop, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
     """Of a node that is its whole cluster."""
     directory: Path = tmp_path_factory.mktemp("described")
     port, peer_port = free_ports(2)
@@ -42,7 +43,7 @@ def caller(loop_thread: LoopThread, tmp_path_factory: pytest.TempPathFactory) ->
         root_token_file=token,
     )
     node = Node(config)
-    loop_thread.run(node.start())
+    loop.run(node.start())
     caller = Caller(node.url, ROOT_TOKEN)
     deadline = time.monotonic() + DEADLINE_S
     while not caller.is_ready():
@@ -50,10 +51,9 @@ def caller(loop_thread: LoopThread, tmp_path_factory: pytest.TempPathFactory) ->
     yield caller
     assert caller.is_ready(), "after all these calls it serves no more"
     caller.close()
-    loop_thread.run(node.stop())
+    loop.run(node.stop())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("label", spread(OPERATIONS, 9))
 def test_answers_are_documented(caller: Caller, label: str) -> None:
     """Those to sound requests, and to others."""

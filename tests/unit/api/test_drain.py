@@ -10,7 +10,8 @@ from typing import Any
 import pytest
 
 from tests.support.api.client import Connection
-from tests.support.api.node import DEADLINE_S, RestNode
+from tests.support.api.node import RestNode
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture(autouse=True)

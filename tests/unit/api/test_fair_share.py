@@ -17,7 +17,8 @@ from raftkv.kv.machine import txn
 from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection, Reply, request_bytes
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
 
 JSON = [("Content-Type", "application/json")]
 TTL = {"ttl": "1h"}
@@ -43,12 +44,12 @@ Start = Callable[..., Secured]
 
 
 @pytest.fixture
-def start(loop_thread: LoopThread) -> Iterator[Start]:
+def start(loop: MemoryLoop) -> Iterator[Start]:
     with ExitStack() as stack:
 
         def start(**limits: Any) -> Secured:
             given = replace(LIMITS, request_timeout_ms=60_000, max_request_timeout_ms=60_000, **limits)
-            node = RestNode(loop_thread, given, root_token=ROOT_TOKEN)
+            node = RestNode(loop, given, root_token=ROOT_TOKEN)
             stack.callback(node.close)
             return Secured(node, stack)
 

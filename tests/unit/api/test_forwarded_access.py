@@ -15,8 +15,9 @@ import pytest
 from raftkv.base.certificate_names import NODE_URI
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, request_bytes
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import KEY, Groups, url_of
 from tests.unit.api.test_other_group import hold_back
 
@@ -33,8 +34,8 @@ REQUESTS: list[tuple[str, str, Any]] = [
 
 
 @pytest.fixture
-def groups(loop_thread: LoopThread, tmp_path: Path) -> Iterator[Groups]:
-    groups = Groups(loop_thread, ROOT_TOKEN, tmp_path)
+def groups(loop: MemoryLoop, tmp_path: Path) -> Iterator[Groups]:
+    groups = Groups(loop, ROOT_TOKEN, tmp_path)
     yield groups
     groups.close()
 
@@ -75,9 +76,9 @@ def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificat
     monkeypatch.setattr(kind, "get_extra_info", get_extra_info)
 
 
-def test_credentials_are_not_required_while_groups_have_none_for_each_other(loop_thread: LoopThread) -> None:
+def test_credentials_are_not_required_while_groups_have_none_for_each_other(loop: MemoryLoop) -> None:
     """No later change of the accounts would reach the other groups, not even the one that undoes it."""
-    groups = Groups(loop_thread)
+    groups = Groups(loop)
     with closing(groups):
         home = groups.home
         groups.ask(home, "PUT", "/v1/roles/admin", {"permissions": [{"actions": ["admin"]}]})

@@ -9,8 +9,9 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from tests.support.api.client import Connection, Reply, quote, request_bytes
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.scale import examples
+from tests.support.virtual_time import MemoryLoop
 
 METHODS = st.sampled_from(["GET", "HEAD", "PUT", "DELETE", "POST", "PATCH", "OPTIONS"])
 PATH_TEXT = st.text(
@@ -73,8 +74,8 @@ BODIES = st.none() | st.binary(max_size=40) | st.just(b"v" * 5000)
 
 
 @pytest.fixture(scope="module")
-def fuzzed(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread)
+def fuzzed(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop)
     node.store.put(b"k", b"v", "text/plain")
     yield node
     node.close()

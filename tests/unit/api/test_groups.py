@@ -17,8 +17,9 @@ from raftkv.kv.store.ring import shard_of
 from raftkv.server.sharding.other_groups import HttpGroups
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.api.stream import Stream
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_metrics import STATUS
 
 JSON = [("Content-Type", "application/json")]
@@ -34,7 +35,7 @@ class Groups:
 
     def __init__(
         self,
-        thread: LoopThread,
+        thread: MemoryLoop,
         root_token: str | None = None,
         audit_logs: Path | None = None,
         archives: Path | None = None,
@@ -101,8 +102,8 @@ def url_of(node: RestNode) -> str:
 
 
 @pytest.fixture
-def groups(loop_thread: LoopThread) -> Iterator[Groups]:
-    groups = Groups(loop_thread)
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    groups = Groups(loop)
     yield groups
     groups.close()
 
@@ -204,8 +205,8 @@ def test_a_poll_since_a_revision_from_before_a_move(groups: Groups) -> None:
     assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}?wait=10s&since={since}").status == 404
 
 
-def test_users_are_the_same_in_all_groups(loop_thread: LoopThread) -> None:
-    groups = Groups(loop_thread, ROOT_TOKEN)
+def test_users_are_the_same_in_all_groups(loop: MemoryLoop) -> None:
+    groups = Groups(loop, ROOT_TOKEN)
     try:
         permission = {"actions": ["read"], "key": KEY}
         assert groups.ask(groups.other, "PUT", "/v1/roles/reader", {"permissions": [permission]}).status < 300
@@ -225,9 +226,9 @@ def test_users_are_the_same_in_all_groups(loop_thread: LoopThread) -> None:
         groups.close()
 
 
-def test_a_node_acts_for_users_with_their_permissions_only(loop_thread: LoopThread) -> None:
+def test_a_node_acts_for_users_with_their_permissions_only(loop: MemoryLoop) -> None:
     """However simple the request is, and though the node's own token was used before."""
-    groups = Groups(loop_thread, ROOT_TOKEN)
+    groups = Groups(loop, ROOT_TOKEN)
     try:
         permission = {"actions": ["read", "write"], "key": "{k}mine"}
         groups.ask(groups.home, "PUT", "/v1/roles/some", {"permissions": [permission]})
@@ -256,8 +257,8 @@ def test_a_node_acts_for_users_with_their_permissions_only(loop_thread: LoopThre
         groups.close()
 
 
-def test_a_watch_in_another_group_ends_with_its_token(loop_thread: LoopThread) -> None:
-    groups = Groups(loop_thread, ROOT_TOKEN)
+def test_a_watch_in_another_group_ends_with_its_token(loop: MemoryLoop) -> None:
+    groups = Groups(loop, ROOT_TOKEN)
     try:
         permission = {"actions": ["watch"], "key": KEY}
         groups.ask(groups.home, "PUT", "/v1/roles/some", {"permissions": [permission]})

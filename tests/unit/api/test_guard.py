@@ -12,7 +12,8 @@ from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
 from tests.support.api.client import Connection, Reply
 from tests.support.api.described import DOCUMENT
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
 
 APP = "https://app.example"
 FOREIGN = {
@@ -153,8 +154,8 @@ def test_one_host_is_needed(node: RestNode) -> None:
     assert ask(node, "GET", "/livez", [], host=None, version="1.0").status == 200
 
 
-def test_allowed_hosts(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, replace(LIMITS, allow_host=("kv.example", "*.db.example")))
+def test_allowed_hosts(loop: MemoryLoop) -> None:
+    node = RestNode(loop, replace(LIMITS, allow_host=("kv.example", "*.db.example")))
     try:
         for host, status in (
             *(
@@ -183,9 +184,9 @@ def test_a_known_request_is_checked_as_any_other(node: RestNode) -> None:
 
 
 @pytest.fixture
-def open_node(loop_thread: LoopThread) -> Iterator[RestNode]:
+def open_node(loop: MemoryLoop) -> Iterator[RestNode]:
     """Pages of ``APP`` may use it."""
-    node = RestNode(loop_thread, replace(LIMITS, allow_origin=(APP,)))
+    node = RestNode(loop, replace(LIMITS, allow_origin=(APP,)))
     yield node
     node.close()
 
@@ -243,8 +244,8 @@ def test_a_browser_that_asks_first(open_node: RestNode) -> None:
     assert open_node.service.commands == []
 
 
-def test_all_sites(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, replace(LIMITS, allow_origin=("*",)))
+def test_all_sites(loop: MemoryLoop) -> None:
+    node = RestNode(loop, replace(LIMITS, allow_origin=("*",)))
     try:
         for headers in FOREIGN.values():
             reply = ask(node, "GET", "/v1/status", headers)

@@ -15,9 +15,10 @@ from hypothesis import strategies as st
 from raftkv.database.auth.permissions import Action, Permission
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.client import Connection, Headers
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.kv.encoded import encode_put
 from tests.support.scale import examples
+from tests.support.virtual_time import MemoryLoop
 
 HIDDEN = ("b", "own", "own0", "z", "\x01", "\0lock/b\0x", "\0service/b\0x")
 KEYS = st.sampled_from(["own/a", "own/b", "own/", "own/\uffff", "", *HIDDEN])
@@ -77,8 +78,8 @@ REQUESTS: st.SearchStrategy[Sent] = st.one_of(
 
 
 @pytest.fixture(scope="module")
-def node(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread, root_token=ROOT_TOKEN)
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop, root_token=ROOT_TOKEN)
     node.run(fill(node))
     yield node
     node.close()

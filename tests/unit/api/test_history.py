@@ -19,16 +19,17 @@ from raftkv.database.history.moments import Moment
 from raftkv.kv.commands.commands import Compact, Trim, encode
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection, Headers, Reply
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.archive.archived import START_MS
 from tests.support.kv.encoded import encode_put
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import Groups
 
 
 class Store:
     """One node or two groups, with a common clock. Keys with the tag ``{k}`` move."""
 
-    def __init__(self, thread: LoopThread, directory: Path, *, is_sharded: bool) -> None:
+    def __init__(self, thread: MemoryLoop, directory: Path, *, is_sharded: bool) -> None:
         self.groups = Groups(thread, ROOT_TOKEN, directory, directory) if is_sharded else None
         if self.groups is None:
             limits, audit = replace(LIMITS, max_request_bytes=1 << 20), directory / ("0" * 16)
@@ -83,8 +84,8 @@ class Store:
 
 
 @pytest.fixture(params=["single", "sharded"])
-def store(request: pytest.FixtureRequest, loop_thread: LoopThread, tmp_path: Path) -> Iterator[Store]:
-    store = Store(loop_thread, tmp_path, is_sharded=request.param == "sharded")
+def store(request: pytest.FixtureRequest, loop: MemoryLoop, tmp_path: Path) -> Iterator[Store]:
+    store = Store(loop, tmp_path, is_sharded=request.param == "sharded")
     yield store
     store.close()
 

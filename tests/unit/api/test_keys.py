@@ -284,7 +284,6 @@ def test_consistency(node: RestNode, client: Connection, target: str) -> None:
 @pytest.mark.parametrize(
     ("text", "timeout_ms"), [("1ms", 1), ("500ms", 500), ("2s", 2000), ("1m", 60_000), ("60000ms", 60_000)]
 )
-@pytest.mark.usefixtures("still_clock")
 def test_timeout(node: RestNode, client: Connection, text: str, timeout_ms: float) -> None:
     client.request("PUT", f"/v1/kv/a?timeout={text}", body=b"v")
     client.request("GET", f"/v1/kv/a?timeout={text}")

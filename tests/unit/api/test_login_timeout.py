@@ -9,15 +9,14 @@ import pytest
 from raftkv.errors import NoQuorum
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.mark.parametrize("root_token", [None, ROOT_TOKEN])
-def test_a_node_that_has_started_alone_answers_in_time(
-    loop_thread: LoopThread, root_token: str | None
-) -> None:
+def test_a_node_that_has_started_alone_answers_in_time(loop: MemoryLoop, root_token: str | None) -> None:
     """Otherwise its client gives up before it learns the reason."""
-    node = RestNode(loop_thread, root_token=root_token)
+    node = RestNode(loop, root_token=root_token)
     reader, accounts = create_accounts(node).headers["reader"], node.service.database.accounts
     node.service.staleness, accounts._is_settled, accounts.is_open = None, False, False
     allowed_s = []

@@ -19,15 +19,16 @@ from raftkv.errors import NoQuorum, TooManyLogins
 from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.support.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, Headers, request_bytes
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.scale import examples
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_fuzz import BODIES, HEADERS, METHODS, PATHS, QUERIES, check
 
 
 @pytest.fixture
-def secured(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread, root_token=ROOT_TOKEN)
+def secured(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop, root_token=ROOT_TOKEN)
     node.store.put(b"k", b"v", None)
     yield node
     node.close()
@@ -120,7 +121,6 @@ def test_a_wait_for_a_lock_ends_with_the_permission(
     secured.wait(lambda: len(list(Places(secured.store, queue))) == 1)
 
 
-@pytest.mark.slow
 def test_passwords(
     client: Connection, secured: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -190,11 +190,9 @@ def test_failed_logins_are_throttled(
     assert get(client, accounts.headers["reader"]) == 200
 
 
-def test_an_open_cluster_ignores_credentials(
-    client: Connection, secured: RestNode, loop_thread: LoopThread
-) -> None:
+def test_an_open_cluster_ignores_credentials(client: Connection, secured: RestNode, loop: MemoryLoop) -> None:
     """Tokens can be created and sent before authentication is required: then it begins without a failure."""
-    node = RestNode(loop_thread)
+    node = RestNode(loop)
     accounts = create_accounts(node)
     node.store.put(b"k", b"v", None)
     with Connection(node) as open_client:
@@ -211,9 +209,9 @@ def test_an_open_cluster_ignores_credentials(
     node.close()
 
 
-def test_a_node_that_has_just_started_asks_first(loop_thread: LoopThread) -> None:
+def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop) -> None:
     """It may not know yet that credentials are required."""
-    node = RestNode(loop_thread)
+    node = RestNode(loop)
     node.service.staleness = None
     node.store.put(b"k", b"v", None)
     barrier = node.service.barrier
@@ -336,19 +334,19 @@ def test_nothing_gets_in_by_chance(
 
 
 @pytest.fixture(scope="module")
-def guarded(loop_thread: LoopThread) -> Iterator[RestNode]:
+def guarded(loop: MemoryLoop) -> Iterator[RestNode]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(passwords, "matches", lambda password, hashed: False)
         patch.setattr(passwords, "_MAX_FAILURES", 1_000_000)
-        node = RestNode(loop_thread, root_token=ROOT_TOKEN)
+        node = RestNode(loop, root_token=ROOT_TOKEN)
         node.store.put(b"k", b"v", None)
         yield node
         node.close()
 
 
-def test_credentials_can_become_optional_again(loop_thread: LoopThread) -> None:
+def test_credentials_can_become_optional_again(loop: MemoryLoop) -> None:
     """... and required, if that locks nobody out."""
-    node = RestNode(loop_thread)
+    node = RestNode(loop)
     with Connection(node) as client:
         reply = client.request("PUT", "/v1/credentials", body=b'{"required": true}')
         assert (reply.status, "first create a user" in reply.json["detail"]) == (400, True)

@@ -47,7 +47,6 @@ def test_the_list(client: Connection) -> None:
     assert client.request("HEAD", PATH).status == 200
 
 
-@pytest.mark.usefixtures("still_clock")
 def test_the_timeout(node: RestNode, client: Connection) -> None:
     assert client.request("DELETE", f"{PATH}/n4?timeout=1s").status == 200
     assert client.request("DELETE", f"{PATH}/n4").status == 200

@@ -8,7 +8,8 @@ from dataclasses import dataclass, field
 import pytest
 
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.node import FakeService, LoopThread
+from tests.support.api.node import FakeService
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import Groups
 
 
@@ -32,8 +33,8 @@ class Behind(FakeService):
 
 
 @pytest.fixture
-def groups(loop_thread: LoopThread) -> Iterator[Groups]:
-    groups = Groups(loop_thread, ROOT_TOKEN)
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    groups = Groups(loop, ROOT_TOKEN)
     yield groups
     groups.close()
 

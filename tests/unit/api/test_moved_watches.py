@@ -13,15 +13,17 @@ import pytest
 
 from raftkv.api.http import streams
 from raftkv.kv.commands import steps
-from tests.support.api.node import DEADLINE_S, LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.kv.encoded import encode_put, encode_step
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
 from tests.unit.api.test_groups import KEY, SHARD, Groups, url_of
 
 
 @pytest.fixture
-def groups(loop_thread: LoopThread) -> Iterator[Groups]:
-    groups = Groups(loop_thread)
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    groups = Groups(loop)
     yield groups
     groups.close()
 
@@ -182,8 +184,8 @@ def test_watches_of_elections_end_when_their_shard_moves(groups: Groups) -> None
     assert "these keys have moved" in rest
 
 
-def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread)
+def test_a_watch_of_all_keys_ends_when_the_store_gets_a_second_group(loop: MemoryLoop) -> None:
+    node = RestNode(loop)
 
     async def begin() -> None:
         await node.service.propose(encode_step("home", steps.Begin, "g1", []))

@@ -9,21 +9,21 @@ from math import inf
 import pytest
 
 from raftkv.database.auth.permissions import Action, Permission
-from tests.support.api.node import LoopThread
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import KEY, Groups, url_of
 
 
 class Clusters(Groups):
     """``home`` and ``other``, which hasn't joined yet."""
 
-    def __init__(self, thread: LoopThread) -> None:
+    def __init__(self, thread: MemoryLoop) -> None:
         self._thread, self.headers = thread, []
         self.home, self.other = (self._node(name, None) for name in ("0" * 16, "1" * 16))
 
 
 @pytest.fixture
-def clusters(loop_thread: LoopThread) -> Iterator[Clusters]:
-    made = Clusters(loop_thread)
+def clusters(loop: MemoryLoop) -> Iterator[Clusters]:
+    made = Clusters(loop)
     yield made
     made.close()
 

@@ -12,7 +12,8 @@ import pytest
 
 from raftkv.errors import NoQuorum
 from tests.support.api.client import Connection
-from tests.support.api.node import DEADLINE_S, RestNode
+from tests.support.api.node import RestNode
+from tests.support.waiting import DEADLINE_S
 
 
 @contextmanager

@@ -8,13 +8,14 @@ import pytest
 
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.kv.encoded import encode_level
+from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.fixture(autouse=True)
-def _with_a_past(node: RestNode, loop_thread: LoopThread) -> None:
-    loop_thread.run(node.service.propose(encode_level(FEATURE_LEVEL)))
+def _with_a_past(node: RestNode, loop: MemoryLoop) -> None:
+    loop.run(node.service.propose(encode_level(FEATURE_LEVEL)))
     node.service.commands.clear()
 
 

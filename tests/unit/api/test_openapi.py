@@ -145,7 +145,6 @@ def test_it_is_served(client: Connection) -> None:
     assert (head.status, head.headers["content-length"]) == (200, reply.headers["content-length"])
 
 
-@pytest.mark.slow
 def test_a_node_that_starts_does_not_import_it() -> None:
     code = "import sys, raftkv.api; assert not [name for name in sys.modules if 'openapi' in name]"
     subprocess.run([sys.executable, "-c", code], check=True)

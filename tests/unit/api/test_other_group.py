@@ -18,10 +18,11 @@ from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import pack_row
 from tests.support.api.client import Connection, Reply, request_bytes
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.kv.encoded import encode_step
 from tests.support.scale import spread_rows
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import JSON, KEY, SHARD, Groups
 from tests.unit.api.test_groups import groups as groups  # noqa: PLC0414 - a fixture
 
@@ -107,7 +108,7 @@ def test_a_client_that_hangs_up_before_its_place_is_written_leaves_the_queue(gro
 
 @pytest.mark.parametrize("kind", QUEUES)
 def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
-    groups: Groups, loop_thread: LoopThread, kind: str
+    groups: Groups, loop: MemoryLoop, kind: str
 ) -> None:
     """The timeout is for each step, and ``wait`` for the queue."""
     home, path = groups.home, f"/v1/{kind}/{KEY}"
@@ -116,7 +117,7 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
         waiting = pool.submit(groups.ask, home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
         home.wait(lambda: len(home.service.hub) == 2)
         token = list(Places(home.store, QUEUES[kind]))[1].token
-        loop_thread.skip(10)
+        loop.skip(10)
         groups.move("g2")
         groups.ask(home, "DELETE", f"{path}?lease={holder}")
         assert waiting.result().json["fencing_token"] == token
@@ -144,14 +145,12 @@ def test_a_waiter_whose_place_has_moved_to_a_group_that_fails_has_an_unknown_out
     assert (failed["code"], failed["outcome"], places(other, "locks")) == ("no_quorum", "unknown", 2)
 
 
-def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(
-    groups: Groups, loop_thread: LoopThread
-) -> None:
+def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(groups: Groups, loop: MemoryLoop) -> None:
     home = groups.home
     author, epoch = home.service.cluster_id, 9
     with join_queue(groups, home, "locks"):
         home.wait(lambda: len(home.service.hub) == 2)
-        loop_thread.skip(30)  # more than its timeout
+        loop.skip(30)  # more than its timeout
         home.run(home.service.propose(encode_step(author, steps.Freeze, SHARD, epoch)))
         home.wait(lambda: home.service.hub.beat() or not len(home.service.hub))
         home.run(home.service.propose(encode_step(author, steps.Thaw, SHARD, epoch)))
@@ -159,13 +158,13 @@ def test_a_waiter_outlasts_a_time_in_which_no_group_has_the_lock(
         assert (home.is_idle, places(home, "locks")) == (False, 2)
 
 
-def test_a_move_does_not_restart_a_wait(groups: Groups, loop_thread: LoopThread) -> None:
+def test_a_move_does_not_restart_a_wait(groups: Groups, loop: MemoryLoop) -> None:
     with join_queue(groups, groups.home, "locks", wait="100s") as client:
         groups.home.wait(lambda: len(groups.home.service.hub) == 2)
-        loop_thread.skip(60)
+        loop.skip(60)
         groups.move("g2")
         groups.other.wait(lambda: len(groups.other.service.hub) == 2)
-        loop_thread.skip(41)
+        loop.skip(41)
         assert client.reply().json["code"] == "lock_held"
     assert places(groups.other, "locks") == 1
 

@@ -11,8 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from tests.support.api.client import Connection, quote
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.scale import examples
+from tests.support.virtual_time import MemoryLoop
 
 KEYS = st.binary(min_size=1, max_size=3).map(lambda key: bytes(b"\x01a+\xff"[byte % 4] for byte in key))
 BOUNDS = st.none() | st.just(b"") | KEYS
@@ -38,8 +39,8 @@ def walk(client: Connection, query: str) -> list[dict[str, Any]]:
 
 
 @pytest.fixture(scope="module")
-def pages(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread)
+def pages(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop)
     yield node
     node.close()
 

@@ -8,8 +8,10 @@ from typing import Any
 import pytest
 
 from tests.support.api.client import Connection
-from tests.support.api.node import DEADLINE_S, LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import compact
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
 
 
 def put(client: Connection, key: str, value: str = "v") -> int:
@@ -50,7 +52,7 @@ def test_wait_for_the_end_of_a_key(node: RestNode, client: Connection) -> None:
 
 
 def test_what_has_changed_already_is_not_waited_for(
-    node: RestNode, client: Connection, loop_thread: LoopThread
+    node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
     client.request("GET", "/v1/kv/none?wait=1ms")
     revision = put(client, "a", "1")
@@ -59,7 +61,7 @@ def test_what_has_changed_already_is_not_waited_for(
     client.request("DELETE", "/v1/kv/a")
     assert client.request("GET", f"/v1/kv/a?wait=10s&since={revision}").status == 404
     put(client, "b")
-    compact(node, loop_thread, 4)
+    compact(node, loop, 4)
     assert client.request("GET", f"/v1/kv/a?wait=10s&since={revision}").status == 404, "it can't be known"
 
 

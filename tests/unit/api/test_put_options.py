@@ -9,8 +9,9 @@ import pytest
 
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.kv.encoded import encode_grant, encode_level
+from tests.support.virtual_time import MemoryLoop
 
 KEY = [("Idempotency-Key", "0f1e-1")]
 BATCH = b'{"ops": [{"increment": {"key": "n"}}]}'
@@ -84,10 +85,10 @@ def test_a_put_with_a_time_to_live_has_a_lease_of_its_own(node: RestNode, client
     assert node.service.machine.leases.get(1) is None
 
 
-def test_a_put_with_a_lease(node: RestNode, client: Connection, loop_thread: LoopThread) -> None:
+def test_a_put_with_a_lease(node: RestNode, client: Connection, loop: MemoryLoop) -> None:
     refused = client.request("PUT", "/v1/kv/a?lease=7", body=b"")
     assert (refused.status, refused.json["code"]) == (404, "no_such_lease")
-    loop_thread.run(node.service.propose(encode_grant(5_000, 7)))
+    loop.run(node.service.propose(encode_grant(5_000, 7)))
     assert client.request("PUT", "/v1/kv/a?lease=7", body=b"").json["lease"] == 7
     assert node.store.leased(7) == [b"a"]
 
@@ -102,18 +103,18 @@ def test_a_lease_that_cannot_be(node: RestNode, client: Connection, query: str) 
 
 
 @pytest.fixture
-def full(loop_thread: LoopThread) -> Iterator[RestNode]:
+def full(loop: MemoryLoop) -> Iterator[RestNode]:
     """A node whose store is at its quota, less 100 bytes."""
-    node = RestNode(loop_thread)
+    node = RestNode(loop)
     node.service.database.quota.limit_bytes = 1_000
-    loop_thread.run(node.service.propose(encode_level(FEATURE_LEVEL)))
+    loop.run(node.service.propose(encode_level(FEATURE_LEVEL)))
     node.store.put(b"k", b"v" * (900 - 1 - node_row_bytes()), None)
     assert node.store.size_bytes == 900
     yield node
     node.close()
 
 
-def test_a_node_that_has_not_seen_a_deletion_yet_looks_again(full: RestNode, loop_thread: LoopThread) -> None:
+def test_a_node_that_has_not_seen_a_deletion_yet_looks_again(full: RestNode, loop: MemoryLoop) -> None:
     async def barrier(deadline: float) -> None:
         full.store.delete(b"k")
 

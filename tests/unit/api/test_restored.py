@@ -6,7 +6,8 @@ import pytest
 
 from raftkv.kv.machine.restore import initial_chunks
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
 
 BUMP = 1_000
 SEEN = 5  # after the backup, in the old cluster
@@ -14,7 +15,7 @@ BEGINS_AT = 2 + BUMP
 
 
 @pytest.fixture(autouse=True)
-def _restored(node: RestNode, loop_thread: LoopThread, client: Connection) -> None:
+def _restored(node: RestNode, loop: MemoryLoop, client: Connection) -> None:
     """The backup ends at revision 2."""
     for value in (b"older", b"old"):
         assert client.request("PUT", "/v1/kv/a", body=value).status in (200, 201)
@@ -27,7 +28,7 @@ def _restored(node: RestNode, loop_thread: LoopThread, client: Connection) -> No
         restoring.finish()
         node.service.hub.look()
 
-    loop_thread.run(restore())
+    loop.run(restore())
 
 
 @pytest.mark.parametrize(

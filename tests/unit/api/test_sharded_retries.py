@@ -19,18 +19,19 @@ from raftkv.kv.idempotency.numbers import client_token
 from raftkv.kv.machine import txn
 from raftkv.kv.store.locks import LOCK, Places, Queue
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.driven import restored
 from tests.support.kv.encoded import encode_batch_of, encode_increment
 from tests.support.scale import spread
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import KEY, Groups
 
 KEYS = ["payment", client_token("0" * 32, 1, 1), client_token("0" * 32, 5_000, 1)]
 
 
 @pytest.fixture
-def groups(loop_thread: LoopThread) -> Iterator[Groups]:
-    made = Groups(loop_thread)
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    made = Groups(loop)
     yield made
     made.close()
 
@@ -46,9 +47,9 @@ def value_of(groups: Groups, key: str) -> bytes:
 @pytest.mark.parametrize("kind", ["get", "delete"])
 @pytest.mark.parametrize("operations", spread([20, 200, 1000], 3))
 def test_a_batch_costs_as_much_as_in_a_single_group(
-    groups: Groups, loop_thread: LoopThread, kind: str, operations: int
+    groups: Groups, loop: MemoryLoop, kind: str, operations: int
 ) -> None:
-    single = RestNode(loop_thread, replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20))
+    single = RestNode(loop, replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20))
     groups.headers = [("Idempotency-Key", "payment")]
     batch = {"ops": [{kind: {"key": str(number)}} for number in range(operations)]}
     costs = []
@@ -124,10 +125,10 @@ def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups)
 
 
 def test_shares_and_keys_stay_their_users_in_a_move(
-    loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(txn, "MAX_LEASES", 4)
-    groups = Groups(loop_thread, ROOT_TOKEN)
+    groups = Groups(loop, ROOT_TOKEN)
     root, user = groups.headers, create_accounts(groups.home).headers["everywhere"]
     lease, count = {"ttl": "1h", "key": KEY}, {"then": counting(0)["ops"][:1]}
 
@@ -147,8 +148,8 @@ def test_shares_and_keys_stay_their_users_in_a_move(
         groups.close()
 
 
-def test_a_batch_is_its_users_in_every_group(loop_thread: LoopThread) -> None:
-    groups = Groups(loop_thread, ROOT_TOKEN)
+def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
+    groups = Groups(loop, ROOT_TOKEN)
     root, user = groups.headers, create_accounts(groups.home).headers["everywhere"]
     ops = [*counting(1)["ops"][:2], {"put": {"key": f"{{{KEY}}}/session", "value": "", "ttl": "1h"}}]
     try:

@@ -23,8 +23,10 @@ from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
 from tests.support.api.client import Connection
-from tests.support.api.node import BACKED_UP, DEADLINE_S, LIMITS, OWNER, LoopThread, RestNode
+from tests.support.api.node import BACKED_UP, LIMITS, OWNER, RestNode
 from tests.support.kv.dump import seen
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
 
 LARGE = 8_000  # keys that sockets and buffers don't hold
 Lines = list[MutableMapping[str, Any]]
@@ -199,12 +201,12 @@ def test_who_goes_away_leaves_nothing_behind(node: RestNode, log_lines: Lines) -
 
 
 @pytest.fixture
-def limited(loop_thread: LoopThread) -> Iterator[Callable[..., RestNode]]:
+def limited(loop: MemoryLoop) -> Iterator[Callable[..., RestNode]]:
     """Makes a node with other limits."""
     nodes: list[RestNode] = []
 
     def make(**limits: Any) -> RestNode:
-        nodes.append(RestNode(loop_thread, replace(LIMITS, **limits)))
+        nodes.append(RestNode(loop, replace(LIMITS, **limits)))
         return nodes[-1]
 
     yield make
@@ -266,7 +268,7 @@ def test_a_fault_on_the_way_is_no_end(
 
 
 def test_each_piece_has_a_pass_of_the_event_loop_of_its_own(
-    loop_thread: LoopThread, node: RestNode, monkeypatch: pytest.MonkeyPatch
+    loop: MemoryLoop, node: RestNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     fill(node, 3_000)
     passes, at = 0, []
@@ -276,14 +278,14 @@ def test_each_piece_has_a_pass_of_the_event_loop_of_its_own(
         nonlocal passes
         passes += 1
         if goes_on:
-            loop_thread.loop.call_soon(count)
+            loop.call_soon(count)
 
     monkeypatch.setattr(
         node.service,
         "backup",
         AsyncMock(return_value=Watched(node.service.machine, lambda: at.append(passes))),
     )
-    loop_thread.loop.call_soon_threadsafe(count)
+    loop.call_soon_threadsafe(count)
     with asked(node) as answer:
         answer.read()
     goes_on = False

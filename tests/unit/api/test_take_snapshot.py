@@ -16,7 +16,6 @@ def test_what_it_covers(node: RestNode, client: Connection) -> None:
     assert (reply.status, reply.json) == (200, {"index": 7, "term": 2, "time_ms": 5, "bytes": 900})
 
 
-@pytest.mark.usefixtures("still_clock")
 def test_it_may_take_as_long_as_any_request_may(node: RestNode, client: Connection) -> None:
     assert client.request("POST", PATH).status == 200
     assert client.request("POST", f"{PATH}?timeout=1s").status == 200

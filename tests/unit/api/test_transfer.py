@@ -21,7 +21,6 @@ def test_hands_over(node: RestNode, client: Connection, body: bytes | None, lead
     assert node.service.leader == leader
 
 
-@pytest.mark.usefixtures("still_clock")
 def test_the_timeout(node: RestNode, client: Connection) -> None:
     assert client.request("POST", f"{PATH}?timeout=1s", body=b"{}").status == 200
     assert client.request("POST", PATH, body=b"{}").status == 200

@@ -12,7 +12,8 @@ import msgpack
 import pytest
 
 from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
 
 
 def post(client: Connection, path: str, document: Any, headers: Any = ()) -> Reply:
@@ -254,10 +255,8 @@ def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
         assert "leave it out" in reply.json["detail"]
 
 
-def test_limits(loop_thread: LoopThread) -> None:
-    node = RestNode(
-        loop_thread, replace(LIMITS, max_txn_operations=50, max_read_items=200, max_batch_operations=70)
-    )
+def test_limits(loop: MemoryLoop) -> None:
+    node = RestNode(loop, replace(LIMITS, max_txn_operations=50, max_read_items=200, max_batch_operations=70))
     compare, get = {"key": "k", "value": ""}, {"get": {"key": "k"}}
     try:
         with Connection(node) as client:

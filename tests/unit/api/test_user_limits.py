@@ -11,13 +11,14 @@ from raftkv.database.auth.usage import Usage, UserLimits
 from raftkv.errors import UserLimit
 from tests.support.api.accounts import ROOT_TOKEN, Accounts, create_accounts
 from tests.support.api.client import Connection
-from tests.support.api.node import LoopThread, RestNode
+from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
+from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.fixture
-def node(loop_thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(loop_thread, root_token=ROOT_TOKEN)
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop, root_token=ROOT_TOKEN)
     node.store.put(b"k", b"v", None)
     yield node
     node.close()

@@ -11,8 +11,9 @@ import pytest
 
 from raftkv.errors import ShuttingDown
 from tests.support.api.client import Connection, request_bytes
-from tests.support.api.node import LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.encoded import encode_put
+from tests.support.virtual_time import MemoryLoop
 
 
 def prepare(node: RestNode) -> None:
@@ -27,9 +28,9 @@ def prepare(node: RestNode) -> None:
         node.run(service.propose(command))
 
 
-def test_a_body_that_aiohttp_holds_back_comes_whole(loop_thread: LoopThread) -> None:
+def test_a_body_that_aiohttp_holds_back_comes_whole(loop: MemoryLoop) -> None:
     """Its reader pauses the connection, and must have it resumed."""
-    node = RestNode(loop_thread, replace(LIMITS, max_value_bytes=4 << 20, max_request_bytes=5 << 20))
+    node = RestNode(loop, replace(LIMITS, max_value_bytes=4 << 20, max_request_bytes=5 << 20))
     try:
         with Connection(node) as client:
             for _ in range(2):
@@ -182,21 +183,21 @@ def test_a_service_that_refuses_at_once(
         assert client.request("GET", "/livez").status == 200
 
 
-def test_a_connection_in_use_is_not_idle(node: RestNode, loop_thread: LoopThread) -> None:
+def test_a_connection_in_use_is_not_idle(node: RestNode, loop: MemoryLoop) -> None:
     with Connection(node) as client:
         for _ in range(4):
             assert client.request("GET", "/v1/kv/a").status == 404
             node.wait(lambda: node.connections[0].unused_since_s is not None)
-            loop_thread.skip(0.6 * LIMITS.keep_alive_s)
-        loop_thread.skip(LIMITS.keep_alive_s)
+            loop.skip(0.6 * LIMITS.keep_alive_s)
+        loop.skip(LIMITS.keep_alive_s)
         assert client.is_closed()
 
 
-def test_nor_is_one_whose_request_waits(node: RestNode, loop_thread: LoopThread, held: Held) -> None:
+def test_nor_is_one_whose_request_waits(node: RestNode, loop: MemoryLoop, held: Held) -> None:
     with Connection(node) as client:
         client.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(1)
-        loop_thread.skip(2 * LIMITS.keep_alive_s)
+        loop.skip(2 * LIMITS.keep_alive_s)
         with Connection(node) as another:
             assert another.request("GET", "/livez").status == 200
         held.let_go(0)

@@ -13,9 +13,11 @@ from raftkv.api.http.documents import Envelope
 from raftkv.kv.store.history import History
 from raftkv.kv.store.row import Item
 from tests.support.api.client import Connection, Headers
-from tests.support.api.node import DEADLINE_S, LIMITS, LoopThread, RestNode
+from tests.support.api.node import LIMITS, RestNode
 from tests.support.api.stream import Stream, compact
 from tests.support.kv.encoded import encode_put, encode_txn
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
 
 Watch = Callable[..., Stream]
 
@@ -117,16 +119,16 @@ def test_bytes_that_are_no_text(client: Connection, watch: Watch) -> None:
     assert (event["key_base64"], event["value_base64"]) == ("/w==", "AP8=")
 
 
-def transact(node: RestNode, loop_thread: LoopThread, *keys: str) -> None:
+def transact(node: RestNode, loop: MemoryLoop, *keys: str) -> None:
     """Put ``keys`` at one revision."""
     puts = [encode_put(key.encode(), b"v") for key in keys]
-    loop_thread.run(node.service.propose(encode_txn([], puts, [])))
+    loop.run(node.service.propose(encode_txn([], puts, [])))
 
 
-def test_a_revision_comes_in_one_piece(node: RestNode, loop_thread: LoopThread, watch: Watch) -> None:
+def test_a_revision_comes_in_one_piece(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
     stream = watch("?prefix=k")
     stream.event()
-    transact(node, loop_thread, "k1", "other", "k2", "k3")
+    transact(node, loop, "k1", "other", "k2", "k3")
     expected = [("put", "1.1", "k1"), ("put", "1.2", "k2"), ("put", "1", "k3")]
     assert names(stream.events()) == expected
 
@@ -136,12 +138,12 @@ def test_a_revision_comes_in_one_piece(node: RestNode, loop_thread: LoopThread, 
     [("0", ["k1", "k2", "k3", "k4"]), ("1.1", ["k2", "k3", "k4"]), ("1.2", ["k3", "k4"]), ("1", ["k4"])],
 )
 def test_going_on_after_any_event(
-    node: RestNode, loop_thread: LoopThread, watch: Watch, after: str, rest: list[str]
+    node: RestNode, loop: MemoryLoop, watch: Watch, after: str, rest: list[str]
 ) -> None:
     """Nothing is lost or doubled. The header counts, whatever the query says."""
     watch()
-    transact(node, loop_thread, "k1", "other", "k2", "k3")
-    transact(node, loop_thread, "k4")
+    transact(node, loop, "k1", "other", "k2", "k3")
+    transact(node, loop, "k4")
     stream = watch("?prefix=k&from=1", [("Last-Event-ID", after)])
     first = stream.event()
     assert (first["event"], first["id"], first["revision"]) == ("progress", after, int(after == "1"))
@@ -151,14 +153,14 @@ def test_going_on_after_any_event(
 
 
 def test_going_on_within_a_revision_that_this_node_has_not_seen(
-    node: RestNode, loop_thread: LoopThread, watch: Watch
+    node: RestNode, loop: MemoryLoop, watch: Watch
 ) -> None:
     """As where another node, which was ahead, died in the middle of it."""
     stream = watch("?prefix=k", [("Last-Event-ID", "1.2")])
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
-    loop_thread.loop.call_soon_threadsafe(node.service.hub.beat)
+    loop.call_soon_threadsafe(node.service.hub.beat)
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
-    transact(node, loop_thread, "k1", "other", "k2", "k3")
+    transact(node, loop, "k1", "other", "k2", "k3")
     assert names(stream.events()) == [("put", "1", "k3")]
 
 
@@ -187,12 +189,12 @@ def test_much_comes_in_whole_revisions(client: Connection, watch: Watch) -> None
 
 
 def test_what_is_compacted_is_gone(
-    node: RestNode, client: Connection, loop_thread: LoopThread, watch: Watch
+    node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch
 ) -> None:
     watch()
     for key in ("a", "b", "c"):
         put(client, key)
-    compact(node, loop_thread, 2)
+    compact(node, loop, 2)
     for query, headers in (("?prefix=&from=2", []), ("?prefix=", [("Last-Event-ID", "2.1")])):
         reply = client.request("GET", f"/v1/watch{query}", headers)
         assert (reply.status, reply.json["code"], reply.json["oldest"]) == (410, "compacted", 3)
@@ -201,9 +203,7 @@ def test_what_is_compacted_is_gone(
     assert stream.event()["key"] == "c"
 
 
-def test_compacted_under_way(
-    node: RestNode, client: Connection, loop_thread: LoopThread, watch: Watch
-) -> None:
+def test_compacted_under_way(node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch) -> None:
     """Who comes too late for what is next is told, and sent away; who needs nothing goes on."""
     late, idle = watch("?key=a"), watch("?key=b")
     late.event(), idle.event()
@@ -215,7 +215,7 @@ def test_compacted_under_way(
         assert isinstance(history, History)
         history.compact(1)
 
-    loop_thread.run(forget())
+    loop.run(forget())
     last = late.event()
     assert (last["event"], last["id"], last["oldest"]) == ("compacted", None, 2)
     assert late.chunk() == b""
@@ -225,7 +225,7 @@ def test_compacted_under_way(
 
 
 def test_a_beat_says_how_far_it_is(
-    node: RestNode, client: Connection, loop_thread: LoopThread, watch: Watch
+    node: RestNode, client: Connection, loop: MemoryLoop, watch: Watch
 ) -> None:
     stream = watch("?key=a")
     stream.event()
@@ -235,11 +235,11 @@ def test_a_beat_says_how_far_it_is(
     async def beat() -> None:
         node.service.hub.beat()
 
-    loop_thread.run(beat())
+    loop.run(beat())
     assert stream.event() == {"event": "progress", "id": "1", "revision": 1}
 
 
-def test_without_a_leader_it_ends(node: RestNode, loop_thread: LoopThread, watch: Watch) -> None:
+def test_without_a_leader_it_ends(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
     """A node that is cut off has nothing to tell; who takes what is stale stays."""
     stream, stale = watch("?key=a"), watch("?key=a&consistency=stale")
     stream.event(), stale.event()
@@ -248,7 +248,7 @@ def test_without_a_leader_it_ends(node: RestNode, loop_thread: LoopThread, watch
     async def beat() -> None:
         node.service.hub.beat()
 
-    loop_thread.run(beat())
+    loop.run(beat())
     assert stream.event() == {
         "event": "progress",
         "id": "0",
@@ -282,8 +282,8 @@ def test_who_is_gone_is_forgotten(node: RestNode, watch: Watch) -> None:
     node.wait(lambda: not len(node.service.hub))
 
 
-def test_only_so_many(loop_thread: LoopThread) -> None:
-    node = RestNode(loop_thread, replace(LIMITS, max_watches=1))
+def test_only_so_many(loop: MemoryLoop) -> None:
+    node = RestNode(loop, replace(LIMITS, max_watches=1))
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
         stream = Stream(node, "?key=a")
@@ -297,10 +297,9 @@ def test_only_so_many(loop_thread: LoopThread) -> None:
     node.close()
 
 
-@pytest.mark.slow
-def test_who_takes_nothing_is_cut_off(loop_thread: LoopThread) -> None:
+def test_who_takes_nothing_is_cut_off(loop: MemoryLoop) -> None:
     """And all that waits for it meanwhile is one piece."""
-    node = RestNode(loop_thread, replace(LIMITS, max_watch_stall_ms=200.0))
+    node = RestNode(loop, replace(LIMITS, max_watch_stall_ms=200.0))
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
         stream = Stream(node, "?prefix=")
@@ -317,7 +316,7 @@ def test_who_takes_nothing_is_cut_off(loop_thread: LoopThread) -> None:
 
 def test_a_mistake_cuts_it_off(
     node: RestNode,
-    loop_thread: LoopThread,
+    loop: MemoryLoop,
     watch: Watch,
     monkeypatch: pytest.MonkeyPatch,
     log_lines: list[MutableMapping[str, Any]],
@@ -326,7 +325,7 @@ def test_a_mistake_cuts_it_off(
     stream = watch("?key=a")
     stream.event()
     monkeypatch.setattr("raftkv.api.rest.watch.Envelope", None)
-    transact(node, loop_thread, "a")
+    transact(node, loop, "a")
     with pytest.raises((ConnectionResetError, ValueError)):
         stream.chunk()
     node.wait(lambda: not len(node.service.hub))
@@ -362,11 +361,11 @@ def test_a_wrong_last_event_id(client: Connection, event_id: str) -> None:
     assert (reply.status, reply.json["code"]) == (400, "bad_request")
 
 
-def test_the_stores_own_keys_are_not_shown(node: RestNode, loop_thread: LoopThread, watch: Watch) -> None:
+def test_the_stores_own_keys_are_not_shown(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
     streams = [watch("?prefix="), watch("?start="), watch("?end=b")]
     for stream in streams:
         stream.event()
-    transact(node, loop_thread, "\0lock", "a")
+    transact(node, loop, "\0lock", "a")
     for stream in streams:
         assert names(stream.events()) == [("put", "1", "a")]
 

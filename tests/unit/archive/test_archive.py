@@ -21,7 +21,7 @@ from raftkv.kv.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.support.api.node import FakeService
 from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived
 from tests.support.kv.driven import restored
-from tests.support.virtual_time import advance, after, in_virtual_time
+from tests.support.virtual_time import advance, after
 
 
 @pytest.fixture
@@ -255,7 +255,6 @@ async def test_a_disk_that_hangs_costs_no_memory(node: Archived, monkeypatch: py
 
 
 @pytest.mark.parametrize("is_stalled", [False, True])
-@in_virtual_time
 async def test_writes_wait_while_the_archive_is_behind(
     node: Archived, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
 ) -> None:

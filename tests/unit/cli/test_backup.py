@@ -23,10 +23,11 @@ from raftkv.server.bootstrap import joining, start
 from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.snapshot import SnapshotEncoder
-from tests.support.api.node import BACKED_UP, OWNER, LoopThread, RestNode
+from tests.support.api.node import BACKED_UP, OWNER, RestNode
 from tests.support.cli.stub import CUT, HALF, Stub, dead_url, problem, running
 from tests.support.kv.dump import seen
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 
 CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002,n3=127.0.0.1:9003"
 KEYS = 3_000

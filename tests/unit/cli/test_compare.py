@@ -101,7 +101,6 @@ def test_json_has_all_of_it() -> None:
     assert found["paxos"]["steps"][-1]["text"].startswith("n2 commits entry 3")
 
 
-@pytest.mark.slow
 def test_it_is_shown_also_if_the_locale_has_no_such_characters() -> None:
     shown = subprocess.run(
         [sys.executable, "-m", "raftkv", "compare", "killed-leader"],

@@ -35,7 +35,6 @@ NEED_IT = ("serve --id n1 --data-dir /dev/null --cluster n1=127.0.0.1:1", "local
 HINT = "This needs raftkv's server, which isn't installed. Run: pip install 'raftkv[server]'"
 
 
-@pytest.mark.slow
 def test_commands_that_need_the_server_say_how_to_install_it() -> None:
     done = subprocess.run(
         [sys.executable, "-c", RUN, "--version", *NEED_IT], capture_output=True, text=True, check=True

@@ -53,7 +53,6 @@ def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch:
     assert (code, "pip install 'raftkv[cert]'" in output) == (1, True)
 
 
-@pytest.mark.cluster
 @pytest.mark.parametrize("option", spread(["--secure", "--client-cert-auth"], 2))
 def test_the_printed_commands_reach_a_secure_cluster(tmp_path: Path, option: str) -> None:
     first = free_ports(1)[0]

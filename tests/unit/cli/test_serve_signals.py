@@ -11,8 +11,6 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 
-pytestmark = pytest.mark.cluster
-
 ARGUMENTS = ["serve", "--id", "n1", "--data-dir", "nowhere", "--cluster", "n1=127.0.0.1:9001"]
 
 

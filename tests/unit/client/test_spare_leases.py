@@ -43,7 +43,6 @@ def use(client: Client, name: str) -> int:
         return lock.lease
 
 
-@pytest.mark.cluster
 def test_a_lock_in_demand_takes_two_commits(client: Client) -> None:
     def entries(times: int) -> int:
         before = client.status()["last_index"]
@@ -54,14 +53,12 @@ def test_a_lock_in_demand_takes_two_commits(client: Client) -> None:
     assert 100 <= entries(50) < 110  # the node adds a few entries of its own
 
 
-@pytest.mark.cluster
 def test_a_late_copy_of_a_request_does_not_take_the_lock_again(client: Client) -> None:
     for lease in [use(client, "late") for _ in range(4)]:
         with pytest.raises(NoSuchLease):
             client.locks.acquire("late", lease)
 
 
-@pytest.mark.cluster
 def test_a_spare_lease_that_was_revoked_is_replaced(cluster: LocalCluster, client: Client) -> None:
     for _ in range(2):
         use(client, "cleared")
@@ -69,7 +66,6 @@ def test_a_spare_lease_that_was_revoked_is_replaced(cluster: LocalCluster, clien
     use(client, "cleared")
 
 
-@pytest.mark.cluster
 def test_a_spare_lease_lasts_from_its_request(client: Client) -> None:
     use(client, "aged")
     use(client, "aged")

@@ -83,7 +83,6 @@ def drop_votes(cluster: Cluster) -> None:
     cluster.send = send_but_votes  # type: ignore[method-assign]
 
 
-@pytest.mark.slow
 def test_candidates_timeouts_are_spread_over_the_whole_interval() -> None:
     """5.2: each candidate restarts its randomized election timeout at the start of an election."""
     timing = Timing()

@@ -115,7 +115,6 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", spread(SCENARIOS, 8))
 def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = SCENARIOS[name]
@@ -139,7 +138,6 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
         assert outcomes.total() - outcomes["ok"] <= SEEDS * scenario.clients
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("through", ["leader", "follower"])
 def test_a_write_waits_for_no_heartbeat(through: str) -> None:
     """TestSpeed4B: one write after the other, each within a third of a heartbeat, in virtual time."""

@@ -153,7 +153,10 @@ def test_each_generic_scenario_has_its_case() -> None:
     assert of_generic == set(SCENARIOS)
 
 
-SOUND = "| `A` `B` | `tests/unit/conformance/test_list.py::test_the_list_is_whole` `mutant: fsync does nothing` | |"
+SOUND = (
+    "| `A` `B` | `tests/unit/conformance/test_list.py::test_the_list_is_whole` "
+    "`mutant: fsync does nothing` | |"
+)
 
 
 @pytest.mark.parametrize(

@@ -202,7 +202,6 @@ class History:
             yield self.appended_ms[each.index, each.term], each.time_ms
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "size"), spread_rows([(0, 1), (1, 1), (2, 3), (24, 3), (26, 3), (13, 5)], 3)
 )

@@ -126,7 +126,6 @@ def play_seeds(first: int = 0, count: int = SEEDS) -> int:
     return seen
 
 
-@pytest.mark.slow
 def test_nobody_has_a_lease_while_another_leads() -> None:
     """Random runs under all faults, changes of members and drifting clocks; see ``chaos_leases.py``."""
     assert play_seeds() > 100

@@ -61,7 +61,6 @@ address n4 i:2"""
     assert encode_membership(NO_MEMBERS) == b"membership 1\nvoters"
 
 
-@pytest.mark.slow
 @given(memberships())
 def test_every_membership_survives(membership: Membership) -> None:
     assert decode_membership(encode_membership(membership)) == membership
@@ -206,7 +205,6 @@ def test_a_cluster_has_a_largest_size() -> None:
         apply_change(full, AddLearner(N1, "a:1"))
 
 
-@pytest.mark.slow
 @given(
     memberships(st.sampled_from(["n1", "n2", "n3", "n4"])),
     st.sampled_from(["n1", "n2", "n3", "n4", "n5"]),
@@ -264,7 +262,6 @@ def test_joint_votes_against_brute_force(halves: tuple[tuple[NodeId, ...], ...])
         assert result is (VoteResult.WON if won else VoteResult.LOST if lost else VoteResult.PENDING)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("halves", HALVES)
 @given(st.lists(st.integers(0, 4), min_size=5, max_size=5))
 def test_joint_values_against_brute_force(halves: tuple[tuple[NodeId, ...], ...], numbers: list[int]) -> None:

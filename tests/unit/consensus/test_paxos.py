@@ -18,7 +18,6 @@ from tests.support.scale import scaled
 ALL = [f"n{i}" for i in range(1, MAX_SERVERS + 1)]
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     "paxos", [ALL, pytest.param(ALL[::2], marks=pytest.mark.deep)], ids=["paxos", "mixed"]
 )

@@ -1,4 +1,4 @@
-"""Raft thesis, section 3.10: leadership transfer. What a whole cluster does is in tests/unit/scripts/transfer."""
+"""Raft thesis, section 3.10: leadership transfer. For whole clusters, see tests/unit/scripts/transfer."""
 
 from __future__ import annotations
 

@@ -45,7 +45,6 @@ def _with_large_values() -> Driven:
     return driven
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("later_puts", [0, 1, 10_000])
 def test_deleted_values_are_freed_in_steps(later_puts: int) -> None:
     """``later_puts``: the deletion is the last compacted revision, in the last block, or in another one."""
@@ -61,7 +60,6 @@ def test_deleted_values_are_freed_in_steps(later_puts: int) -> None:
     assert used_mib < 4  # msgpack keeps its buffer
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [15_000, 150_000], ids=["default limits", "larger limits"])
 def test_freeing_keeps_up_with_large_entries(monkeypatch: pytest.MonkeyPatch, value_bytes: int) -> None:
     monkeypatch.setattr(history, "MAX_BYTES", 2 * MIB)

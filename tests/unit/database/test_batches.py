@@ -15,7 +15,8 @@ from raftkv.kv.commands.commands import Batch
 from raftkv.kv.commands.operations import Get, Increment
 from raftkv.kv.commands.results import MAX_KEPT_BYTES
 from tests.support.api.node import FakeService
-from tests.support.virtual_time import advance, in_connected_time
+from tests.support.old_clocks import in_connected_time
+from tests.support.virtual_time import advance
 
 PARTS = [BatchPart(Batch([Get(b"large"), Increment(b"n", 1)]), PART_OPERATIONS)] * 5
 

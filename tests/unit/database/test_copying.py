@@ -17,7 +17,7 @@ from raftkv.kv.machine.sharding import copying
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import ShardedStore
 from tests.support.kv.encoded import encode_step, encode_tick
-from tests.support.virtual_time import in_virtual_time, settle
+from tests.support.virtual_time import settle
 from tests.unit.database.test_kept_promises import KEY, SHARD, before_each, move, restored
 
 PIECE_BYTES = 4_000
@@ -75,7 +75,6 @@ async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = 
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("before", ["changes", "freeze"])
 @pytest.mark.parametrize("is_recreated", [False, True], ids=["one revision", "small changes of large keys"])
-@in_virtual_time
 async def test_large_values_that_are_written_during_the_copy(before: str, is_recreated: bool) -> None:
     store, keys, value = await begun(), [b"{job}%d" % number for number in range(30)], bytes(1_000)
     for key in keys:
@@ -94,7 +93,6 @@ async def test_large_values_that_are_written_during_the_copy(before: str, is_rec
 
 
 @pytest.mark.usefixtures("small_pieces")
-@in_virtual_time
 async def test_long_keys_are_copied_deleted_and_swept() -> None:
     store, keys = await begun(), [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
     for key in keys:
@@ -107,7 +105,6 @@ async def test_long_keys_are_copied_deleted_and_swept() -> None:
 @pytest.mark.parametrize(
     "pattern", ["user's %d", f"{CLIENT}:%d:1", "client:%032x:1:1"], ids=["users", "one client", "clients"]
 )
-@in_virtual_time
 async def test_many_idempotency_keys(pattern: str) -> None:
     store, tokens = await begun(), [pattern % number for number in range(1, 400)]
     results = [await store.call("put", KEY, b"", idempotency_key=token) for token in tokens]
@@ -116,7 +113,6 @@ async def test_many_idempotency_keys(pattern: str) -> None:
 
 
 @pytest.mark.usefixtures("small_pieces")
-@in_virtual_time
 async def test_many_leases_without_keys() -> None:
     store = await begun()
     leases = [(await store.call("grant_lease", 3_600_000, key=KEY)).lease for _ in range(1_500)]
@@ -125,7 +121,6 @@ async def test_many_leases_without_keys() -> None:
 
 
 @pytest.mark.usefixtures("small_pieces")
-@in_virtual_time
 async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> None:
     store, keys = await begun(), list[bytes]()
 
@@ -140,7 +135,6 @@ async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> Non
     assert store.services["g2"].machine.store.count(b"{job}", b"{job}~") == len(keys) > 0
 
 
-@in_virtual_time
 async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
     """One has found the shard empty. Before it freezes the shard, another copies a row that changes again."""
     store, others = await begun(), [0]
@@ -164,7 +158,6 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
 
 @pytest.mark.usefixtures("small_pieces")
 @pytest.mark.parametrize("before", ["rows", "freeze"])
-@in_virtual_time
 async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None:
     """The target's clients can write meanwhile."""
     store, keys = ShardedStore((HOME, "g2")), [b"{job}%d" % number for number in range(100)]
@@ -193,7 +186,6 @@ async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None
     assert store.table.owners[SHARD].refusal == ""
 
 
-@in_virtual_time
 async def test_a_move_to_full_disks_is_refused() -> None:
     store = await begun()
     await store.call("put", KEY, b"")
@@ -208,7 +200,6 @@ async def test_a_move_to_full_disks_is_refused() -> None:
 
 
 @pytest.mark.parametrize("clocks_ms", [(0, 900_000), (900_000, 0)], ids=["later clock", "earlier clock"])
-@in_virtual_time
 async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]) -> None:
     store = await begun()
     for name, ms in zip((HOME, "g2"), clocks_ms, strict=True):
@@ -257,7 +248,6 @@ async def abort_when_frozen(store: ShardedStore, frozen_ms: int = 0) -> None:
     assert store.owners(SHARD) == [HOME]
 
 
-@in_virtual_time
 async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
     store = await begun()
     lease = (await store.call("put", KEY, b"", ttl_ms=10_000)).lease
@@ -266,7 +256,6 @@ async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
     assert remaining_ms(store, HOME, lease) == 3_000
 
 
-@in_virtual_time
 async def test_an_idempotency_key_keeps_its_age() -> None:
     store = await begun()
     first = await store.call("put", KEY, b"", idempotency_key="once")
@@ -287,7 +276,6 @@ async def test_an_idempotency_key_keeps_its_age() -> None:
 # -- reads that are under way --------------------------------------------------------------------------------
 
 
-@in_virtual_time
 async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> None:
     """It is read in several steps, and the rows may be swept between them."""
     store = await begun()
@@ -301,7 +289,6 @@ async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> Non
         await view.count()
 
 
-@in_virtual_time
 async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.kv.store.watch._LOOKED_AT", 0)  # as if each turn had thousands of changes
     store = await begun()

@@ -17,7 +17,6 @@ from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, pack_row
 from tests.support.database.sharded import ShardedStore
 from tests.support.kv.encoded import encode_step, encode_tick
-from tests.support.virtual_time import in_virtual_time
 
 KEY = b"job"
 SHARD = shard_of(KEY)
@@ -52,7 +51,6 @@ def restored(machine: KvMachine) -> KvMachine:
     return restoring.finish()
 
 
-@in_virtual_time
 async def test_a_snapshot_after_any_command_can_be_restored() -> None:
     store = ShardedStore()
     await store.begin()
@@ -73,7 +71,6 @@ async def test_a_snapshot_after_any_command_can_be_restored() -> None:
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])
-@in_virtual_time
 async def test_a_snapshot_has_the_history_of_a_key_that_was_away(is_deleted: bool) -> None:
     store = ShardedStore()
     await store.begin()
@@ -92,7 +89,6 @@ async def test_a_snapshot_has_the_history_of_a_key_that_was_away(is_deleted: boo
         assert item.value == b"2"
 
 
-@in_virtual_time
 async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
     """Otherwise, the former holder of a lock could renew its lease."""
     store = ShardedStore()
@@ -109,7 +105,6 @@ async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
         await store.call("renew_lease", lease)
 
 
-@in_virtual_time
 async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     store = ShardedStore()
     old = (await store.services[HOME].database.grant_lease(5_000, deadline=store.deadline)).lease
@@ -129,7 +124,6 @@ async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     assert await store.call("get", KEY) is None
 
 
-@in_virtual_time
 async def test_keys_with_older_leases_stay_and_others_move() -> None:
     store = ShardedStore()
     database = store.services[HOME].database
@@ -147,8 +141,6 @@ async def test_keys_with_older_leases_stay_and_others_move() -> None:
         await store.call("grant_lease", 10_000, lease=lease)
 
 
-@pytest.mark.slow
-@in_virtual_time
 async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None:
     store = ShardedStore()
     for number in range(1_000):
@@ -173,7 +165,6 @@ async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None
         assert again.revision == found.mod_revision
 
 
-@in_virtual_time
 async def test_a_client_is_remembered_from_its_last_write_in_any_group() -> None:
     store = ShardedStore()
     await store.begin()
@@ -190,7 +181,6 @@ async def test_a_client_is_remembered_from_its_last_write_in_any_group() -> None
     assert await store.call("put", KEY, b"", idempotency_key=f"{name}:2:1") == written
 
 
-@in_virtual_time
 async def test_accounts_are_only_read_when_they_have_changed() -> None:
     """There may be many, and groups are looked after every second. A group that fails doesn't matter."""
     store = ShardedStore()
@@ -210,7 +200,6 @@ async def test_accounts_are_only_read_when_they_have_changed() -> None:
     await store.settle()
 
 
-@in_virtual_time
 async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     store = ShardedStore()
     await store.begin()
@@ -228,7 +217,6 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     assert await service.database.view(FIRST_KEY, None, partial=True).count() == 2_000
 
 
-@in_virtual_time
 async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothing() -> None:
     """As for the ``database`` of an embedded node."""
     store = ShardedStore()
@@ -252,7 +240,6 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
 # -- a restored home cluster ---------------------------------------------------------------------------------
 
 
-@in_virtual_time
 async def test_it_learns_of_groups_that_have_joined_since() -> None:
     store = ShardedStore((HOME, "g2", "g3"))
     await store.admins[HOME].add("g2", ["g2"], store.deadline)
@@ -269,7 +256,6 @@ async def test_it_learns_of_groups_that_have_joined_since() -> None:
     assert (await store.call("get", KEY)).value == b"newer"
 
 
-@in_virtual_time
 async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten() -> None:
     store = ShardedStore()
     await store.begin()
@@ -284,7 +270,6 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
     await move(store, "g3")
 
 
-@in_virtual_time
 async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     store = ShardedStore()
     await store.begin()
@@ -303,7 +288,6 @@ async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     assert shards.held[SHARD].has_rows
 
 
-@in_virtual_time
 async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
     """The results of a client travel with the first shard of a lot, whose move another mover gives up."""
     store, first = ShardedStore(), SHARD - 1

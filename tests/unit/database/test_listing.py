@@ -13,7 +13,6 @@ from raftkv.kv.store.store import Store
 NEWER_KEYS = 12_000
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("limit", [1, 2, 100, None])
 @pytest.mark.parametrize("reverse", [False, True])
 def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> None:

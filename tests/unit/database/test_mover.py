@@ -19,7 +19,6 @@ from raftkv.kv.store.ring import shard_of
 from tests.support.database.sharded import ShardedStore
 from tests.support.kv.encoded import encode_step
 from tests.support.scale import scaled, spread
-from tests.support.virtual_time import in_virtual_time
 
 GROUPS = (HOME, "g2", "g3")
 
@@ -28,8 +27,6 @@ async def pause(duration_s: float) -> None:
     await asyncio.sleep(duration_s)
 
 
-@pytest.mark.slow
-@in_virtual_time
 async def test_a_store_grows_and_shrinks() -> None:
     store = ShardedStore()
     written = {}
@@ -60,7 +57,6 @@ async def test_a_store_grows_and_shrinks() -> None:
     store.check()
 
 
-@in_virtual_time
 async def test_what_belongs_to_a_shard_moves_along() -> None:
     store = ShardedStore()
     await store.begin()
@@ -93,9 +89,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     assert target.database.item(b"job") is None
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", spread(range(scaled(6)), 6))
-@in_virtual_time
 async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     """Several movers, which lose connections and are replaced; clients that retry with idempotency keys."""
     rng, store = Random(seed), ShardedStore()
@@ -158,7 +152,6 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     assert len(store.owners(shard_of(b"{1}"))) == 1
 
 
-@in_virtual_time
 async def test_only_an_empty_cluster_joins() -> None:
     store = ShardedStore()
     await store.services["g2"].database.put(b"a", b"", deadline=store.deadline)
@@ -166,7 +159,6 @@ async def test_only_an_empty_cluster_joins() -> None:
         await store.begin()
 
 
-@in_virtual_time
 async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
     """Otherwise, the group would never be removed."""
     store, shard = ShardedStore(), shard_of(b"key")
@@ -181,7 +173,6 @@ async def test_a_shard_can_not_stay_in_a_group_that_is_removed() -> None:
     assert "g2" not in store.table.groups
 
 
-@in_virtual_time
 async def test_a_group_may_be_asked_to_join_again() -> None:
     """... because the response was lost."""
     own = ShardedStore().admins["g2"].own
@@ -192,7 +183,6 @@ async def test_a_group_may_be_asked_to_join_again() -> None:
         ]
 
 
-@in_virtual_time
 async def test_a_transaction_across_shards() -> None:
     store = ShardedStore()
     await store.begin()
@@ -201,7 +191,6 @@ async def test_a_transaction_across_shards() -> None:
     await store.call("delete_range", b"{a}", b"{a}z")
 
 
-@in_virtual_time
 async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
     store = ShardedStore()
     await store.begin()
@@ -220,7 +209,6 @@ async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
     assert serving.count([]) == 2  # after the call that freezes it, and before the one that activates it
 
 
-@in_virtual_time
 async def test_a_store_never_has_shards_without_a_table() -> None:
     """Its leader may die between any two commands."""
     store = ShardedStore()

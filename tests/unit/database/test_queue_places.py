@@ -20,10 +20,9 @@ from raftkv.errors import (
 )
 from tests.support.database.table import JOB, Table, waiting
 from tests.support.kv.encoded import encode_delete, encode_put, encode_tick
-from tests.support.virtual_time import advance, in_virtual_time, settle
+from tests.support.virtual_time import advance, settle
 
 
-@in_virtual_time
 async def test_who_has_waited_long_enough_leaves_the_queue() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
@@ -37,7 +36,6 @@ async def test_who_has_waited_long_enough_leaves_the_queue() -> None:
         assert table.queued() == [held.lease]
 
 
-@in_virtual_time
 async def test_so_many_wait_on_a_node_and_whoever_is_done_makes_room(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(locks, "MAX_WAITING", 1)
     table = Table()
@@ -57,7 +55,6 @@ async def test_so_many_wait_on_a_node_and_whoever_is_done_makes_room(monkeypatch
     await waiter
 
 
-@in_virtual_time
 async def test_a_place_that_cannot_be_given_up_is_told_of() -> None:
     table = Table()
     await table.acquire(ttl_ms=10**6)
@@ -77,7 +74,6 @@ async def test_a_place_that_cannot_be_given_up_is_told_of() -> None:
 def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> None:
     """Who has an idempotency key may ask again, anywhere: until its lease ends its place is kept."""
 
-    @in_virtual_time
     async def run() -> None:
         table = Table()
         table.grant(10**6)
@@ -91,7 +87,6 @@ def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> None:
     run()
 
 
-@in_virtual_time
 async def test_a_place_that_was_asked_for_again_is_not_taken_away_by_who_asked_before() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
@@ -109,7 +104,6 @@ async def test_a_place_that_was_asked_for_again_is_not_taken_away_by_who_asked_b
     assert not behind.done(), "it has kept its place in the queue"
 
 
-@in_virtual_time
 async def test_a_request_repeated_with_its_token_finds_its_place() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
@@ -131,7 +125,6 @@ async def test_a_request_repeated_with_its_token_finds_its_place() -> None:
         await table.acquire(ttl_ms=1000, idempotency_key="t")
 
 
-@in_virtual_time
 async def test_a_wait_that_ends_on_a_node_that_is_behind_takes_no_lock_away() -> None:
     """A repetition with the same idempotency key may have been granted it elsewhere, without any write."""
     table = Table()
@@ -146,7 +139,6 @@ async def test_a_wait_that_ends_on_a_node_that_is_behind_takes_no_lock_away() ->
 
 
 @pytest.mark.parametrize("fields", [{"idempotency_key": "t"}, {"keeps_place": True}, {}])
-@in_virtual_time
 async def test_revoked_credentials_only_end_a_place_that_no_other_request_has(fields: dict[str, Any]) -> None:
     def check() -> None:
         raise Unauthenticated("the token was replaced")
@@ -158,7 +150,6 @@ async def test_revoked_credentials_only_end_a_place_that_no_other_request_has(fi
     assert len(table.queued()) == len(fields)
 
 
-@in_virtual_time
 async def test_a_lease_made_for_a_waiter_is_kept_alive_while_it_waits_and_whole_when_it_is_granted() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
@@ -179,7 +170,6 @@ async def test_a_lease_made_for_a_waiter_is_kept_alive_while_it_waits_and_whole_
     assert table.queued() == [], "from then on its holder keeps it alive"
 
 
-@in_virtual_time
 async def test_a_lease_that_was_given_is_not_kept_alive_here() -> None:
     table = Table()
     await table.acquire(ttl_ms=10**6)
@@ -190,7 +180,6 @@ async def test_a_lease_that_was_given_is_not_kept_alive_here() -> None:
         await waiter
 
 
-@in_virtual_time
 async def test_releases() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=10**6)
@@ -211,7 +200,6 @@ async def test_releases() -> None:
     assert await release(lease=second.lease) == 0
 
 
-@in_virtual_time
 async def test_a_release_that_is_behind_does_not_take_a_later_place() -> None:
     """Between this node's look and the write the place went, and one was made again under the same key."""
     table = Table()
@@ -226,7 +214,6 @@ async def test_a_release_that_is_behind_does_not_take_a_later_place() -> None:
     assert table.queued() == [lease]
 
 
-@in_virtual_time
 async def test_a_node_that_stops_lets_its_waiters_go() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)

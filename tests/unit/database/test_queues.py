@@ -12,10 +12,9 @@ from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
 from tests.support.database.table import JOB, Table, waiting
 from tests.support.kv.encoded import encode_delete, encode_revoke, encode_tick
-from tests.support.virtual_time import advance, in_virtual_time, settle
+from tests.support.virtual_time import advance, settle
 
 
-@in_virtual_time
 async def test_whoever_came_first_is_next() -> None:
     table = Table()
     leases = [table.grant(10**6) for _ in range(5)]
@@ -34,7 +33,6 @@ async def test_whoever_came_first_is_next() -> None:
     assert table.queued() == []
 
 
-@in_virtual_time
 async def test_a_free_lock_is_had_with_one_write() -> None:
     for wait_ms in (0, 1000):
         table = Table()
@@ -42,7 +40,6 @@ async def test_a_free_lock_is_had_with_one_write() -> None:
         assert (place.token, place.lease, len(table.commands), table.barriers) == (1, 1, 1, 0)
 
 
-@in_virtual_time
 async def test_who_does_not_wait_leaves_no_trace() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=1000, wait_ms=0)
@@ -57,7 +54,6 @@ async def test_who_does_not_wait_leaves_no_trace() -> None:
     assert table.queued() == [first.lease]
 
 
-@in_virtual_time
 async def test_who_has_it_does_not_wait_for_itself() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=1000)
@@ -66,7 +62,6 @@ async def test_who_has_it_does_not_wait_for_itself() -> None:
         assert table.queued() == [first.lease]
 
 
-@in_virtual_time
 async def test_a_lock_can_be_had_again_with_the_same_lease() -> None:
     table = Table()
     lease = table.grant(1000)
@@ -75,7 +70,6 @@ async def test_a_lock_can_be_had_again_with_the_same_lease() -> None:
     assert table.queued() == [lease]
 
 
-@in_virtual_time
 async def test_the_next_moves_up_when_the_holders_lease_ends() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=1000)
@@ -89,7 +83,6 @@ async def test_the_next_moves_up_when_the_holders_lease_ends() -> None:
     assert (await second).token > first.token
 
 
-@in_virtual_time
 async def test_a_waiter_in_the_middle_leaves_and_nobody_is_let_past_the_holder() -> None:
     table = Table()
     first = await table.acquire(ttl_ms=10**6)
@@ -107,7 +100,6 @@ async def test_a_waiter_in_the_middle_leaves_and_nobody_is_let_past_the_holder()
     assert last.done()
 
 
-@in_virtual_time
 async def test_a_release_wakes_one_waiter() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
@@ -121,7 +113,6 @@ async def test_a_release_wakes_one_waiter() -> None:
     assert table.barriers == 2, "the release's own, and that of the one who moved up"
 
 
-@in_virtual_time
 async def test_who_has_died_is_never_granted_though_this_node_does_not_know_it() -> None:
     """This node has seen the release, and not yet that the waiter's own lease has ended since."""
     table = Table()
@@ -135,7 +126,6 @@ async def test_who_has_died_is_never_granted_though_this_node_does_not_know_it()
         await waiter
 
 
-@in_virtual_time
 async def test_a_lease_made_for_a_waiter_that_has_died_elsewhere_is_not_granted_either() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
@@ -147,7 +137,6 @@ async def test_a_lease_made_for_a_waiter_that_has_died_elsewhere_is_not_granted_
         await waiter
 
 
-@in_virtual_time
 async def test_nothing_is_granted_without_a_majority() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
@@ -169,7 +158,6 @@ async def test_nothing_is_granted_without_a_majority() -> None:
         await again
 
 
-@in_virtual_time
 async def test_a_leader_proclaims_and_nobody_else() -> None:
     table = Table()
     queue = Queue(ELECTION, b"chief")
@@ -189,7 +177,6 @@ async def test_a_leader_proclaims_and_nobody_else() -> None:
         await table.queues.proclaim(queue, leader.lease, b"x", deadline=inf)
 
 
-@in_virtual_time
 async def test_a_proclamation_that_comes_too_late_changes_nothing() -> None:
     table = Table()
     leader = await table.acquire(lease=table.grant(10**6), value=b"one")
@@ -203,7 +190,6 @@ async def test_a_proclamation_that_comes_too_late_changes_nothing() -> None:
     assert table.queued() == []
 
 
-@in_virtual_time
 async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
     for compacts in (False, True):
         table = Table()
@@ -230,7 +216,6 @@ async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
         assert (await waiter).token == 2
 
 
-@in_virtual_time
 async def test_a_lease_that_is_none_has_no_place() -> None:
     table = Table()
     for wait_ms in (0, 100):
@@ -239,7 +224,6 @@ async def test_a_lease_that_is_none_has_no_place() -> None:
     assert table.queued() == []
 
 
-@in_virtual_time
 async def test_names_are_apart() -> None:
     table = Table()
     queues = [Queue(LOCK, name) for name in (b"a", b"a/b", b"a\x01", b"", b"\xff")]

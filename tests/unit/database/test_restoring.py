@@ -18,7 +18,7 @@ from tests.support.api.node import FakeService
 from tests.support.database.sharded import Backup, ShardedStore
 from tests.support.kv.encoded import encode_step
 from tests.support.scale import spread
-from tests.support.virtual_time import advance, in_virtual_time
+from tests.support.virtual_time import advance
 
 GROUPS = (HOME, "g2", "g3")
 COPIES = {"g2": ["copy of g2"], "g3": ["copy of g3"]}
@@ -72,7 +72,6 @@ def assert_whole(store: ShardedStore, *addresses: str) -> None:
 # -- a copy ------------------------------------------------------------------------------------------------
 
 
-@in_virtual_time
 async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> None:
     store = await started()
     for name, backup in backups(store).items():
@@ -107,7 +106,6 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
             receiver.check_sender(sender.identity)
 
 
-@in_virtual_time
 async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> None:
     store = await started()
     saved = backups(store)
@@ -119,7 +117,6 @@ async def test_a_copy_does_not_leave_out_a_group_that_was_removed_since() -> Non
         await store.admins[HOME].confirm(store.deadline)
 
 
-@in_virtual_time
 async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> None:
     store = await started()
     saved = backups(store)
@@ -132,7 +129,6 @@ async def test_a_copy_can_not_take_a_group_that_the_live_store_has_claimed() -> 
         await store.admins[COPY].confirm(store.deadline, addresses=COPIES | {"g2": ["g2"]})
 
 
-@in_virtual_time
 async def test_groups_that_are_named_wrongly_change_nothing() -> None:
     store = await started()
     for name, backup in backups(store).items():
@@ -151,7 +147,6 @@ async def test_groups_that_are_named_wrongly_change_nothing() -> None:
 # -- a group is replaced -----------------------------------------------------------------------------------
 
 
-@in_virtual_time
 async def test_a_group_comes_back_on_other_machines() -> None:
     store = await started()
     await move(store, b"leaves", "g2")
@@ -181,7 +176,6 @@ async def test_a_group_comes_back_on_other_machines() -> None:
 
 @pytest.mark.parametrize("name", [HOME, "g2"])
 @pytest.mark.parametrize("is_reached", [True, False])
-@in_virtual_time
 async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) -> None:
     store = await started()
     store.restore("new", store.backup(name))
@@ -204,7 +198,6 @@ async def test_an_old_incarnation_stops_for_good(name: str, is_reached: bool) ->
     assert_whole(store, *store.services)
 
 
-@in_virtual_time
 async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gone() -> None:
     store = await started()
     saved = backups(store)
@@ -218,7 +211,6 @@ async def test_an_old_group_learns_it_from_the_others_if_its_home_cluster_is_gon
 
 
 @pytest.mark.parametrize("name", [HOME, "g2"])
-@in_virtual_time
 async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_place(name: str) -> None:
     """None of the clusters that it knows is left."""
     store = await started()
@@ -236,7 +228,6 @@ async def test_an_old_incarnation_learns_it_from_groups_that_were_restored_in_pl
 
 
 @pytest.mark.parametrize(("replace", "after"), [(True, GroupStatus.REPLACED), (False, GroupStatus.MEMBER)])
-@in_virtual_time
 async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
     replace: bool, after: GroupStatus
 ) -> None:
@@ -253,7 +244,6 @@ async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
     assert status(store, "g4") is after
 
 
-@in_virtual_time
 async def test_a_confirmation_waits_for_old_incarnations_that_are_slow() -> None:
     """If all groups are replaced on other machines, the old ones never ask a new one."""
     store = await started()
@@ -264,7 +254,6 @@ async def test_a_confirmation_waits_for_old_incarnations_that_are_slow() -> None
     assert {status(store, name) for name in GROUPS} == {GroupStatus.REPLACED}
 
 
-@in_virtual_time
 async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() -> None:
     store = await started()
     store.restore("new", store.backup("g2"))
@@ -277,7 +266,6 @@ async def test_an_old_incarnation_can_not_be_added_before_it_has_learned_it() ->
         await store.admins[HOME].add("g2", ["g2"], store.deadline)
 
 
-@in_virtual_time
 async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
     """Otherwise, the clients of g3 could still be served by the old one."""
     store = await started()
@@ -299,7 +287,6 @@ async def test_a_new_incarnation_serves_only_when_all_groups_know_it() -> None:
 
 
 @pytest.mark.parametrize("name", [HOME, "g2"])
-@in_virtual_time
 async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_replaced(name: str) -> None:
     """The lost group had just begun to serve it, and the live one still has its frozen copy."""
     store = await started()
@@ -320,7 +307,6 @@ async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_repl
     assert (await store.call("grant_lease", 60_000, key=b"g3")).lease > lease
 
 
-@in_virtual_time
 async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
     store = await started()
     lease = (await store.call("grant_lease", 60_000, key=b"g2")).lease
@@ -335,7 +321,6 @@ async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
 # -- the home cluster is replaced --------------------------------------------------------------------------
 
 
-@in_virtual_time
 async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
     store = await started()
     await store.call("put", b"leaves", b"in the backup")
@@ -356,7 +341,6 @@ async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
     assert keys(store, HOME) == [b"g1"]
 
 
-@in_virtual_time
 async def test_a_backup_that_is_older_than_the_shards_is_a_separate_store_until_it_takes_over() -> None:
     store = ShardedStore()
     for key in (b"stays", b"moves"):
@@ -376,7 +360,6 @@ async def test_a_backup_that_is_older_than_the_shards_is_a_separate_store_until_
     assert keys(store, HOME) == [b"stays"]
 
 
-@in_virtual_time
 async def test_an_unrelated_cluster_can_not_take_over() -> None:
     store = await started()
     store.start("other", FakeService(cluster_id="other"))
@@ -384,7 +367,6 @@ async def test_an_unrelated_cluster_can_not_take_over() -> None:
         await store.admins["other"].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
 
 
-@in_virtual_time
 async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     """It may have been on its way when the new one read what the groups have."""
     store = await started()
@@ -396,7 +378,6 @@ async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     assert store.owners(shard_of(b"g2")) == ["g2"]
 
 
-@in_virtual_time
 async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> None:
     """The restored home cluster doesn't know of it. Its group could never be removed."""
     store = await started()
@@ -413,9 +394,7 @@ async def test_a_frozen_copy_is_deleted_although_its_shard_has_moved_again() -> 
     assert status(store, "g2") is GroupStatus.REMOVED
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("calls", spread(range(4, 40, 3), 4))
-@in_virtual_time
 async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> None:
     store = await started()
     backup = store.backup(HOME)
@@ -436,10 +415,8 @@ async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> N
         assert shards.held[shard_of(b"g2")].stage not in (Stage.STAGING, Stage.FROZEN)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("replace", [True, False])
 @pytest.mark.parametrize("seed", spread(range(4), 4))
-@in_virtual_time
 async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -> None:
     rng, store = Random(seed), await started()
     for name, backup in backups(store).items():
@@ -453,7 +430,6 @@ async def test_a_confirmation_that_fails_is_repeated(seed: int, replace: bool) -
     assert_whole(store, COPY, "copy of g2", "copy of g3")
 
 
-@in_virtual_time
 async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> None:
     """All groups are restored, each from another moment."""
     store, saved = await started(), {}
@@ -480,7 +456,6 @@ async def put_user(store: ShardedStore, name: str) -> None:
     await accounts.put_user(name, roles=[], password="", deadline=store.deadline)
 
 
-@in_virtual_time
 async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> None:
     store = await started()
     await store.services[HOME].database.accounts.require_everywhere(store.deadline)
@@ -498,7 +473,6 @@ async def test_after_a_restore_all_groups_have_the_accounts_of_the_backup() -> N
         assert store.services[name].database.accounts.required
 
 
-@in_virtual_time
 async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
     store = await started()
     await put_user(store, "shop")
@@ -512,7 +486,6 @@ async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
     assert users(store, "g3") == []
 
 
-@in_virtual_time
 async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed() -> None:
     """The later one differs from what the group had only in another user."""
     store, copies = await started(), []
@@ -539,7 +512,6 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed() -
 
 
 @pytest.mark.parametrize("is_reached", [True, False])
-@in_virtual_time
 async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reached: bool) -> None:
     store = await started()
     await move(store, b"g2", HOME)
@@ -562,7 +534,6 @@ async def test_a_removed_group_serves_no_client_until_it_is_added_again(is_reach
 
 
 @pytest.mark.parametrize("name", [HOME, "g2"])
-@in_virtual_time
 async def test_a_group_is_found_at_its_new_addresses(name: str) -> None:
     store = await started()
     store.start("new", store.stop(name))

@@ -38,7 +38,6 @@ def test_what_is_lost(etcd: Protection, copy: Protection, advice: list[str]) -> 
     assert [each.split()[-1] for each in lost_protection(etcd, copy)] == advice
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("source_requires", "all_require", "warns"),
     spread_rows([(True, False, True), (True, True, False), (False, False, False)], 3),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -33,7 +32,6 @@ def _later(row: Lease, by_ms: int) -> Lease:
     return row._replace(expires_ms=expires_ms + by_ms)
 
 
-@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from(_STEPS), st.sampled_from(list(SHARD_OF)), st.integers(1, 300)), min_size=30

@@ -76,7 +76,6 @@ def test_random_bytes(data: bytes) -> None:
     check_agreement(data)
 
 
-@pytest.mark.slow
 @given(VALUES)
 def test_random_msgpack(value: Any) -> None:
     check_agreement(msgpack.packb(value))
@@ -91,7 +90,6 @@ def test_random_batches(value: Any) -> None:
     check_agreement(msgpack.packb(value))
 
 
-@pytest.mark.slow
 @given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
 def test_random_commands(commands: list[Any], junk: bytes) -> None:
     data = msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, [msgpack.packb(each) for each in commands]])
@@ -99,7 +97,6 @@ def test_random_commands(commands: list[Any], junk: bytes) -> None:
     check_agreement(data + junk)
 
 
-@pytest.mark.slow
 @given(st.lists(COMMANDS, min_size=1, max_size=4))
 def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[Any]) -> None:
     machine = started()

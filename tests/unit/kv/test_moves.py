@@ -198,7 +198,6 @@ def test_three_groups_and_three_moves() -> None:
     assert found[1:] == (None, 0)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("group", ["a", "b"])
 @pytest.mark.deep
 def test_a_group_that_is_restored_from_a_backup(group: str) -> None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 
-import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -65,7 +64,6 @@ class Node:
         return batch
 
 
-@pytest.mark.slow
 @given(rng=st.randoms(use_true_random=False), given_up=st.booleans())
 def test_any_order_with_repeats_applies_each_batch_once(rng: random.Random, given_up: bool) -> None:
     sessions, node = Sessions(), Node(rng)

@@ -71,7 +71,6 @@ def filled(keys: int, *, seed: int = 1) -> KvMachine:
     return machine
 
 
-@pytest.mark.slow
 @given(
     before=st.lists(BATCHES, max_size=12),
     during=st.lists(BATCHES | st.none(), max_size=12),

@@ -210,7 +210,6 @@ def test_the_end_of_a_lease_takes_one_revision_whatever_the_budget(time_ms: int)
     assert (store.revision, len(store), driven.machine.leases.get(7)) == (2, 0, None)
 
 
-@pytest.mark.slow
 def test_many_leases_that_end_at_once_take_several_entries() -> None:
     driven = Costed()
     leases = 10_000

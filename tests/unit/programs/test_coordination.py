@@ -1,6 +1,7 @@
 """Each recipe is safe during faults and makes progress after them, and a bug in it is found.
 
-For a release, try more seeds: ``pytest tests/unit/programs/test_coordination.py --raftkv-seeds 1000 -k holds``.
+For a release, try more seeds:
+``pytest tests/unit/programs/test_coordination.py --raftkv-seeds 1000 -k holds``.
 """
 
 from __future__ import annotations
@@ -201,7 +202,6 @@ PLANTED_BUGS: dict[Program, tuple[Any, ...]] = {
 RECIPES = pytest.mark.parametrize("program", PLANTED_BUGS, ids=lambda program: program.__name__)
 
 
-@pytest.mark.slow
 @RECIPES
 def test_the_promise_holds(program: Program) -> None:
     simulate(seeds=scaled(4), duration=FAULTS_S)(program)()

@@ -88,7 +88,6 @@ async def divide() -> float:
     return 1 / 0
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "told"),
     [
@@ -243,7 +242,6 @@ async def deadlock(client: AsyncClient) -> None:
         pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("worker", "replay", "told"),
     [

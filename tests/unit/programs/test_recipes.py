@@ -11,8 +11,6 @@ from contextlib import closing, suppress
 from pathlib import Path
 from typing import Any
 
-import pytest
-
 from raftkv import AsyncClient, CreateRevision, Delete, Get, Increment, Put, RaftkvError, absent, exists
 from raftkv.testing import ServiceError, Sim, simulate
 from tests.support.scale import scaled
@@ -190,7 +188,6 @@ async def take(client: AsyncClient, jobs: Any, lease: Any, number: str) -> None:
     jobs.finished[number] += ended.succeeded
 
 
-@pytest.mark.slow
 @simulated
 async def test_job_queue(sim: Sim) -> None:
     jobs, added = sim.service("jobs", Jobs()), set()
@@ -225,7 +222,6 @@ async def test_job_queue(sim: Sim) -> None:
         assert len(added) >= 3
 
 
-@pytest.mark.slow
 @simulated
 async def test_shared_work(sim: Sim) -> None:
     customers = ["ada", "bob", "eve"]

@@ -98,7 +98,6 @@ def spin() -> None:
         pass
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("act", "told"),
     [

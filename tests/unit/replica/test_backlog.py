@@ -117,7 +117,6 @@ def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pyte
     assert persisted(marks[-1])
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("value_bytes", [4 << 20, (8 << 20) - 1000, MAX_BODY_BYTES])
 def test_a_follower_forwards_no_more_than_its_send_queue_holds(value_bytes: int) -> None:
     cluster, sent = Cluster(), list[Envelope]()

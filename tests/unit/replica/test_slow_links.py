@@ -26,7 +26,6 @@ def write_on(cluster: SlowCluster, server: Server, value: bytes, *, for_ms: floa
     return done
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("asked", ["leader", "follower"])
 @pytest.mark.parametrize(("mbit_per_s", "size"), spread_rows([(10, MIB), (5, MIB), (10, 4 * MIB)], 3))
 def test_large_values_cause_no_election(mbit_per_s: float, size: int, asked: str) -> None:

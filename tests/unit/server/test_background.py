@@ -15,7 +15,7 @@ from raftkv.errors import StartError
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.support.logs import capture_logs
-from tests.support.virtual_time import advance, in_virtual_time
+from tests.support.virtual_time import advance
 from tests.system.server.test_embedding import DEADLINE_S, configs
 from tests.unit.kv.test_hosted import Words
 
@@ -43,7 +43,6 @@ class Work:
 
 
 @pytest.mark.parametrize("error", [TypeError("a bug"), asyncio.CancelledError()])
-@in_virtual_time
 async def test_a_task_that_fails_is_logged_counted_and_restarted(error: BaseException) -> None:
     with capture_logs() as lines:
         work = Work(error)
@@ -55,7 +54,6 @@ async def test_a_task_that_fails_is_logged_counted_and_restarted(error: BaseExce
     ]
 
 
-@in_virtual_time
 async def test_the_backoff_grows_only_while_a_task_fails_at_once() -> None:
     at_once, seldom = Work(*[KeyError()] * 8), Work(*[KeyError()] * 3, after_ms=10_000)
     await advance(60_000)
@@ -64,7 +62,6 @@ async def test_the_backoff_grows_only_while_a_task_fails_at_once() -> None:
 
 
 @pytest.mark.parametrize("stop_ms", [500, 1_050], ids=["running", "before its restart"])
-@in_virtual_time
 async def test_a_stopped_task_is_not_restarted(stop_ms: int) -> None:
     work = Work(KeyError(), after_ms=1_000)
     await advance(stop_ms)

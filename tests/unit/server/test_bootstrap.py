@@ -33,7 +33,7 @@ from raftkv.storage.identity import NodeIdentity, random_id
 from raftkv.storage.start import open_storage
 from tests.support.scale import scaled
 from tests.support.storage.samples import DIRECTORY, G0
-from tests.support.virtual_time import advance, in_virtual_time
+from tests.support.virtual_time import advance
 from tests.unit.storage.test_bootstrap import META, machine
 
 NAMES = ("n1", "n2", "n3")
@@ -144,7 +144,6 @@ def check_one_cluster(*all_machines: Machine) -> None:
     assert len({each.log for each in members}) <= 1
 
 
-@in_virtual_time
 async def test_a_cluster_is_created_once_all_initial_members_have_answered() -> None:
     n1, n2, n3 = machines()
     n1.start()
@@ -165,7 +164,6 @@ async def test_a_cluster_is_created_once_all_initial_members_have_answered() -> 
     assert members.addresses == (("n1", "n1:1"), ("n2", "n2:1"), ("n3", "n3:1"))
 
 
-@in_virtual_time
 async def test_a_cluster_of_one_begins_at_once_at_the_newest_level() -> None:
     (one,) = machines("n1")
     one.start()
@@ -178,7 +176,6 @@ async def test_a_cluster_of_one_begins_at_once_at_the_newest_level() -> None:
     assert (machine.level, machine.store.revision) == (FEATURE_LEVEL, 0)
 
 
-@in_virtual_time
 @pytest.mark.parametrize("seed", range(scaled(24)))
 async def test_initial_members_that_restart_or_lose_disks_never_create_two_clusters(seed: int) -> None:
     random = Random(seed)
@@ -214,7 +211,6 @@ async def test_initial_members_that_restart_or_lose_disks_never_create_two_clust
         await each.stop()
 
 
-@in_virtual_time
 async def test_an_initial_member_that_crashed_before_it_was_told_is_let_in_later() -> None:
     n1, n2, n3 = machines()
     for each in (n1, n2, n3):
@@ -235,7 +231,6 @@ async def test_an_initial_member_that_crashed_before_it_was_told_is_let_in_later
     assert (n3.identity.cluster_id, n3.identity.directory) == (n2.identity.cluster_id, directory)
 
 
-@in_virtual_time
 async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_stops() -> None:
     n1, n2, n3 = machines()
     answer, stopped = n2.answer, []
@@ -259,7 +254,6 @@ async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_st
     assert n3.identity.cluster_id
 
 
-@in_virtual_time
 async def test_an_initial_member_whose_disk_was_lost_is_told_what_to_do() -> None:
     n1, n2, n3 = machines()
     for each in (n1, n2, n3):
@@ -275,7 +269,6 @@ async def test_an_initial_member_whose_disk_was_lost_is_told_what_to_do() -> Non
     assert not n3.identity.cluster_id
 
 
-@in_virtual_time
 async def test_restored_initial_members_must_have_the_same_data() -> None:
     n1, n2, n3 = all_machines = machines()
 
@@ -304,7 +297,6 @@ async def test_restored_initial_members_must_have_the_same_data() -> None:
     assert members.cluster_ids == (n1.identity.cluster_id, "0123456789abcdef")
 
 
-@in_virtual_time
 async def test_initial_members_with_other_lists_don_t_create_a_cluster() -> None:
     network: dict[str, Machine] = {}
     n1, n2 = Machine("n1", network, ("n1", "n2")), Machine("n2", network, ("n1", "n2", "n3"))

@@ -19,10 +19,9 @@ from raftkv.consensus.types import Index, NodeId, Term
 from raftkv.errors import NoQuorum, Outcome
 from raftkv.kv.commands.results import PutResult
 from tests.support.server.rig import Heartbeat, Rig, append, outcome
-from tests.support.virtual_time import advance, after, in_virtual_time, settle
+from tests.support.virtual_time import advance, after, settle
 
 
-@in_virtual_time
 async def test_a_promise_leaves_when_its_write_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 3))
@@ -33,7 +32,6 @@ async def test_a_promise_leaves_when_its_write_is_durable() -> None:
     assert rig.sent(AppendEntriesReply) == [AppendEntriesReply(Index(3))]
 
 
-@in_virtual_time
 async def test_a_message_does_not_wait_for_the_disk() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 3))
@@ -41,7 +39,6 @@ async def test_a_message_does_not_wait_for_the_disk() -> None:
     assert rig.events == ["write", HeartbeatReply(7)]
 
 
-@in_virtual_time
 async def test_promises_leave_in_the_order_of_their_writes() -> None:
     rig = Rig("n1", "n2", "n3")
     for index in (1, 2, 3):
@@ -52,7 +49,6 @@ async def test_promises_leave_in_the_order_of_their_writes() -> None:
         assert rig.sent(AppendEntriesReply) == [AppendEntriesReply(Index(i)) for i in range(1, index + 1)]
 
 
-@in_virtual_time
 async def test_a_promise_without_a_write_waits_for_the_writes_before_it() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1))
@@ -67,7 +63,6 @@ async def test_a_promise_without_a_write_waits_for_the_writes_before_it() -> Non
     assert len(rig.sent(AppendEntriesReply)) == 4, "with no write under way it leaves at once"
 
 
-@in_virtual_time
 async def test_a_vote_is_given_when_it_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", RequestVote(Index(0), Term(0)), term=5)
@@ -79,7 +74,6 @@ async def test_a_vote_is_given_when_it_is_durable() -> None:
     assert rig.sent(RequestVoteReply) == [RequestVoteReply(granted=True)]
 
 
-@in_virtual_time
 async def test_a_candidate_asks_when_its_own_vote_is_durable() -> None:
     rig = Rig("n1", "n2", "n3")
     await advance(301)
@@ -90,7 +84,6 @@ async def test_a_candidate_asks_when_its_own_vote_is_durable() -> None:
     assert len(rig.sent(RequestVote)) == 2
 
 
-@in_virtual_time
 async def test_a_leader_sends_while_its_own_disk_writes() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -105,7 +98,6 @@ async def test_a_leader_sends_while_its_own_disk_writes() -> None:
     assert len(rig.under_way) == 1
 
 
-@in_virtual_time
 async def test_a_leader_counts_itself_when_its_own_disk_has_it() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -121,7 +113,6 @@ async def test_a_leader_counts_itself_when_its_own_disk_has_it() -> None:
     assert [outcome(ticket) for ticket in tickets] == [PutResult(1, 1), PutResult(2, 1)]
 
 
-@in_virtual_time
 async def test_a_cluster_of_one_answers_from_its_disk() -> None:
     rig = Rig("n1")
     await settle()
@@ -134,7 +125,6 @@ async def test_a_cluster_of_one_answers_from_its_disk() -> None:
     assert outcome(ticket) == PutResult(1, 1)
 
 
-@in_virtual_time
 async def test_what_comes_in_one_pass_is_one_turn() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -149,7 +139,6 @@ async def test_what_comes_in_one_pass_is_one_turn() -> None:
     assert [outcome(ticket) for ticket in tickets] == [PutResult(i, 1) for i in range(1, 101)]
 
 
-@in_virtual_time
 async def test_a_durable_write_that_decides_nothing_costs_no_turn() -> None:
     follower, leader = Rig("n1", "n2", "n3"), Rig("n1", "n2", "n3")
     await follower.hear("n2", append(1, 3))
@@ -167,7 +156,6 @@ async def test_a_durable_write_that_decides_nothing_costs_no_turn() -> None:
     assert leader.replica.turns == before + 1
 
 
-@in_virtual_time
 async def test_a_candidate_that_has_counted_itself_knows_when_to_ask_again() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1))
@@ -183,7 +171,6 @@ async def test_a_candidate_that_has_counted_itself_knows_when_to_ask_again() -> 
     assert rig.sent(PreVote) != [], "long before an election timeout: its leader's link broke"
 
 
-@in_virtual_time
 async def test_a_barrier_waits_for_a_majority() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -197,7 +184,6 @@ async def test_a_barrier_waits_for_a_majority() -> None:
     assert ticket.result() is None
 
 
-@in_virtual_time
 async def test_requests_end_at_their_deadline() -> None:
     rig = Rig("n1", "n2", "n3")
     loop = asyncio.get_running_loop()
@@ -211,7 +197,6 @@ async def test_requests_end_at_their_deadline() -> None:
         assert deadline_ms <= waited_ms < deadline_ms + 2
 
 
-@in_virtual_time
 async def test_a_client_that_is_gone_does_no_harm() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -233,7 +218,6 @@ async def test_a_client_that_is_gone_does_no_harm() -> None:
     assert rig.fatal == []
 
 
-@in_virtual_time
 async def test_staleness() -> None:
     rig = Rig("n1", "n2", "n3")
     await settle()

@@ -11,7 +11,7 @@ from raftkv.consensus.messages import AppendEntriesReply, HeartbeatReply, ReadIn
 from raftkv.consensus.types import Index, InvariantBroken, NodeId
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown
 from tests.support.server.rig import Heartbeat, Rig, append, outcome
-from tests.support.virtual_time import advance, after, in_virtual_time, settle
+from tests.support.virtual_time import advance, after, settle
 
 
 async def with_waiters() -> tuple[Rig, dict[str, asyncio.Future[Any]]]:
@@ -27,7 +27,6 @@ async def with_waiters() -> tuple[Rig, dict[str, asyncio.Future[Any]]]:
     return rig, waiters
 
 
-@in_virtual_time
 async def test_requests_that_fail_together_have_errors_of_their_own() -> None:
     """A batch in several parts changes its error: some of its operations were applied."""
     rig = Rig("n1", "n2", "n3")
@@ -66,7 +65,6 @@ async def check_silent(rig: Rig) -> None:
         assert refused.value.outcome is Outcome.NOT_APPLIED
 
 
-@in_virtual_time
 async def test_after_a_failed_disk_nothing_is_acknowledged() -> None:
     rig, waiters = await with_waiters()
     error = OSError(5, "Input/output error")
@@ -77,7 +75,6 @@ async def test_after_a_failed_disk_nothing_is_acknowledged() -> None:
     assert rig.fatal == [error]
 
 
-@in_virtual_time
 async def test_a_promise_whose_write_failed_never_leaves() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1))
@@ -88,7 +85,6 @@ async def test_a_promise_whose_write_failed_never_leaves() -> None:
     assert rig.sent(AppendEntriesReply) == [AppendEntriesReply(Index(1))]
 
 
-@in_virtual_time
 async def test_a_broken_invariant_stops_the_node_once() -> None:
     rig, waiters = await with_waiters()
     await rig.hear("n2", Heartbeat(Index(0), Index(0), 1))  # another leader of our own term
@@ -103,7 +99,6 @@ def broken(*_: Any) -> Any:
 
 
 @pytest.mark.parametrize("method", ["tick", "step", "peer_lost", "persisted", "take_ready", "apply"])
-@in_virtual_time
 async def test_a_bug_anywhere_in_the_replica_stops_the_node_once(method: str) -> None:
     rig, waiters = await with_waiters()
     with pytest.MonkeyPatch.context() as patch:
@@ -117,7 +112,6 @@ async def test_a_bug_anywhere_in_the_replica_stops_the_node_once(method: str) ->
 
 
 @pytest.mark.parametrize("method", ["write", "send"])
-@in_virtual_time
 async def test_a_bug_in_disk_or_links_stops_the_node_once(method: str) -> None:
     rig, waiters = await with_waiters()
     setattr(rig, method, broken)
@@ -126,7 +120,6 @@ async def test_a_bug_in_disk_or_links_stops_the_node_once(method: str) -> None:
     assert all(isinstance(outcome(ticket), ShuttingDown) for ticket in waiters.values())
 
 
-@in_virtual_time
 async def test_stop_answers_everyone() -> None:
     rig, waiters = await with_waiters()
     waiters["gone"] = rig.put(b"c")
@@ -138,14 +131,12 @@ async def test_stop_answers_everyone() -> None:
     assert rig.fatal == [], "a stop is no failure"
 
 
-@in_virtual_time
 async def test_stop_with_nobody_waiting() -> None:
     rig = Rig("n1", "n2", "n3")
     rig.driver.stop("before the first turn")
     await check_silent(rig)
 
 
-@in_virtual_time
 async def test_a_read_that_is_granted_but_not_applied_still_waits() -> None:
     """... as its status says."""
     rig = Rig("n1", "n2", "n3")

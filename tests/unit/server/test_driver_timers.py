@@ -17,7 +17,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.types import ChangeStatus, Index, NodeId, Remove
 from tests.support.server.rig import Rig, append
-from tests.support.virtual_time import advance, after, in_virtual_time, settle, stand_still
+from tests.support.virtual_time import advance, after, settle, stand_still
 
 TEN_S = 10_000
 HEARTBEAT_MS = 50
@@ -31,7 +31,6 @@ async def keep_leading(rig: Rig) -> None:
             await rig.hear(follower, HeartbeatReply(round_number))
 
 
-@in_virtual_time
 async def test_an_idle_leader() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -44,7 +43,6 @@ async def test_an_idle_leader() -> None:
     assert rig.replica.turns - before <= 2 * heartbeats + answers + 10
 
 
-@in_virtual_time
 async def test_an_idle_leader_of_one() -> None:
     rig = Rig("n1")
     await settle()
@@ -56,7 +54,6 @@ async def test_an_idle_leader_of_one() -> None:
     assert rig.replica.turns - before <= 2 * TEN_S / HEARTBEAT_MS + 10
 
 
-@in_virtual_time
 async def test_an_idle_follower() -> None:
     rig = Rig("n1", "n2", "n3")
     before = rig.replica.turns
@@ -67,7 +64,6 @@ async def test_an_idle_follower() -> None:
     assert rig.replica.turns - before <= TEN_S / HEARTBEAT_MS + 2, "no turn for a timer that was put off"
 
 
-@in_virtual_time
 async def test_a_node_that_is_cut_off() -> None:
     rig = Rig("n1", "n2", "n3")
     before = rig.replica.turns
@@ -76,7 +72,6 @@ async def test_a_node_that_is_cut_off() -> None:
     assert rig.replica.turns - before <= 3 * TEN_S / 300 + 10
 
 
-@in_virtual_time
 async def test_a_waiting_request_costs_no_turns() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -93,7 +88,6 @@ async def test_a_waiting_request_costs_no_turns() -> None:
     assert all(ticket.done() for ticket in tickets)
 
 
-@in_virtual_time
 async def test_what_is_due_at_once_stops_no_timer() -> None:
     """A change that a leader accepted at an index which holds something else is asked for again, now."""
     rig = Rig("n1", "n2", "n3")
@@ -112,7 +106,6 @@ async def test_what_is_due_at_once_stops_no_timer() -> None:
     change.exception()
 
 
-@in_virtual_time
 async def test_a_write_is_durable_when_the_driver_hears_of_it() -> None:
     """... not when it last had a turn: of the time in which it stood still, an election timeout counts."""
     rig = Rig("n1")
@@ -132,7 +125,6 @@ async def test_a_write_is_durable_when_the_driver_hears_of_it() -> None:
     assert write.done()
 
 
-@in_virtual_time
 async def test_a_follower_that_stood_still_hears_its_leader_before_it_stands_for_election() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", Heartbeat(Index(0), Index(0), 1))
@@ -148,7 +140,6 @@ async def test_a_follower_that_stood_still_hears_its_leader_before_it_stands_for
     assert len(rig.sent(PreVote)) == 2, "the leader's silence counts while this node runs"
 
 
-@in_virtual_time
 async def test_a_leader_that_stood_still_hears_its_followers_before_it_steps_down() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.lead()
@@ -162,7 +153,6 @@ async def test_a_leader_that_stood_still_hears_its_followers_before_it_steps_dow
     assert not rig.driver_leads, "no follower answers"
 
 
-@in_virtual_time
 async def test_a_timer_that_is_early_does_not_spin() -> None:
     """uvloop rounds timers to milliseconds, so it runs those of less than half a millisecond at once."""
     loop, timers, most = asyncio.get_running_loop(), itertools.count(), 100

@@ -17,7 +17,7 @@ from raftkv.server.environment import Intervals
 from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.support.database.table import Table
 from tests.support.kv.encoded import encode_compact, encode_put, encode_tick
-from tests.support.virtual_time import advance, in_virtual_time
+from tests.support.virtual_time import advance
 
 NEXT_LEVEL = FEATURE_LEVEL + 1
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
@@ -45,7 +45,6 @@ def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
 @pytest.mark.usefixtures("next_release")
 @pytest.mark.parametrize(("level", "raised"), [(NEXT_LEVEL, True), (FEATURE_LEVEL, False), (None, False)])
 def test_the_level_rises_when_all_members_understand_it(level: int | None, raised: bool) -> None:
-    @in_virtual_time
     async def run() -> None:
         table = Table()
         status = None if level is None else {"supported_level": level}
@@ -57,7 +56,6 @@ def test_the_level_rises_when_all_members_understand_it(level: int | None, raise
 
 
 @pytest.mark.usefixtures("next_release")
-@in_virtual_time
 async def test_leases_expire_during_an_upgrade() -> None:
     table = Table()
     table.grant(1000)
@@ -65,7 +63,6 @@ async def test_leases_expire_during_an_upgrade() -> None:
     assert housekeeping(table)._next_command() == Tick()
 
 
-@in_virtual_time
 async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
     table = Table()
     table.grant(1000)
@@ -83,7 +80,6 @@ async def test_a_lease_that_is_due_is_ended_whatever_failed_before() -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-@in_virtual_time
 async def test_an_idle_follower_frees_compacted_history() -> None:
     table = Table()
     for command in (encode_put(b"key", b"old"), encode_put(b"key", b"new"), encode_compact(2)):
@@ -98,7 +94,6 @@ async def test_an_idle_follower_frees_compacted_history() -> None:
     await asyncio.gather(running, return_exceptions=True)
 
 
-@in_virtual_time
 async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> None:
     table = Table()
     for _ in range(2_000):
@@ -116,7 +111,6 @@ async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> N
 def test_while_there_are_leases_the_log_is_told_the_time(ttl_ms: int | None, due_ms: int | None) -> None:
     """An outage of all nodes forgets the time since the last entry."""
 
-    @in_virtual_time
     async def run() -> None:
         table = Table()
         if ttl_ms is None or due_ms is None:
@@ -136,7 +130,6 @@ def test_while_there_are_leases_the_log_is_told_the_time(ttl_ms: int | None, due
 def test_the_past_goes_where_disks_are_full_but_not_for_a_restart(
     others_disk: str, forgotten_after_ms: int
 ) -> None:
-    @in_virtual_time
     async def run() -> None:
         table = Table()
         table.apply(encode_put(b"key", b"value"))

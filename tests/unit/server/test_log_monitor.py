@@ -75,7 +75,6 @@ def test_a_follower_believes_only_its_leader_in_this_term() -> None:
         assert monitor.is_stuck is is_stuck
 
 
-@pytest.mark.slow
 async def test_no_node_is_ready_while_the_log_is_stuck(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 from raftkv.server.bootstrap.rules import encode_answer, make_beginning, own_initial_member
-from tests.support.virtual_time import advance, in_virtual_time
+from tests.support.virtual_time import advance
 from tests.unit.server.test_bootstrap import machines
 
 
-@in_virtual_time
 async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more() -> None:
     """Else a creator that loses its disk right then would create a second cluster."""
     n1, n2, n3 = machines()
@@ -25,7 +24,6 @@ async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more()
     assert answers == [None]
 
 
-@in_virtual_time
 async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late() -> None:
     n1, n2, n3 = machines()
     n2.start()

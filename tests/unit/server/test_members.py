@@ -35,7 +35,7 @@ from raftkv.storage.identity import NodeIdentity
 from raftkv.transport.hello import CloseCode
 from tests.support.logs import capture_logs
 from tests.support.server.lone import lone
-from tests.support.virtual_time import advance, after, in_virtual_time, settle
+from tests.support.virtual_time import advance, after, settle
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 DISK, START = "0123456789abcdef", "fedcba9876543210"
@@ -125,7 +125,6 @@ class Process:
             await advance(250)
 
 
-@in_virtual_time
 async def test_links_follow_the_membership_in_force() -> None:
     process = Process(THREE)
     process.members.start()
@@ -134,7 +133,6 @@ async def test_links_follow_the_membership_in_force() -> None:
     assert process.linked == [(listed(N2, N3), "a:1"), ({N2: "b:9"}, "a:1")]
 
 
-@in_virtual_time
 async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() -> None:
     """Else it would reject the new one for ever, which may lead."""
     runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
@@ -150,7 +148,6 @@ async def test_one_that_was_away_learns_from_others_whose_disk_was_replaced() ->
     assert process.runs == {}
 
 
-@in_virtual_time
 async def test_one_that_counts_no_votes_hears_whoever_leads() -> None:
     """A new member's log begins with lists from long ago, and all the others may have been replaced since."""
     runs = ((N2, Run("disk2", 4, START)), (N3, Run("disk3", 4, START)))
@@ -169,7 +166,6 @@ def test_learners_are_not_reported_as_replaced() -> None:
     assert committed_members(node)["directories"] == {N1: DISK}
 
 
-@in_virtual_time
 async def test_one_that_joins_looks_where_it_was_told() -> None:
     process = Process(NO_MEMBERS)
     with capture_logs() as lines:
@@ -179,7 +175,6 @@ async def test_one_that_joins_looks_where_it_was_told() -> None:
     assert not process.members.is_member
 
 
-@in_virtual_time
 async def test_a_removed_node_ends_once_that_is_applied_and_nothing_follows() -> None:
     process = Process(THREE)
     process.members.start()
@@ -198,7 +193,6 @@ async def test_a_removed_node_ends_once_that_is_applied_and_nothing_follows() ->
     assert process.ended == 1
 
 
-@in_virtual_time
 async def test_one_that_comes_by_its_removal_while_catching_up_goes_on() -> None:
     process = Process(THREE)
     process.members.start()
@@ -212,7 +206,6 @@ async def test_one_that_comes_by_its_removal_while_catching_up_goes_on() -> None
     assert (process.refusing, process.ended) == (None, 0)
 
 
-@in_virtual_time
 async def test_one_that_is_to_be_added_does_not_end() -> None:
     process = Process(NO_MEMBERS)
     process.members.start()
@@ -222,7 +215,6 @@ async def test_one_that_is_to_be_added_does_not_end() -> None:
     assert (process.refusing, process.ended) == (None, 0)
 
 
-@in_virtual_time
 async def test_one_that_joined_and_was_removed_ends_after_a_restart_too() -> None:
     log = Log()
     for index, membership in ((1, THREE), (2, WITHOUT_ME)):
@@ -233,7 +225,6 @@ async def test_one_that_joined_and_was_removed_ends_after_a_restart_too() -> Non
     assert process.ended == 1
 
 
-@in_virtual_time
 async def test_each_start_is_registered_with_where_it_is() -> None:
     process = Process(THREE, at="new:1")
     process.members.start()
@@ -257,7 +248,6 @@ async def test_each_start_is_registered_with_where_it_is() -> None:
     await process.members.stop()
 
 
-@in_virtual_time
 async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> None:
     process = Process(THREE, at="")
     process.members.start()
@@ -267,7 +257,6 @@ async def test_one_that_does_not_say_where_it_is_stays_where_it_is_listed() -> N
     await process.members.stop()
 
 
-@in_virtual_time
 async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
     process = Process(THREE)
     process.node.role = Leader.__new__(Leader)
@@ -276,7 +265,6 @@ async def test_a_dead_member_does_not_seem_to_have_lost_its_log() -> None:
     assert [each["match_index"] for each in view["members"]] == [9, 8, None]
 
 
-@in_virtual_time
 async def test_what_there_is_to_tell() -> None:
     membership = Membership((N1, N2), (N1, N3), (Learner(NodeId("n4"), True, N2),), ((N1, "a:1"),))
     process = Process(membership)
@@ -317,7 +305,6 @@ async def test_a_snapshot_says_who_the_members_are(tmp_path: Path) -> None:
         assert node.replica.node.membership == membership
 
 
-@in_virtual_time
 async def test_an_empty_node_under_a_member_s_id_says_how_it_is_let_in() -> None:
     process = Process(NO_MEMBERS)
     with capture_logs() as lines:

@@ -27,7 +27,7 @@ from tests.support.api.node import FakeService
 from tests.support.kv.driven import Driven
 from tests.support.kv.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
 from tests.support.server.lone import Lone, Reluctant, config_of, lone, until
-from tests.support.virtual_time import advance, after, in_virtual_time
+from tests.support.virtual_time import advance, after
 
 MIB = 1 << 20
 NO_PEERS: Any = SimpleNamespace(views=list)
@@ -160,7 +160,6 @@ async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: f
 
 
 def test_writes_wait_while_a_log_is_full() -> None:
-    @in_virtual_time
     async def run() -> None:
         database = FakeService(quota_bytes=1000).database
         database.quota.is_log_full = True

@@ -6,10 +6,9 @@ from raftkv.consensus.messages import RequestVote
 from raftkv.consensus.types import Index, Term
 from tests.support.logs import capture_logs
 from tests.support.server.rig import Rig, append
-from tests.support.virtual_time import advance, in_virtual_time
+from tests.support.virtual_time import advance
 
 
-@in_virtual_time
 async def test_each_long_time_without_a_leader_is_one_warning() -> None:
     rig = Rig("n1", "n2", "n3")
     for _ in range(2):
@@ -24,7 +23,6 @@ async def test_each_long_time_without_a_leader_is_one_warning() -> None:
         assert warning["event"].startswith("No quorum")
 
 
-@in_virtual_time
 async def test_a_transfer_is_not_logged_as_a_loss() -> None:
     rig = Rig("n1", "n2", "n3")
     await rig.hear("n2", append(1, 1))
@@ -33,7 +31,6 @@ async def test_a_transfer_is_not_logged_as_a_loss() -> None:
     assert [(line["event"], line["previous_leader"]) for line in lines] == [("An election has begun", "n2")]
 
 
-@in_virtual_time
 async def test_its_own_pause_is_no_time_without_a_leader() -> None:
     observer = Rig("n1", "n2", "n3").driver._observer
     observer.woke(0.0, late_ms=0.0)

@@ -18,7 +18,7 @@ from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.transport.hello import CloseCode
-from tests.support.virtual_time import advance, in_virtual_time
+from tests.support.virtual_time import advance
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 WRONG_DATA = (CloseCode.WRONG_DATA, "older copy")
@@ -53,7 +53,6 @@ class Process:
             await advance(250)
 
 
-@in_virtual_time
 async def test_one_of_three_can_t_end_a_node_and_two_can() -> None:
     process = Process("n1", "n2", "n3")
     process.rejecting[N2] = WRONG_DATA
@@ -66,7 +65,6 @@ async def test_one_of_three_can_t_end_a_node_and_two_can() -> None:
     assert "raftkv member replace n1" in str(failure)
 
 
-@in_virtual_time
 async def test_nodes_of_another_cluster_and_no_members_can_t_end_a_node() -> None:
     process = Process("n1", "n2", "n3")
     process.rejecting = {
@@ -78,7 +76,6 @@ async def test_nodes_of_another_cluster_and_no_members_can_t_end_a_node() -> Non
     assert process.failures == []
 
 
-@in_virtual_time
 async def test_a_later_committed_list_without_it_is_evidence() -> None:
     process = Process("n1", "n2", "n3")
     process.statuses[N2] = {"members_index": 5, "members": ["n2", "n3"]}  # not later
@@ -112,7 +109,6 @@ NAMESAKE = Membership(WITH.voters, runs=((N1, Run("lost", 1, "x")),))
         pytest.param([WITHOUT], 0, id="nothing about it"),
     ],
 )
-@in_virtual_time
 async def test_a_removal_is_noticed_whatever_the_log_ends_with(
     memberships: list[Membership], removed: int
 ) -> None:
@@ -130,7 +126,6 @@ async def test_a_removal_is_noticed_whatever_the_log_ends_with(
     assert process.removed == removed
 
 
-@in_virtual_time
 async def test_what_followers_acknowledged_is_remembered_by_their_directories() -> None:
     process = Process("n1", "n2", "n3")
     progress = {N2: Progress(Index(1), last_contact_ms=0.0), N3: Progress(Index(1), last_contact_ms=0.0)}

@@ -14,7 +14,7 @@ from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.store.ring import shard_of
 from raftkv.server.revisions import RevisionWaiters
-from tests.support.virtual_time import after, in_virtual_time, settle
+from tests.support.virtual_time import after, settle
 from tests.system.server.test_embedding import configs
 
 
@@ -34,14 +34,12 @@ class Machine:
         await settle()
 
 
-@in_virtual_time
 async def test_what_is_there_is_not_waited_for() -> None:
     machine = Machine()
     await machine.waiters.reached(5, after(0))
     assert len(machine.waiters) == 0
 
 
-@in_virtual_time
 async def test_each_waits_for_its_own_revision() -> None:
     machine = Machine()
     later, sooner = machine.ask(9), machine.ask(7)
@@ -55,7 +53,6 @@ async def test_each_waits_for_its_own_revision() -> None:
     assert len(machine.waiters) == 0
 
 
-@in_virtual_time
 async def test_the_time_is_up() -> None:
     machine = Machine()
     loop = asyncio.get_running_loop()
@@ -67,7 +64,6 @@ async def test_the_time_is_up() -> None:
     assert len(machine.waiters) == 0
 
 
-@in_virtual_time
 async def test_those_that_are_gone_take_no_room() -> None:
     machine = Machine(max_waiting=3)
     stays = machine.ask(9)
@@ -82,7 +78,6 @@ async def test_those_that_are_gone_take_no_room() -> None:
     assert stays.done()
 
 
-@in_virtual_time
 async def test_too_many() -> None:
     machine = Machine(max_waiting=2)
     waiting = [machine.ask(9) for _ in range(2)]
@@ -93,7 +88,6 @@ async def test_too_many() -> None:
     assert all(task.done() for task in waiting)
 
 
-@in_virtual_time
 async def test_a_node_that_stops_says_so() -> None:
     machine = Machine()
     waiting = machine.ask(9)
@@ -103,7 +97,6 @@ async def test_a_node_that_stops_says_so() -> None:
         await waiting
 
 
-@pytest.mark.slow
 async def test_a_read_stops_waiting_when_its_shard_leaves(tmp_path: Path) -> None:
     """Its revision is one of the shard's new group, and this node has only now learned of the move."""
     (config,) = configs(tmp_path, 1)

@@ -14,7 +14,7 @@ from raftkv.errors import SnapshotFailed
 from raftkv.server.snapshots.throttle import Throttle, TokenBucket
 from tests.support.kv.encoded import encode_compact
 from tests.support.server.lone import Reluctant, lone, until
-from tests.support.virtual_time import after, in_virtual_time
+from tests.support.virtual_time import after
 
 
 async def test_a_restart_begins_with_the_snapshot_and_applies_what_follows(tmp_path: Path) -> None:
@@ -258,7 +258,6 @@ async def test_a_node_that_stops_takes_none(tmp_path: Path) -> None:
             await node.snapshots.take()
 
 
-@in_virtual_time
 async def test_a_long_job_leaves_the_rest_of_the_time_to_others() -> None:
     loop, pace = asyncio.get_running_loop(), Throttle(0.2)
     start_s = loop.time()
@@ -269,7 +268,6 @@ async def test_a_long_job_leaves_the_rest_of_the_time_to_others() -> None:
     assert loop.time() - start_s >= 4 * pace.longest_s
 
 
-@in_virtual_time
 async def test_what_is_sent_stays_below_its_rate_for_all_together() -> None:
     loop, bucket = asyncio.get_running_loop(), TokenBucket(1_000_000)
     start_s = loop.time()

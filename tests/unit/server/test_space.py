@@ -75,7 +75,6 @@ async def look(space: DiskSpace) -> None:
         await space.make_room()
 
 
-@pytest.mark.slow
 async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path: Path) -> None:
     files, looks = Volume(), list[bool]()
     async with lone(tmp_path, files, snapshot_margin_bytes=100_000) as node:
@@ -112,7 +111,6 @@ async def test_a_node_that_is_short_of_space_keeps_as_little_as_it_can(tmp_path:
         assert not looks[-1]
 
 
-@pytest.mark.slow
 async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_smaller(tmp_path: Path) -> None:
     files = Volume()
     async with lone(tmp_path, files) as node:

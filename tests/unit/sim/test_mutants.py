@@ -19,7 +19,6 @@ def mutant(name: str) -> Mutant:
     return next(each for each in MUTANTS if each.name == name)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", [*QUICK, *(pytest.param(name, marks=pytest.mark.deep) for name in IN_DEPTH)])
 def test_a_missing_safeguard_is_noticed(name: str) -> None:
     catch = find_seed(mutant(name), WITHIN_SEEDS, SEEDS[name])

@@ -14,7 +14,6 @@ from tests.support.scale import scaled
 from tools.mutants.damage import SCENARIOS
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_scenario(name: str) -> None:
     for seed in range(max(3, scaled(6))):

@@ -32,12 +32,10 @@ def test_no_seed_fails(first: int) -> None:
     assert sum(successes) / len(successes) > 1 / 4, "a cluster that does nothing is safe, too"
 
 
-@pytest.mark.slow
 def test_every_size_is_drawn() -> None:
     assert {Simulation(seed).plan.size for seed in range(100)} == set(range(1, 8))
 
 
-@pytest.mark.slow
 def test_some_outcomes_are_unknown() -> None:
     assert any(play(seed).outcomes["unknown"] for seed in range(100, 130))
 
@@ -58,7 +56,6 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
     assert len(set(own)) == len(SEEDS)
 
 
-@pytest.mark.slow
 def test_the_command_reports_and_succeeds() -> None:
     done = CliRunner().invoke(main, ["simulate", "--seeds", "2", "--from", "5", "--jobs", "1"])
     assert done.exit_code == 0

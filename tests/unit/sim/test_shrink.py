@@ -67,7 +67,6 @@ def test_it_gives_up_after_its_runs() -> None:
     assert len(shrunk.faults) == 100
 
 
-@pytest.mark.slow
 def test_a_run_keeps_its_faults_when_others_are_left_out() -> None:
     whole = play(2)
     kept = whole.faults[::3]

@@ -60,7 +60,6 @@ def test_a_backup_says_what_it_is() -> None:
     assert other.digest != summary.digest
 
 
-@pytest.mark.slow
 def test_a_backup_cut_anywhere_is_refused_with_the_place() -> None:
     content = backup_of(machine(30).export())
     for cut in range(len(content)):
@@ -70,7 +69,6 @@ def test_a_backup_cut_anywhere_is_refused_with_the_place() -> None:
         assert refused.value.offset <= cut
 
 
-@pytest.mark.slow
 def test_a_backup_with_any_byte_changed_is_refused() -> None:
     content = backup_of(machine(30).export())
     for at in range(len(content)):

@@ -227,7 +227,6 @@ def calls_to_take_one(before: list[SnapshotMeta]) -> int:
     return 1000 - files.calls_until_power_cut
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("tear", list(Tear))
 @pytest.mark.parametrize("before", spread([[], [position(4)], [META]], 3), ids=["first", "second", "again"])
 def test_a_crash_at_every_call_leaves_it_whole_or_not_there(before: list[SnapshotMeta], tear: Tear) -> None:

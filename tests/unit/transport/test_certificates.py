@@ -71,7 +71,6 @@ def replace(files: TlsFiles, issued: Issued) -> None:
     shutil.copy(issued.key, files.key)
 
 
-@pytest.mark.slow
 async def test_changed_files_are_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Broken ones aren't, and the log says why."""
     monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
@@ -173,7 +172,6 @@ async def test_files_are_replaced_in_any_order(tmp_path: Path, order: tuple[str,
     assert found.current.expires_s == new.expires_s
 
 
-@pytest.mark.slow
 async def test_a_certificate_is_loaded_once_it_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -47,7 +47,6 @@ def busy(
     return made
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", [1, 2])
 @pytest.mark.parametrize("lost", [0.0, 0.05, 0.3])
 def test_2000_operations_of_50_clients_on_one_key(lost: float, seed: int) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 import pytest
 
 pytestmark = [
-    pytest.mark.cluster,
     pytest.mark.skipif(shutil.which("wrk") is None, reason="wrk isn't installed"),
 ]
 

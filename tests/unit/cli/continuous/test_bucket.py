@@ -26,7 +26,7 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
-@pytest.fixture(params=["directory", pytest.param("s3", marks=pytest.mark.cluster)])
+@pytest.fixture(params=["directory", "s3"])
 def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
     if request.param == "directory":
         return Bucket.at(str(tmp_path / "backup"), create=True)
@@ -126,7 +126,6 @@ def test_mistakes_in_the_place_are_explained(tmp_path: Path, monkeypatch: pytest
             Bucket.at(url, create=True)
 
 
-@pytest.mark.cluster
 @pytest.mark.usefixtures("s3")
 def test_errors_of_the_server_are_one_line_without_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(Failure, match=r"^s3://nowhere/x: .*NoSuchBucket.*\Z"):

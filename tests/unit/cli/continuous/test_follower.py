@@ -15,9 +15,10 @@ from raftkv.cli.backup.continuous.follower import Follower, _Group
 from raftkv.cli.backup.group_reader import GroupReader
 from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.replica.excerpt import Excerpt
-from tests.support.api.node import OWNER, LoopThread, RestNode
+from tests.support.api.node import OWNER, RestNode
 from tests.support.cli.continuous.world import HOME_ID, World
 from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
 from tests.unit.cli.continuous.test_moments import HOUR_MS, written
 from tests.unit.cli.test_backup import run, url
 

@@ -52,7 +52,6 @@ def having(parts: dict[str, KvMachine]) -> list[str]:
     return found
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("skew_ms", [-9, 0, 9])
 async def test_each_moment_of_a_move_has_the_shard(store: Store, skew_ms: int) -> None:
     store.other.skew_ms = skew_ms

@@ -57,7 +57,6 @@ def keep_up(world: World, retain_ms: int) -> None:
     assert not upkeep.merge(world.bucket, world.chain(), now_ms)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two copiers write to one path, fall behind and restart, while segments are merged and expire."""

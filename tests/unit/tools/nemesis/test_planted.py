@@ -22,7 +22,6 @@ def settings(directory: Path, bug: str | None) -> Settings:
 
 
 @pytest.mark.deep
-@pytest.mark.cluster
 def test_a_planted_bug_is_found(tmp_path: Path) -> None:
     windows = [window_of((Kind.ISOLATE,))]
     lines: list[str] = []
@@ -32,7 +31,6 @@ def test_a_planted_bug_is_found(tmp_path: Path) -> None:
 
 
 @pytest.mark.deep
-@pytest.mark.cluster
 def test_without_a_bug_there_are_no_violations(tmp_path: Path) -> None:
     windows = [window_of((Kind.ISOLATE,))]
     lines: list[str] = []

@@ -155,7 +155,6 @@ def test_random_bytes_raise_wire_error_only(data: bytes) -> None:
     assert len(str(caught.value)) < 300
 
 
-@pytest.mark.slow
 @given(st.lists(envelopes, min_size=1, max_size=3), st.data())
 def test_mutated_frames_raise_wire_error_only(sent: list[m.Envelope], data: st.DataObject) -> None:
     frame = bytearray(encode_envelopes(sent))
@@ -171,7 +170,6 @@ def test_mutated_frames_raise_wire_error_only(sent: list[m.Envelope], data: st.D
     assert decode_envelopes(encode_envelopes(received)) == received  # what is read is well formed
 
 
-@pytest.mark.slow
 @given(packable)
 def test_random_structures_raise_wire_error_only(value: Any) -> None:
     for shape in (

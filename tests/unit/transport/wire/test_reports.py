@@ -129,7 +129,6 @@ def test_malformed_hello(key: str, value: Any) -> None:
         decode_hello(msgpack.packb([0, {**FIELDS, key: value}]))
 
 
-@pytest.mark.slow
 @given(packable)
 def test_random_hello_and_status_raise_wire_error_only(value: Any) -> None:
     for kind, decode in ((0, decode_hello), (2, decode_frame)):

@@ -1,0 +1,83 @@
+"""Runs unit tests in virtual time, and fails those that use a real connection, process or thread."""
+
+from __future__ import annotations
+
+import sys
+import threading
+from collections.abc import Callable, Generator, Iterator
+from functools import cache
+
+import pytest
+
+# When urllib3 is imported, it binds a socket to detect IPv6. That must not be blamed on a test.
+import urllib3  # noqa: F401
+
+from tests.support.virtual_time import MemoryLoop
+
+# These are Python's audit events (PEP 578), and what they mean.
+_FORBIDDEN = {
+    "socket.bind": "listen on a socket",
+    "socket.connect": "open a network connection",
+    "socket.sendto": "send a datagram",
+    "subprocess.Popen": "start a process",
+    "os.fork": "start a process",
+    "os.forkpty": "start a process",
+    "os.posix_spawn": "start a process",
+    "os.system": "start a process",
+    "_thread.start_new_thread": "start a thread",
+    "_thread.start_joinable_thread": "start a thread",
+}
+
+# Only the thread that runs a unit test has the attribute ``violations``.
+_guarded = threading.local()
+
+
+def _guard(event: str, arguments: object) -> None:
+    if event in _FORBIDDEN and hasattr(_guarded, "violations"):
+        _guarded.violations.append(
+            f"A unit test must not {_FORBIDDEN[event]}. Use the fixture loop, or move it to tests/system."
+        )
+        pytest.fail(_guarded.violations[-1])
+
+
+sys.addaudithook(_guard)
+
+
+@pytest.hookimpl(wrapper=True, trylast=True)
+def pytest_runtest_setup() -> Generator[None]:
+    """Guard the test and its fixtures. The test fails even if its code catches the error."""
+    _guarded.violations = []
+    try:
+        yield
+        if _guarded.violations:
+            pytest.fail(_guarded.violations[0], pytrace=False)
+    finally:
+        del _guarded.violations
+
+
+pytest_runtest_call = pytest_runtest_teardown = pytest_runtest_setup
+
+
+@cache
+def _loop_of_this_test() -> MemoryLoop:
+    return MemoryLoop()
+
+
+def pytest_asyncio_loop_factories() -> dict[str, Callable[[], MemoryLoop]]:
+    return {"memory": _loop_of_this_test}
+
+
+@pytest.fixture(autouse=True)
+def _finish_the_loop() -> Iterator[None]:
+    yield
+    if _loop_of_this_test.cache_info().currsize:
+        loop = _loop_of_this_test()
+        _loop_of_this_test.cache_clear()
+        loop.finish()
+        assert not loop.complaints, loop.complaints
+
+
+@pytest.fixture
+def loop() -> MemoryLoop:
+    """The test's event loop. An async test runs on it, and a plain test drives it."""
+    return _loop_of_this_test()
