@@ -13,7 +13,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv.launcher import free_ports
-from tests.support.etcd.servers import until
+from tests.support.waiting import block_until
 
 BUCKET = "s3://backups"
 _USER, _PASSWORD = "raftkv", "only-for-tests"
@@ -48,7 +48,7 @@ def s3_server(directory: Path) -> Iterator[None]:
 
     with subprocess.Popen(command, env=environment) as server, pytest.MonkeyPatch.context() as patch:
         try:
-            until(is_ready)
+            block_until(is_ready)
             for name in [name for name in os.environ if name.startswith("AWS_")]:
                 patch.delenv(name)
             patch.setenv("AWS_ENDPOINT_URL", f"http://{address}")

@@ -16,12 +16,15 @@ DEADLINE_S = 120.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
 
 
-async def until(condition: Callable[[], Awaitable[T | None] | T | None], what: str = "") -> T:
+async def until(
+    condition: Callable[[], Awaitable[T | None] | T | None], what: str = "", deadline_s: float = DEADLINE_S
+) -> T:
     """Return the first true result of ``condition``, which may be a coroutine function.
 
-    Raises ``AssertionError`` after ``DEADLINE_S`` by the event loop's clock. Its message names ``what``.
+    Raises ``AssertionError`` after ``deadline_s`` by the event loop's clock. Its message names ``what``.
+    Tests keep the default. Only tools, which measure and may run for hours, have deadlines of their own.
     """
-    pauses = _pauses(asyncio.get_running_loop().time, what)
+    pauses = _pauses(asyncio.get_running_loop().time, what, deadline_s)
     while True:
         found = condition()
         if found := await found if inspect.isawaitable(found) else found:
@@ -31,15 +34,15 @@ async def until(condition: Callable[[], Awaitable[T | None] | T | None], what: s
 
 def block_until(condition: Callable[[], T | None], what: str = "") -> T:
     """The blocking form of ``until``, for system tests that have no event loop."""
-    pauses = _pauses(time.monotonic, what)
+    pauses = _pauses(time.monotonic, what, DEADLINE_S)
     while not (found := condition()):
         time.sleep(next(pauses))
     return found
 
 
-def _pauses(now_s: Callable[[], float], what: str) -> Iterator[float]:
-    deadline_s, pause_s = now_s() + DEADLINE_S, _FIRST_PAUSE_S
+def _pauses(now_s: Callable[[], float], what: str, within_s: float) -> Iterator[float]:
+    deadline_s, pause_s = now_s() + within_s, _FIRST_PAUSE_S
     while now_s() < deadline_s:
         yield pause_s
         pause_s = min(1.5 * pause_s, _LONGEST_PAUSE_S)
-    raise AssertionError(f"Gave up after {DEADLINE_S:g} s of waiting for {what or 'a condition'}")
+    raise AssertionError(f"Gave up after {within_s:g} s of waiting for {what or 'a condition'}")

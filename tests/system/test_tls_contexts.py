@@ -20,7 +20,8 @@ from raftkv.etcd.importing.source import Source
 from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.transport.tls.certificates import load
 from tests.support.certificates import Minimal, files_of, install, node_files
-from tests.system.server.test_embedding import DEADLINE_S, configs
+from tests.support.server.embedded import configs
+from tests.support.waiting import DEADLINE_S
 
 
 def test_no_context_has_the_defaults_of_this_python() -> None:

@@ -15,7 +15,8 @@ from contextlib import asynccontextmanager
 
 import aiohttp
 
-from tests.support.cluster.harness import Node, until
+from tests.support.cluster.harness import Node
+from tests.support.waiting import until
 from tools.bench.common.harness import RunError, make_parser, run_main, running_cluster, say
 from tools.bench.common.process_stats import CpuMeter, load_average, resident_bytes
 from tools.bench.common.stores import write_keys

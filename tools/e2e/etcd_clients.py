@@ -18,7 +18,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from tests.support.cluster.harness import Node, until
+from tests.support.cluster.harness import Node
+from tests.support.waiting import until
 from tools.bench.common.etcd import etcd_call
 from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
 from tools.bench.common.wrk import require_tools

@@ -16,7 +16,7 @@ from contextlib import suppress
 import aiohttp
 
 from raftkv.launcher import HOST, free_ports
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tools.bench.common.etcd import etcd_call, text64
 from tools.bench.common.harness import (
     Cluster,

@@ -22,7 +22,7 @@ import aiohttp
 
 from raftkv.launcher import HOST, free_ports
 from tests.support.certificates import node_files, user_files
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
     RunError,

@@ -21,7 +21,7 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.launcher import HOST, free_ports
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
     RunError,

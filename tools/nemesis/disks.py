@@ -9,7 +9,8 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 
 from tests.support.cluster.disk_faults import strace_options
-from tests.support.cluster.harness import Node, until
+from tests.support.cluster.harness import Node
+from tests.support.waiting import until
 
 DETACH_DEADLINE_S = 10.0
 

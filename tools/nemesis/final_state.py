@@ -23,7 +23,8 @@ from raftkv.verify.history import (
     Written,
 )
 from tests.support.cluster.connection import Connection
-from tests.support.cluster.harness import Cluster, Node, until
+from tests.support.cluster.harness import Cluster, Node
+from tests.support.waiting import until
 from tools.nemesis.http_client import perform
 from tools.nemesis.membership import voters
 from tools.nemesis.request_log import FIRST_KEY

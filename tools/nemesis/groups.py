@@ -21,7 +21,8 @@ import aiohttp
 
 from raftkv.kv.store.ring import shard_of
 from raftkv.launcher import kill_all
-from tests.support.cluster.harness import Cluster, Node, until
+from tests.support.cluster.harness import Cluster, Node
+from tests.support.waiting import until
 from tools.nemesis.fault_log import FaultLog
 from tools.nemesis.hosts import Host
 from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE

@@ -20,7 +20,8 @@ from contextlib import asynccontextmanager, nullcontext, suppress
 
 import aiohttp
 
-from tests.support.cluster.harness import Cluster, Node, until
+from tests.support.cluster.harness import Cluster, Node
+from tests.support.waiting import until
 from tools.nemesis.bad_clients import leak_connections, send_costly_commands
 from tools.nemesis.disks import fdatasync_fault, fill_disk, has_reserve
 from tools.nemesis.fault_log import FaultLog

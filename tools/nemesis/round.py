@@ -26,7 +26,8 @@ from raftkv.verify import write_history
 from raftkv.verify.history import History, Listed, Operation
 from tests.support.cluster.access import TOKEN_VARIABLE, tls
 from tests.support.cluster.disk_faults import mount_tmpfs, unmount
-from tests.support.cluster.harness import DEADLINE_S, Cluster
+from tests.support.cluster.harness import Cluster
+from tests.support.waiting import DEADLINE_S
 from tools.nemesis import access, bank, leases, workloads
 from tools.nemesis.bad_clients import MAX_CONNECTIONS
 from tools.nemesis.certificates import Certificates

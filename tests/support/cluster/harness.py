@@ -1,17 +1,15 @@
 """Clusters of real processes, with real disks, HTTP and signals.
 
 - Tests see a node from outside: its responses, its exit code and its log.
-- Nothing waits for a fixed time. ``until`` polls a condition, and shows the logs after the deadline.
+- Nothing waits for a fixed time. ``Cluster.until`` shows the logs if its condition never holds.
 - All processes are killed at the end of a test. A traceback in a node's log fails the test.
 """
 
 from __future__ import annotations
 
-import asyncio
 import json
 import os
 import signal
-import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
@@ -21,12 +19,11 @@ from urllib.parse import quote
 
 import aiohttp
 
-from raftkv.launcher import PROGRAM, STOP_DEADLINE_S, NodeProcess, kill_all
+from raftkv.launcher import PROGRAM, NodeProcess, kill_all
 from tests.support.cluster.access import credentials
 from tests.support.cluster.forked import ForkedNode
+from tests.support.waiting import DEADLINE_S, until
 
-POLL_S = 0.02
-DEADLINE_S = 30.0
 PAGE_KEYS = 1_000
 # Options against elections on a busy machine.
 LONG_ELECTION_TIMEOUT = ("--election-timeout-min-ms", "5000", "--election-timeout-max-ms", "6000")
@@ -62,11 +59,11 @@ class Node(NodeProcess):
         else:
             self.process = ForkedNode(self.arguments, self.log_path)
 
-    async def exit_code(self, deadline_s: float = STOP_DEADLINE_S) -> int:
+    async def exit_code(self, deadline_s: float = DEADLINE_S) -> int:
         """Wait until the process exits. A negative code is the signal that killed it."""
         process = self.process
         assert process is not None
-        await until(lambda: process.poll() is not None, f"{self.name} ends", deadline_s)
+        await until(lambda: process.poll() is not None, f"the end of {self.name}", deadline_s)
         assert process.returncode is not None
         return process.returncode
 
@@ -143,9 +140,9 @@ class Cluster:
 
     async def running_status(self, node: Node) -> dict[str, Any]:
         """The node's ``/v1/status``. The node must respond."""
-        status = await self.status(node)
-        assert status is not None, f"{node.name} doesn't respond"
-        return status
+        reply = await self.request("GET", node, "/v1/status")
+        assert reply.status == 200, reply
+        return reply.body
 
     async def leader(self, among: Sequence[Node] | None = None, deadline_s: float = DEADLINE_S) -> Node:
         """Wait until ``among`` (default: all running nodes) agree on a leader, and return it."""
@@ -204,19 +201,6 @@ class Cluster:
             found.update((item["key"], item) for item in reply.body["items"])
             cursor = reply.body["cursor"]
         return found
-
-
-async def until(
-    condition: Callable[[], bool | Awaitable[bool]], what: str, deadline_s: float = DEADLINE_S
-) -> None:
-    """Poll ``condition``, which may be async, until it is true. Raises AssertionError after the deadline."""
-    deadline = time.monotonic() + deadline_s
-    while True:
-        held = condition()
-        if await held if isinstance(held, Awaitable) else held:
-            return
-        assert time.monotonic() < deadline, f"Timed out after {deadline_s:g} s: {what}"
-        await asyncio.sleep(POLL_S)
 
 
 @asynccontextmanager

@@ -22,7 +22,8 @@ from typing import Any, Self
 import aiohttp
 
 from tests.support.cluster.connection import Connection, NoResponse, NotSent
-from tests.support.cluster.harness import DEADLINE_S, Cluster, Node, until
+from tests.support.cluster.harness import Cluster, Node
+from tests.support.waiting import DEADLINE_S, until
 
 CLIENT_TIMEOUT_S = 20.0  # longer than the server's, which should respond first
 

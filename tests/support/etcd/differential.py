@@ -16,7 +16,8 @@ import grpc
 
 from raftkv.testing import LocalCluster
 from tests.support.etcd.grpc_client import Grpc, message_types
-from tests.support.etcd.servers import DEADLINE_S, Server, etcd
+from tests.support.etcd.servers import Server, etcd
+from tests.support.waiting import DEADLINE_S
 
 Fields = dict[str, Any]
 NO_WATCH = -1

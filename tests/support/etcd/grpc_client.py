@@ -12,7 +12,7 @@ import pytest
 import raftkv.etcd.api.server  # noqa: F401 - declares the methods
 from raftkv.etcd.api.calls import GRPC_METHODS
 from raftkv.etcd.formats.messages import class_of
-from tests.support.etcd.servers import DEADLINE_S
+from tests.support.waiting import DEADLINE_S
 
 METHODS = {path.decode().rpartition("/")[2]: each for path, each in GRPC_METHODS.items() if not each.is_probe}
 _PHYSICAL = b"\x10\x01"  # a field that raftkv doesn't declare: etcd responds when its compaction is complete

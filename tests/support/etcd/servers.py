@@ -6,9 +6,8 @@ import json
 import re
 import shutil
 import subprocess
-import time
 from base64 import b64encode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPResponse
@@ -20,8 +19,8 @@ import pytest
 
 from raftkv.launcher import PEER_PORT_OFFSET, free_ports
 from raftkv.testing import LocalCluster
+from tests.support.waiting import DEADLINE_S, block_until
 
-DEADLINE_S = 60.0
 VERSIONS = ("3.4", "3.5")
 
 
@@ -31,13 +30,6 @@ def program(name: str, version: str = "3.5") -> str:
     own = str(Path(package.origin).with_name("etcdbin")) if package and package.origin else ""
     found = shutil.which(name, path=own if version == "3.5" else "/usr/bin")
     return found or pytest.skip(f"{name} {version} isn't installed")
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def encoded(body: Any) -> bytes:
@@ -113,7 +105,7 @@ def etcd(directory: Path, version: str = "3.5") -> Iterator[Server]:
     command = [program("etcd", version), f"--data-dir={directory}", *options.split()]
     with directory.with_suffix(".log").open("wb") as log, subprocess.Popen(command, stderr=log) as process:
         try:
-            until(server.is_healthy)
+            block_until(server.is_healthy)
             yield server
         finally:
             process.terminate()

@@ -20,7 +20,8 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.launcher import free_ports
-from tests.support.cluster.harness import Cluster, until
+from tests.support.cluster.harness import Cluster
+from tests.support.waiting import until
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])

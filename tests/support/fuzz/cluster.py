@@ -24,8 +24,9 @@ from raftkv.transport.limits import LinkLimits
 from raftkv.transport.network import PeerNetwork
 from raftkv.transport.wire.reports import encode_hello
 from tests.support.kv.encoded import encode_put
-from tests.support.transport.nodes import NOWHERE, hello, identity, moved, received, until
+from tests.support.transport.nodes import NOWHERE, hello, identity, moved, received
 from tests.support.virtual_time import after
+from tests.support.waiting import until
 
 VOTERS = (NodeId("n1"), NodeId("n2"), NodeId("n3"))
 

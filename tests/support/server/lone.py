@@ -9,7 +9,7 @@ import asyncio
 import errno
 import os
 import threading
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
@@ -32,11 +32,9 @@ from raftkv.server.worker import ThreadWorker
 from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.disk import Disk, OsFiles
 from raftkv.storage.files import AppendFile
-from tests.support.cluster import harness
 from tests.support.kv.encoded import encode_put
 from tests.support.virtual_time import after
-
-DEADLINE_S = 60.0
+from tests.support.waiting import DEADLINE_S, until
 
 
 class Reluctant(OsFiles):
@@ -156,7 +154,3 @@ async def lone(directory: Path, files: Reluctant | None = None, **fields: Any) -
         await node.worker.do(lambda: None)
         node.disk.close()
     assert node.fatal == []
-
-
-async def until(condition: Callable[[], object]) -> None:
-    await harness.until(lambda: bool(condition()), "what the node was to do", DEADLINE_S)

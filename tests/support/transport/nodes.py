@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from typing import Any
 
@@ -19,8 +19,8 @@ from raftkv.transport.network import PeerNetwork
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from raftkv.transport.wire.reports import Hello, encode_hello
+from tests.support.waiting import DEADLINE_S
 
-DEADLINE_S = 60.0
 QUICK = LinkLimits(backoff_min_ms=5, backoff_max_ms=40, connect_timeout_ms=5_000)
 NOWHERE = "127.0.0.1:1"
 
@@ -123,14 +123,6 @@ def moved(network: PeerNetwork, node: str, address: str) -> None:
     network.set_peers({view.node: view.address for view in network.views()} | {NodeId(node): address})
 
 
-async def until(condition: Callable[[], object]) -> None:
-    """Let the loop run until ``condition`` holds; fails after a deadline that no sound run comes near."""
-    deadline_s = asyncio.get_running_loop().time() + DEADLINE_S
-    while not condition():
-        assert asyncio.get_running_loop().time() < deadline_s, "waited in vain"
-        await asyncio.sleep(0)
-
-
 @asynccontextmanager
 async def running(*nodes: Node) -> AsyncIterator[None]:
     """Started, and told each other's real ports; closed at the end."""
@@ -212,3 +204,20 @@ async def silent_server() -> AsyncIterator[str]:
         for writer in writers:
             writer.transport.abort()
         await server.wait_closed()
+
+
+async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
+    """Send ``data`` to the peer port as it is, and read the head of the answer, or what there is of it."""
+    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
+    try:
+        writer.write(data)
+        if eof:
+            writer.write_eof()
+        async with asyncio.timeout(DEADLINE_S):
+            return await reader.readuntil(b"\r\n\r\n")
+    except asyncio.IncompleteReadError as exc:
+        return exc.partial
+    except ConnectionResetError:
+        return b""
+    finally:
+        writer.close()

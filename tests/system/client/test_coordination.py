@@ -30,7 +30,7 @@ from raftkv import (
     ResultsNotKept,
 )
 from raftkv.testing import LocalCluster
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 
 SHORT_S = 6.0  # a TTL, after a third of which a client notices that its lease was revoked
 

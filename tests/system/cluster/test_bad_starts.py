@@ -9,7 +9,8 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import PROGRAM
-from tests.support.cluster.harness import DEADLINE_S, ERROR_PREFIX, Node, running
+from tests.support.cluster.harness import ERROR_PREFIX, Node, running
+from tests.support.waiting import DEADLINE_S
 
 USAGE, UNUSABLE, CONFIG = 2, 73, 78
 

@@ -28,8 +28,8 @@ from raftkv.kv.store.ring import shard_of
 from raftkv.launcher import NodeProcess, free_ports, kill_all
 from raftkv.testing import LocalCluster
 from tests.support.certificates import node_files
-from tests.support.etcd.servers import until
 from tests.support.s3 import BUCKET, s3_server
+from tests.support.waiting import block_until
 
 ROOT = "r" * 64
 MAX_LOSS_S = 5.0
@@ -66,9 +66,9 @@ class Following:
 
     def catch_up(self, *groups: str) -> None:
         """Until all that has happened so far can be restored."""
-        until(lambda: self.lags_s().keys() == set(groups))
+        block_until(lambda: self.lags_s().keys() == set(groups))
         begun_s = time.monotonic() + CLOCKS_S
-        until(lambda: time.monotonic() - begun_s > max(self.lags_s().values()))
+        block_until(lambda: time.monotonic() - begun_s > max(self.lags_s().values()))
 
 
 @contextmanager
@@ -97,7 +97,7 @@ def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
         assert "raftkv_backup_failures_total 0.0" in backup.metrics()
         client.put("b", "second")
         moment_s = time.time() + CLOCKS_S
-        until(lambda: time.time() > moment_s + CLOCKS_S)
+        block_until(lambda: time.time() > moment_s + CLOCKS_S)
         client.delete_prefix("")
         backup.catch_up("g1")
     assert run("snapshot", "verify", path).stdout.startswith("0 keys")
@@ -154,7 +154,7 @@ class Load:
 
     def wait_for(self, puts: int) -> None:
         begin = len(self.puts)
-        until(lambda: sum(each.acknowledged_s < inf for each in self.puts[begin:]) >= puts)
+        block_until(lambda: sum(each.acknowledged_s < inf for each in self.puts[begin:]) >= puts)
 
     def check(self, values: dict[str, bytes], from_s: float, to_s: float) -> None:
         """``values`` has each write acknowledged before ``from_s``, and none begun after ``to_s``."""
@@ -196,7 +196,7 @@ def secured(directory: Path, sizes: dict[str, int], *backup: str) -> Iterator[di
         for nodes in groups.values():
             with Client(urls(nodes), timeout=2) as client:
                 for node in nodes:  # NB: one that was restored isn't ready before it is confirmed
-                    until(lambda: has_leader(client, node))  # noqa: B023
+                    block_until(lambda: has_leader(client, node))  # noqa: B023
         yield groups
 
 
@@ -258,7 +258,7 @@ def test_a_store_that_loses_all_disks_is_restored_from_s3(
             kill_all([node for node in groups["g1"] if node.name == leader])
             load.wait_for(100)
             failed_over_s = time.time()
-            until(lambda: time.time() > failed_over_s + MAX_LOSS_S)
+            block_until(lambda: time.time() > failed_over_s + MAX_LOSS_S)
             kill_all(groups["g1"] + groups["g2"])
             lost_s = time.time()
         for each in writers:

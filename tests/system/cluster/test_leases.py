@@ -16,7 +16,8 @@ from random import Random
 import aiohttp
 import pytest
 
-from tests.support.cluster.harness import Cluster, Node, Reply, running, until
+from tests.support.cluster.harness import Cluster, Node, Reply, running
+from tests.support.waiting import until
 
 
 async def post(cluster: Cluster, node: Node, path: str, **body: object) -> Reply:

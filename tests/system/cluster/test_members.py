@@ -7,55 +7,15 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raftkv.launcher import free_ports
-from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, Reply, running
+from tests.support.cluster.harness import ERROR_PREFIX, running
 from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
 
 DAMAGED = 65
-LONG_S = 60.0
-
-
-def start_new_node(cluster: Cluster, name: str, by: Node) -> Node:
-    """Start a node that asks ``by`` for the cluster. It must still be added."""
-    port, peer_port = free_ports(2)
-    path = cluster.directory
-    node = Node(name, port, peer_port, path / name, join=by.url)
-    cluster.nodes.append(node)
-    node.start()
-    return node
-
-
-async def add(cluster: Cluster, node: Node, by: Node, **more: Any) -> Reply:
-    body = {"id": node.name, "address": node.peer_address, **more}
-    return await cluster.request("POST", by, "/v1/cluster/members?timeout=20s", json=body)
-
-
-async def remove(cluster: Cluster, name: str, by: Node, query: str = "") -> Reply:
-    return await cluster.request("DELETE", by, f"/v1/cluster/members/{name}?timeout=20s{query}")
-
-
-async def roles(cluster: Cluster, by: Node) -> dict[str, str]:
-    """The members' roles. The leader counts as a voter."""
-    reply = await cluster.request("GET", by, "/v1/cluster/members")
-    assert reply.status == 200, reply
-    return {each["id"]: each["role"].replace("leader", "voter") for each in reply.body["members"]}
-
-
-async def until_voters(cluster: Cluster, by: Node, *names: str) -> None:
-    """Wait until exactly these nodes are members, all of them voters, and no change is in progress."""
-
-    async def settled() -> bool:
-        reply = await cluster.request("GET", by, "/v1/cluster/members")
-        members = {each["id"]: each["role"] for each in reply.body["members"]}
-        is_over = reply.body["committed"] and not reply.body["joint"]
-        return is_over and set(members) == set(names) and set(members.values()) <= {"voter", "leader"}
-
-    await cluster.until_serving(by)
-    await cluster.until(settled, f"{', '.join(names)} are the voters", LONG_S)
 
 
 async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
@@ -125,7 +85,7 @@ async def test_all_nodes_change_their_addresses(tmp_path: Path) -> None:
             found = [{each["id"]: each["address"] for each in reply.body["members"]} for reply in replies]
             return all(each == addresses for each in found)
 
-        await cluster.until(listed, "all nodes list the new addresses", LONG_S)
+        await cluster.until(listed, "all nodes list the new addresses")
         for node in cluster.nodes:
             assert (await cluster.get(node, "key")).raw == b"value"
         # From now on, nodes find each other with that list, even if the options are outdated.

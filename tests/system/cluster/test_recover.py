@@ -14,7 +14,7 @@ import pytest
 from raftkv.launcher import free_ports
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.load import Load, Writes
-from tests.system.cluster.test_members import add, start_new_node, until_voters
+from tests.support.cluster.members import add, start_new_node, until_voters
 
 BUMP_REVISION = 1_000_000
 OPTIONS = ("--snapshot-bytes", "20000", "--snapshot-margin-bytes", "1000")

@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient
-from tests.support.cluster.harness import DEADLINE_S, Cluster, running
+from tests.support.cluster.harness import Cluster, running
 from tests.support.cluster.load import Load, Writes
+from tests.support.waiting import DEADLINE_S
 
 
 async def crash_all(cluster: Cluster, rng: random.Random) -> None:

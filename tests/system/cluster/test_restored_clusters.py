@@ -8,7 +8,8 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, RevisionCompacted
-from tests.support.cluster.harness import DEADLINE_S, running
+from tests.support.cluster.harness import running
+from tests.support.waiting import DEADLINE_S
 from tests.system.cluster.test_backup import backup, raftkv, restore
 
 

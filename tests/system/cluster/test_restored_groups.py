@@ -17,8 +17,8 @@ from raftkv.cli import main
 from raftkv.kv.store.ring import shard_of
 from raftkv.launcher import kill_all
 from tests.support.certificates import node_files
-from tests.support.cluster.harness import DEADLINE_S, Node, Reply
-from tests.support.etcd.servers import until
+from tests.support.cluster.harness import Node, Reply
+from tests.support.waiting import DEADLINE_S, block_until
 
 pytestmark = pytest.mark.deep
 
@@ -58,7 +58,7 @@ class Site:
                 return False
 
         node.start()
-        until(is_ready)
+        block_until(is_ready)
         return node
 
     def store(self, groups: int) -> list[Node]:
@@ -168,7 +168,7 @@ def test_a_group_is_replaced_by_one_on_other_machines(site: Site) -> None:
     done = site.run(g1, "shards", "confirm", "--replace", "--group", f"g2={new.url}")
     assert f"keys are missing in 1 shard ({shard_of(b'g1')})" in done.stderr
     assert site.values(g1, shop) == {"g2": "first"}
-    until(lambda: site.ask(old, "GET", "/readyz").body["status"] == "not in store")
+    block_until(lambda: site.ask(old, "GET", "/readyz").body["status"] == "not in store")
     assert site.ask(old, "PUT", "/v1/kv/g2", shop).body["group_status"] == "replaced"
 
 
@@ -179,7 +179,7 @@ def test_a_group_that_no_backup_knows_stops_when_the_others_are_replaced(site: S
     site.restore(backup, instead_of=g1)
     site.restore(backup, "g2", instead_of=g2)
     site.run(g1, "shards", "confirm", "--replace")
-    until(lambda: site.ask(g3, "GET", "/readyz").body["status"] == "not in store")
+    block_until(lambda: site.ask(g3, "GET", "/readyz").body["status"] == "not in store")
     assert site.ask(g3, "PUT", "/v1/kv/g3", ROOT).body["group_status"] == "replaced"
 
 
@@ -237,7 +237,7 @@ def test_a_revocation_names_the_group_that_hangs(site: Site) -> None:
     assert "not confirmed by g3." in site.run(g1, "user", "delete", "shop").stderr
     assert site.ask(g2, "GET", "/v1/kv/g2", shop).status == 401
     g3.resume()
-    until(lambda: site.ask(g3, "GET", "/v1/kv/g3", shop).status == 401)
+    block_until(lambda: site.ask(g3, "GET", "/v1/kv/g3", shop).status == 401)
 
 
 def test_a_group_that_restarts_at_a_new_address_is_found(site: Site) -> None:
@@ -247,5 +247,5 @@ def test_a_group_that_restarts_at_a_new_address_is_found(site: Site) -> None:
     moved = site.plan()
     moved.data_dir = g2.data_dir
     site.start(moved)
-    until(lambda: moved.url in site.run(g1, "shards").stdout)
+    block_until(lambda: moved.url in site.run(g1, "shards").stdout)
     assert site.run(g1, "get", "g2").stdout.strip() == "first"

@@ -27,7 +27,7 @@ from typing import IO, Any, TypeVar
 from raftkv.cli.admin.certificates import TrialCa
 from raftkv.launcher import HOST, PROGRAM, NodeProcess, free_ports, kill_all
 from tests.support.cluster.forked import ForkedNode
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tests.system.contract import front_ends, program
 from tests.system.contract.configurations import Api, Configuration, Security, Topology
 from tests.system.contract.front_ends import DEADLINE_S, Endpoint, Failure, FrontEnd, Rest, User

@@ -9,7 +9,7 @@ from contextlib import suppress
 import pytest
 
 from raftkv.launcher import kill_all
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tests.system.contract.configurations import Api, Past
 from tests.system.contract.front_ends import (
     DEADLINE_S,

@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Past, Topology
 from tests.system.contract.deployment import may

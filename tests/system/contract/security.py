@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tests.system.contract.configurations import Api, Past, Security
 from tests.system.contract.deployment import SHARD, TAG, may
 from tests.system.contract.front_ends import (

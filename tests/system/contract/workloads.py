@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Sequence
 from itertools import count
 from typing import Any, Self
 
-from tests.support.cluster.harness import until
+from tests.support.waiting import until
 from tests.system.contract.deployment import Deployment, Node
 from tests.system.contract.front_ends import DEADLINE_S, NOT_APPLIED, UNAVAILABLE, Entry, Failure, FrontEnd
 

@@ -9,8 +9,8 @@ import pytest
 from raftkv.etcd.formats.snapshot_file import EtcdSnapshot
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
+from tests.support.etcd.imports import ALL, content, revision_of, run_import
 from tests.support.etcd.servers import Server, etcd, raftkv
-from tests.system.etcd.test_import import ALL, content, revision_of, run_import
 
 KEYS = [b"\0", bytes(8), b"\0auth/changed", b"\0auth/user/ada", b"\0\xff", b"\0\xff\xff", b"\1"]
 

@@ -15,8 +15,9 @@ import pytest
 from raftkv import Node
 from tests.support.certificates import user_files
 from tests.support.etcd.grpc_client import Grpc, fails
-from tests.support.etcd.servers import DEADLINE_S, etcd
-from tests.system.server.test_client_certificates import requiring
+from tests.support.etcd.servers import etcd
+from tests.support.server.embedded import requiring
+from tests.support.waiting import DEADLINE_S
 
 Call = tuple[str, dict[str, Any]]
 KEY, LEASE, ALL = {"key": b"k"}, {"ID": 1}, {"key": b"\0", "range_end": b"\0"}

@@ -15,8 +15,9 @@ from raftkv.etcd.formats.messages import POOL
 from raftkv.kv.commands import steps
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, Grpc, fails
-from tests.support.etcd.servers import DEADLINE_S, Server
+from tests.support.etcd.servers import Server
 from tests.support.kv.encoded import encode_step
+from tests.support.waiting import DEADLINE_S
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 WATCH = {"create_request": ALL}

@@ -17,7 +17,8 @@ from raftkv.kv.commands import steps
 from raftkv.kv.machine.sharding.moves import execute
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails, message_types
-from tests.support.etcd.servers import DEADLINE_S, Server
+from tests.support.etcd.servers import Server
+from tests.support.waiting import DEADLINE_S
 
 
 def test_the_version_and_the_fields_of_3_6(node: RestNode, gateway: Server, rpc: Grpc) -> None:

@@ -13,14 +13,10 @@ import pytest
 from raftkv.launcher import PROGRAM, free_ports
 from raftkv.testing import LocalCluster
 from tests.support.certificates import node_files, user_files
-from tests.support.etcd.servers import DEADLINE_S, VERSIONS, Server, etcd, program, raftkv, until
+from tests.support.etcd.imports import content, revision_of, run_import
+from tests.support.etcd.servers import VERSIONS, Server, etcd, program, raftkv
 from tests.support.etcd.workload import LEASES, Workload
-
-ALL = {"key": b"\0", "range_end": b"\0"}
-
-
-def revision_of(server: Server) -> int:
-    return int(server.call("maintenance/status")["header"]["revision"])
+from tests.support.waiting import DEADLINE_S, block_until
 
 
 def fill(server: Server, seed: int) -> None:
@@ -35,17 +31,6 @@ def fill(server: Server, seed: int) -> None:
         path, body = workload.request(compacts=False)
         if "xff\\xff" not in str(body):  # a deletion of these keys, too
             server.call(path, **body)
-
-
-def content(server: Server) -> tuple[object, ...]:
-    leases = sorted(each["ID"] for each in server.call("lease/leases").get("leases", ()))
-    ttls = [server.call("lease/timetolive", ID=each)["grantedTTL"] for each in leases]
-    return server.hash(), leases, ttls, hash(server.send("kv/range", ALL))
-
-
-def run_import(target: Server, *arguments: object) -> subprocess.CompletedProcess[str]:
-    command = [*PROGRAM, "import", *map(str, arguments), "--endpoints", target.url]
-    return subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
 
 
 @contextmanager
@@ -111,7 +96,7 @@ def test_following_survives_the_leader(tmp_path: Path, version: str) -> None:
             fill(old, 2)
             leader.start()
             cluster.wait_ready()
-            until(lambda: revision_of(new) == revision_of(old))
+            block_until(lambda: revision_of(new) == revision_of(old))
             old.call("kv/compaction", revision=revision_of(old) - 10, physical=True)
             old.call("lease/grant", TTL=500)
             old.call("kv/put", key=b"last")
@@ -188,7 +173,7 @@ def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
 
     with subprocess.Popen([program("etcd"), *options.split(), *files], cwd=tmp_path) as process:
         try:
-            until(old.is_healthy)
+            block_until(old.is_healthy)
             for line in ("put a 1", "user add root:secret", "user add ada --no-password", "auth enable"):
                 old.etcdctl(*line.split())
             with raftkv(tmp_path / "new") as new:

@@ -17,8 +17,9 @@ from raftkv.api.http import connection_limits
 from raftkv.database.etcd import held_rows
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
-from tests.support.etcd.servers import Server, encoded, until
+from tests.support.etcd.servers import Server, encoded
 from tests.support.kv.encoded import encode_puts
+from tests.support.waiting import block_until
 
 ALL = {"key": b"\0", "range_end": b"\0"}
 MIB = 1 << 20
@@ -117,7 +118,7 @@ def test_a_client_that_reads_a_part_is_no_longer_stalled(
             response = rpc.stream("RangeStream", ALL)
         else:
             response = stack.enter_context(Server(node.port).open("kv/range", ALL))
-        until(lambda: node.run(is_stalled()))
+        block_until(lambda: node.run(is_stalled()))
         assert list(response)
         assert not clients._stalls
 

@@ -25,8 +25,9 @@ from raftkv.etcd.formats.messages import Protobuf, class_of
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, Grpc, fails
-from tests.support.etcd.servers import DEADLINE_S, Server
+from tests.support.etcd.servers import Server
 from tests.support.kv.encoded import encode_put
+from tests.support.waiting import DEADLINE_S
 
 WATCH = {"create_request": {"key": b"k"}}
 MIB = 1 << 20

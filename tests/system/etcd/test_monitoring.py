@@ -22,9 +22,9 @@ from raftkv.launcher import free_ports
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
-from tests.support.etcd.servers import DEADLINE_S, Server, raftkv, until
-from tests.system.server.test_client_certificates import requiring, status_of
-from tests.system.server.test_embedding import configs
+from tests.support.etcd.servers import Server, raftkv
+from tests.support.server.embedded import configs, requiring, status_of
+from tests.support.waiting import DEADLINE_S, block_until
 from tests.unit.api.test_metrics import scraped
 
 REMEDY = "etcdctl alarm disarm"
@@ -41,7 +41,7 @@ def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
 
         (log,) = tmp_path.glob("*.log")
         assert server.call("kv/put", key=b"k", value=bytes(200_000))["code"] == 8
-        until(lambda: REMEDY in log.read_text())
+        block_until(lambda: REMEDY in log.read_text())
         assert shown() == (True, True)
         (alarm,) = server.call("maintenance/alarm")["alarms"]
         server.call("maintenance/alarm", action="DEACTIVATE", **alarm)

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.support.cluster.harness import until
 from tests.support.examples.programs import EXAMPLES, Site, needs
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.deep, needs("redis-server")]
 

@@ -7,8 +7,8 @@ import signal
 
 import pytest
 
-from tests.support.cluster.harness import until
 from tests.support.examples.programs import Site, needs
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.deep, needs("nginx")]
 

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from raftkv import AsyncClient, Client, ConnectionState
-from tests.support.cluster.harness import until
 from tests.support.examples.programs import Site, needs
+from tests.support.waiting import until
 
 pytestmark = [pytest.mark.deep, needs("nginx")]
 

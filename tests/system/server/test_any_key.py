@@ -39,8 +39,8 @@ from raftkv.kv.store.locks import shard_of_row
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
 from raftkv.kv.store.store import prefix_end
-from tests.system.server.test_embedding import DEADLINE_S
-from tests.system.server.test_secrets import add_group, with_token
+from tests.support.server.embedded import add_group, with_token
+from tests.support.waiting import DEADLINE_S
 
 KEYS = sorted(bytes(each) for size in (1, 2, 3) for each in product(b"\0\1\xff", repeat=size))
 MOVED = {shard_of(key) for key in (b"\0", b"\0\xff\1", b"t")}

@@ -16,24 +16,17 @@ import pytest
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.api.app import ROUTES
 from raftkv.client.requests import Request, json_request
-from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
 from raftkv.etcd.api.server import SERVICES
 from tests.support.certificates import node_files, user_files
-from tests.system.server.test_credentials import create_token, put
-from tests.system.server.test_embedding import DEADLINE_S, configs
+from tests.support.server.embedded import ADVICE, configs, create_token, put, requiring, status_of
+from tests.support.waiting import DEADLINE_S
 
 assert SERVICES  # importing them fills the tables of methods
 
-ADVICE = "requires a client certificate"
 PROBES = [("GET", "/livez"), ("HEAD", "/livez"), ("GET", "/readyz"), ("GET", "/health"), ("OPTIONS", "/")]
 PROBES += [("GET", "/livez/serializable_read"), ("GET", "/readyz/linearizable_read")]
-
-
-def requiring(directory: Path, size: int = 1, **more: Any) -> list[Config]:
-    ca, cert, key = node_files()
-    return configs(directory, size, tls_cert=cert, tls_key=key, tls_ca=ca, client_cert_auth=True, **more)
 
 
 def http_client(url: str, *, has_certificate: bool) -> aiohttp.ClientSession:
@@ -42,14 +35,6 @@ def http_client(url: str, *, has_certificate: bool) -> aiohttp.ClientSession:
     if has_certificate:
         context.load_cert_chain(cert, key)
     return aiohttp.ClientSession(url, connector=aiohttp.TCPConnector(ssl=context))
-
-
-async def status_of(client: aiohttp.ClientSession, method: str, path: str, body: bytes | None = None) -> int:
-    headers = {} if body is None else {"Content-Type": "application/json"}
-    async with client.request(method, path, data=body, headers=headers) as response:
-        text = await response.text()
-        assert response.status != 401 or method == "HEAD" or ADVICE in text
-        return response.status
 
 
 @pytest.fixture

@@ -11,11 +11,11 @@ import aiohttp
 import pytest
 
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
-from raftkv.client.requests import JSON, Request, json_bytes
 from raftkv.errors import StartError
 from raftkv.server.bootstrap.discovery import http_discovery
 from tests.support.certificates import node_files, user_files
-from tests.system.server.test_embedding import DEADLINE_S, configs
+from tests.support.server.embedded import configs, create_token, put, role
+from tests.support.waiting import DEADLINE_S
 
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
 
@@ -25,19 +25,6 @@ def token_file(tmp_path: Path) -> Path:
     file = tmp_path / "root.token"
     file.write_text(f"{ROOT_TOKEN}\n")
     return file
-
-
-async def put(client: AsyncClient, path: str, body: dict[str, object]) -> None:
-    await client._caller.call(Request("PUT", path, (), JSON, json_bytes(body)))
-
-
-async def create_token(client: AsyncClient, user: str) -> str:
-    request = Request("POST", "/v1/tokens", (), JSON, json_bytes({"user": user}))
-    return str((await client._caller.call(request)).json()["token"])
-
-
-def role(*prefixes: str) -> dict[str, object]:
-    return {"permissions": [{"actions": ["read", "write"], "prefix": prefix} for prefix in prefixes]}
 
 
 async def test_a_cluster_with_credentials(tmp_path: Path, token_file: Path) -> None:

@@ -14,45 +14,17 @@ import aiohttp
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from raftkv import Node, RaftkvError, node_config
-from raftkv.config import Config
+from raftkv import Node, RaftkvError
 from raftkv.errors import BadRequest, StartError
 from raftkv.launcher import free_ports
 from raftkv.server.bootstrap.force_new_cluster import read_survivor
 from raftkv.storage.disk import OsFiles
+from tests.support.server.embedded import configs, propose
 from tests.support.virtual_time import after
+from tests.support.waiting import DEADLINE_S
 from tests.unit.kv.test_hosted import Words
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "embedding.md"
-DEADLINE_S = 30.0
-
-
-def configs(directory: Path, size: int, **more: Any) -> list[Config]:
-    ports = free_ports(2 * size)
-    peers = {f"n{i + 1}": f"127.0.0.1:{ports[size + i]}" for i in range(size)}
-    return [
-        node_config(
-            name,
-            directory / name,
-            listen=f"127.0.0.1:{ports[i]}",
-            peer_listen=peer,
-            cluster=",".join(f"{each}={address}" for each, address in peers.items()),
-            **more,
-        )
-        for i, (name, peer) in enumerate(peers.items())
-    ]
-
-
-async def propose(node: Node, command: bytes, key: str | None = None) -> object:
-    """As long as it takes to have a leader."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            try:
-                return await node.propose(command, idempotency_key=key)
-            except RaftkvError as error:
-                if error.status != 503:
-                    raise
-                await asyncio.sleep(0)
 
 
 async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_path: Path) -> None:

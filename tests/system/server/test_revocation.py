@@ -12,9 +12,8 @@ from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.client.requests import Request
 from raftkv.database.auth.account_rows import User
 from raftkv.kv.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
-from tests.system.server.test_credentials import create_token, put
-from tests.system.server.test_embedding import DEADLINE_S
-from tests.system.server.test_secrets import OLD, running, with_token
+from tests.support.server.embedded import OLD, create_token, put, running, with_token
+from tests.support.waiting import DEADLINE_S
 
 ALARMS = {"alarm for space": 1, "alarm for corruption": 2}
 

@@ -21,7 +21,6 @@ import pytest
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.base.certificate_names import NODE_URI, common_name
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
-from raftkv.client.requests import Request, json_request
 from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.kv.store.locks import LOCK, Queue
@@ -30,10 +29,9 @@ from raftkv.transport.tls.certificates import TlsFiles
 from tests.support.certificates import DAY_S, HOST, Minimal, install
 from tests.support.logs import capture_logs
 from tests.support.pipes import piped
-from tests.support.transport.nodes import until
-from tests.system.server.test_embedding import DEADLINE_S, configs
+from tests.support.server.embedded import NEW, OLD, add_group, configs, running, secrets_of, shard, with_token
+from tests.support.waiting import DEADLINE_S, until
 
-OLD, NEW = "0" * 64, "1" * 64
 READ = b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
@@ -43,26 +41,7 @@ def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
 
 
-@asynccontextmanager
-async def running(config: Config) -> AsyncIterator[Node]:
-    async with asyncio.timeout(2 * DEADLINE_S), Node(config) as node:
-        async with node.client(learn=False) as client:
-            await client.ready(timeout=DEADLINE_S)
-            await client.put("k", "v")
-        yield node
-
-
-def secrets_of(node: Node) -> Secrets:
-    return node._started._environment.secrets
-
-
 # -- root tokens -------------------------------------------------------------------------------------------
-
-
-def with_token(directory: Path, size: int = 1) -> tuple[Config, Path]:
-    directory.mkdir(exist_ok=True)
-    (file := directory / "root.token").write_text(OLD)
-    return configs(directory, size, root_token_file=file)[0], file
 
 
 async def rotate(node: Node, file: Path, *tokens: str) -> None:
@@ -227,22 +206,6 @@ async def test_the_token_is_replaced_before_the_cluster_is_created(tmp_path: Pat
         while await status(NEW) != 200:
             pass
         assert await status(OLD) == 401
-
-
-async def add_group(other: Node, client: AsyncClient) -> None:
-    await other.barrier(timeout=DEADLINE_S)
-    await client._caller.call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
-
-
-async def shard(other: Node, client: AsyncClient) -> None:
-    call = client._caller.call
-    await add_group(other, client)
-    await call(Request("POST", "/v1/moves"))
-    while (
-        not other._started.database.sharding.shards
-        or sum(map(bool, other._started.database.sharding.shards.serving)) < 8
-    ):
-        await call(Request("GET", "/v1/shards"))
 
 
 async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path) -> None:

@@ -16,8 +16,8 @@ from raftkv.errors import StartError
 from raftkv.launcher import free_ports
 from tests.support.certificates import HOST, ca
 from tests.support.logs import capture_logs
-from tests.support.transport.nodes import until
-from tests.system.server.test_embedding import DEADLINE_S, configs
+from tests.support.server.embedded import configs
+from tests.support.waiting import DEADLINE_S, until
 
 CLIENTS = 2
 LOADED, REJECTED = "Loaded the new certificates", "Rejected a connection: TLS failed"

@@ -14,8 +14,8 @@ import pytest
 
 from raftkv.transport.acceptor import TcpAcceptor
 from tests.support.certificates import HOST, certificates
+from tests.support.waiting import DEADLINE_S
 
-DEADLINE_S = 60.0
 CLIENTS = 50
 
 

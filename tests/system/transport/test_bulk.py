@@ -10,7 +10,8 @@ from contextlib import asynccontextmanager
 from raftkv.consensus.messages import Envelope, Propose
 from raftkv.consensus.types import GroupId, NodeId, Term
 from raftkv.transport.hello import BULK_PATH
-from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running, until
+from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running
+from tests.support.waiting import until
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 

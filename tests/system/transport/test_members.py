@@ -16,7 +16,6 @@ from raftkv.transport.peers import MAX_GUESTS
 from raftkv.transport.wire.reports import encode_hello
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import (
-    DEADLINE_S,
     NOWHERE,
     Node,
     close_of,
@@ -26,8 +25,8 @@ from tests.support.transport.nodes import (
     hello,
     raw_link,
     running,
-    until,
 )
+from tests.support.waiting import DEADLINE_S, until
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 

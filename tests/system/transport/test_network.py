@@ -33,8 +33,8 @@ from tests.support.transport.nodes import (
     received,
     running,
     silent_server,
-    until,
 )
+from tests.support.waiting import until
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 

@@ -14,17 +14,8 @@ from raftkv.consensus.messages import Propose
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
-from tests.support.transport.nodes import (
-    DEADLINE_S,
-    NOWHERE,
-    Node,
-    close_of,
-    envelope,
-    greeted,
-    raw_link,
-    running,
-    until,
-)
+from tests.support.transport.nodes import NOWHERE, Node, close_of, envelope, greeted, raw_link, running
+from tests.support.waiting import DEADLINE_S, until
 
 
 def frame(payload: bytes) -> bytes:

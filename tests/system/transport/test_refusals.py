@@ -20,7 +20,6 @@ from raftkv.transport.wire.reports import encode_hello, encode_status
 from tests.support.logs import capture_logs
 from tests.support.scale import examples
 from tests.support.transport.nodes import (
-    DEADLINE_S,
     NOWHERE,
     QUICK,
     Node,
@@ -31,8 +30,9 @@ from tests.support.transport.nodes import (
     identity,
     raw_link,
     running,
-    until,
+    talk,
 )
+from tests.support.waiting import DEADLINE_S, until
 
 REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
@@ -260,23 +260,6 @@ async def test_something_else_than_a_hello(first: bytes) -> None:
     async with running(one), raw_link(one) as socket:
         await socket.send_bytes(first)
         assert (await close_of(socket))[0] == CloseCode.MALFORMED
-
-
-async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
-    """Send ``data`` to the peer port as it is, and read the head of the answer, or what there is of it."""
-    reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
-    try:
-        writer.write(data)
-        if eof:
-            writer.write_eof()
-        async with asyncio.timeout(DEADLINE_S):
-            return await reader.readuntil(b"\r\n\r\n")
-    except asyncio.IncompleteReadError as exc:
-        return exc.partial
-    except ConnectionResetError:
-        return b""
-    finally:
-        writer.close()
 
 
 UPGRADE = (

@@ -6,16 +6,12 @@ import asyncio
 import gc
 import weakref
 from collections.abc import AsyncIterator, Sequence
-from contextlib import asynccontextmanager
-from dataclasses import dataclass, field
 from typing import Any
 
 import aiohttp
 import pytest
 
 from raftkv.consensus.types import GroupId, Index, NodeId, SnapshotMeta, Term
-from raftkv.transport.events import PeerEvents
-from raftkv.transport.network import PeerNetwork
 from raftkv.transport.snapshot_transfer import (
     SNAPSHOT_PATH,
     IncomingSnapshot,
@@ -25,70 +21,12 @@ from raftkv.transport.snapshot_transfer import (
 from raftkv.transport.wire.reports import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamEncoder
 from tests.support.old_clocks import in_connected_time
-from tests.support.transport.nodes import DEADLINE_S, hello, identity, moved, until
+from tests.support.transport.nodes import hello, moved
+from tests.support.transport.snapshots import N1, N2, Receiver, pair
+from tests.support.waiting import DEADLINE_S, until
 
-N1, N2 = NodeId("n1"), NodeId("n2")
 OFFER = SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")
 CHUNKS = [b"one", b"two" * 50_000, b"three"]
-
-
-@dataclass
-class Receiver:
-    """n1's side: takes what comes, or does what the test says."""
-
-    refuses: SnapshotRejected | None = None
-    refuses_chunk: SnapshotRejected | None = None
-    needs: bool = True
-    hangs: bool = False  # at the end
-    offers: list[tuple[NodeId, SnapshotOffer]] = field(default_factory=list)
-    chunks: list[bytes] = field(default_factory=list)
-    ends: list[str] = field(default_factory=list)
-
-    def offered(self, sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
-        self.offers.append((sender, offer))
-        if self.refuses is not None:
-            raise self.refuses
-        return self if self.needs else None
-
-    async def chunk(self, chunk: bytes) -> None:
-        if self.refuses_chunk is not None:
-            raise self.refuses_chunk
-        self.chunks.append(chunk)
-
-    async def finish(self) -> None:
-        if self.hangs:
-            await asyncio.Event().wait()
-        self.ends.append("finished")
-
-    def abort(self) -> None:
-        self.ends.append("given up")
-
-
-@asynccontextmanager
-async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tuple[PeerNetwork, str]]:
-    """n2's network, and n1's address, whose snapshots go to ``receiving``. NB: n2 is never started: no
-    link.
-    """
-    receiver = PeerNetwork(
-        identity("n1"),
-        PeerEvents(lambda _: None, lambda _: None, receiving.offered),
-        listen=("127.0.0.1", 0),
-    )
-    receiver.set_peers({N2: "127.0.0.1:1"})
-    await receiver.start()
-    host, port = receiver.listening
-    address = f"{host}:{port}"
-    sender = PeerNetwork(
-        identity("n2", cluster=cluster),
-        PeerEvents(lambda _: None, lambda _: None),
-        listen=("127.0.0.1", 0),
-    )
-    sender.set_peers({N1: address})
-    try:
-        yield sender, address
-    finally:
-        await sender.close()
-        await receiver.close()
 
 
 async def given(chunks: Sequence[bytes] = CHUNKS) -> AsyncIterator[Sequence[bytes]]:

@@ -6,7 +6,8 @@ import asyncio
 from contextlib import suppress
 
 from raftkv.transport.port import MAX_UNIDENTIFIED
-from tests.support.transport.nodes import NOWHERE, Node, until
+from tests.support.transport.nodes import NOWHERE, Node
+from tests.support.waiting import until
 
 
 async def test_strangers_keep_no_peer_out_and_are_few() -> None:

@@ -25,7 +25,8 @@ from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.tls.verified import Authorities
 from tests.support.certificates import HOST, ca, certificates, user_files
 from tests.support.logs import capture_logs
-from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running, silent_server, until
+from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running, silent_server
+from tests.support.waiting import until
 
 Lines = list[MutableMapping[str, Any]]
 FAILED = "Connection to peer failed, retrying"

@@ -7,7 +7,7 @@ import pytest
 
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
-from tests.system.transport.test_snapshots import Receiver, pair
+from tests.support.transport.snapshots import Receiver, pair
 
 PAGES = [
     {"Origin": "https://pages.example"},

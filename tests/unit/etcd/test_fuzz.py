@@ -22,9 +22,10 @@ from raftkv.etcd.formats.messages import Protobuf, class_of
 from tests.support.api.client import request_bytes
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, Grpc
-from tests.support.etcd.servers import DEADLINE_S, Server, encoded
+from tests.support.etcd.servers import Server, encoded
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
+from tests.support.waiting import DEADLINE_S
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, SETTINGS, CONTINUATION = 0, 1, 4, 9

@@ -16,8 +16,8 @@ from raftkv.cli import main
 from raftkv.etcd.importing.protection import Protection, lost_protection
 from tests.support.certificates import node_files, user_files
 from tests.support.scale import spread_rows
-from tests.system.server.test_client_certificates import requiring
-from tests.system.server.test_embedding import DEADLINE_S
+from tests.support.server.embedded import requiring
+from tests.support.waiting import DEADLINE_S
 
 OPEN = Protection(requires_credentials=False, requires_certificates=False, encrypts=False)
 

@@ -15,8 +15,9 @@ from raftkv.errors import StartError
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.support.logs import capture_logs
+from tests.support.server.embedded import configs
 from tests.support.virtual_time import advance
-from tests.system.server.test_embedding import DEADLINE_S, configs
+from tests.support.waiting import DEADLINE_S
 from tests.unit.kv.test_hosted import Words
 
 

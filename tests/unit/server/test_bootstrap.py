@@ -6,135 +6,25 @@ cluster.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import json
-from collections.abc import Callable
 from random import Random
 
 import pytest
 
-from raftkv.config import Address, Config
-from raftkv.consensus.log import Log
 from raftkv.consensus.membership import decode_membership
-from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Run
-from raftkv.errors import StartError
+from raftkv.consensus.types import EntryKind, Run
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.server.bootstrap.rules import (
     InitialMember,
-    admission,
     decode_answer,
-    encode_answer,
 )
-from raftkv.sim.world.files import SimFiles
-from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity, write_starting_data
-from raftkv.storage.identity import NodeIdentity, random_id
-from raftkv.storage.start import open_storage
+from raftkv.storage.bootstrap import NewCluster, write_starting_data
 from tests.support.scale import scaled
-from tests.support.storage.samples import DIRECTORY, G0
+from tests.support.server.bootstrap import Machine, machines
+from tests.support.storage.samples import DIRECTORY
 from tests.support.virtual_time import advance
 from tests.unit.storage.test_bootstrap import META, machine
-
-NAMES = ("n1", "n2", "n3")
-
-
-async def travel() -> None:
-    """A millisecond on the way; whoever waits may be cancelled."""
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(0.001):
-            await asyncio.Event().wait()
-
-
-class Machine:
-    """One initial member: its disk, and its process while it runs."""
-
-    def __init__(
-        self, name: str, network: dict[str, Machine], initial_members: tuple[str, ...] = NAMES
-    ) -> None:
-        self.name = NodeId(name)
-        self.network = network
-        network[f"{name}:1"] = self
-        cluster = {NodeId(each): Address(each, 1) for each in initial_members}
-        self.config = Config(self.name, DIRECTORY, Address("h", 1), Address("h", 2), cluster)
-        self.seed = Random(name)
-        self.bootstrap: Bootstrap | None = None
-        self.task: asyncio.Task[NodeIdentity] | None = None
-        self.begins: Callable[[], None] = lambda: None  # called before its log begins
-        self.lose_disk()
-
-    def lose_disk(self) -> None:
-        self.files = SimFiles(Random(self.seed.random()))
-        self.files.make_directory(DIRECTORY)
-
-    @property
-    def identity(self) -> NodeIdentity:
-        return open_identity(self.files, DIRECTORY, self.name)
-
-    def start(self) -> None:
-        identity = self.identity
-        if identity.cluster_id:
-            return
-
-        async def begin(beginning: NewCluster) -> NodeIdentity:
-            self.begins()
-            return begin_log(self.files, DIRECTORY, identity, beginning)
-
-        self.bootstrap = Bootstrap(
-            self.config,
-            identity,
-            ask=self.ask,
-            begin=begin,
-            new_id=lambda: random_id(self.files),
-        )
-        self.task = asyncio.create_task(self.bootstrap.run())
-
-    async def stop(self) -> None:
-        if self.task is not None:
-            self.task.cancel()
-            await asyncio.gather(self.task, return_exceptions=True)
-        self.bootstrap = self.task = None
-
-    async def ask(self, address: str, question: bytes) -> bytes:
-        await travel()
-        answer = self.network[address].answer(question)
-        await travel()
-        if answer is None:
-            raise ConnectionRefusedError("nobody listens there")
-        return answer
-
-    def answer(self, question: bytes) -> bytes | None:
-        if self.task is not None and not self.task.done():
-            assert self.bootstrap is not None
-            return self.bootstrap.answer(question)
-        asked, identity = decode_answer(question), self.identity
-        if not identity.cluster_id or self.task is None or not isinstance(asked, InitialMember):
-            return None
-        log = Log(self.log)  # as a member that runs
-        members = decode_membership(log.slice(Index(1), 1 << 20)[0].data)
-        answer = admission(
-            asked, [members], identity.cluster_id, client_url="http://n", has_started=False, log=log
-        )
-        return None if answer is None else encode_answer(answer)
-
-    @property
-    def log(self) -> tuple[Entry, ...]:
-        opened = open_storage(self.files, DIRECTORY, self.identity.cluster_id, self.name)
-        opened.wal.close()
-        return tuple(opened.recovery.groups[G0].entries)
-
-    @property
-    def failure(self) -> StartError | None:
-        if self.task is None or not self.task.done():
-            return None
-        error = self.task.exception()
-        assert error is None or isinstance(error, StartError)
-        return error
-
-
-def machines(*names: str) -> list[Machine]:
-    network: dict[str, Machine] = {}
-    return [Machine(name, network, names or NAMES) for name in names or NAMES]
 
 
 def check_one_cluster(*all_machines: Machine) -> None:

@@ -24,6 +24,7 @@ from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal
 from tests.support.logs import capture_logs
+from tests.support.waiting import DEADLINE_S
 
 CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002"
 CLUSTER_ID = "0123456789abcdef"
@@ -32,7 +33,6 @@ ANSWER = {
     "members": [{"node": "n1", "peer_address": "a:1"}, {"node": "n4", "peer_address": "d:4"}],
 }
 NOWHERE = "http://127.0.0.1:1"
-DEADLINE_S = 30.0
 
 
 def config(directory: Path, **fields: Any) -> Config:

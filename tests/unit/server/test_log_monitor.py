@@ -18,8 +18,8 @@ from raftkv.server.monitors import log_monitor
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.transport.network import PeerNetwork
 from tests.support.replica.harness import Cluster, Server
-from tests.support.server.lone import until
-from tests.system.server.test_embedding import configs, propose
+from tests.support.server.embedded import configs, propose
+from tests.support.waiting import until
 from tests.unit.kv.test_hosted import Words
 
 INTERVAL_S = 0.25

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from raftkv.server.bootstrap.rules import encode_answer, make_beginning, own_initial_member
+from tests.support.server.bootstrap import machines
 from tests.support.virtual_time import advance
-from tests.unit.server.test_bootstrap import machines
 
 
 async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more() -> None:

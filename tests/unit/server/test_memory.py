@@ -26,8 +26,9 @@ from raftkv.server.snapshots import snapshots
 from tests.support.api.node import FakeService
 from tests.support.kv.driven import Driven
 from tests.support.kv.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
-from tests.support.server.lone import Lone, Reluctant, config_of, lone, until
+from tests.support.server.lone import Lone, Reluctant, config_of, lone
 from tests.support.virtual_time import advance, after
+from tests.support.waiting import until
 
 MIB = 1 << 20
 NO_PEERS: Any = SimpleNamespace(views=list)

@@ -23,8 +23,9 @@ from raftkv.server.snapshots.snapshots import Taken
 from raftkv.transport.snapshot_transfer import SnapshotRejected
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 from tests.support.kv.encoded import encode_put
-from tests.support.server.lone import Lone, Reluctant, lone, until
+from tests.support.server.lone import Lone, Reluctant, lone
 from tests.support.server.rig import append
+from tests.support.waiting import until
 
 N2, N3 = NodeId("n2"), NodeId("n3")
 EXTRA = encode_membership(Membership.of("n1", "n2", "n3"))

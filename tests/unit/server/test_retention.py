@@ -12,7 +12,8 @@ from raftkv.consensus.roles import Follower, Leader
 from raftkv.consensus.types import Index, NodeId
 from raftkv.server.snapshots.retention import STALL_S, Retention
 from tests.support.logs import capture_logs
-from tests.support.server.lone import Lone, lone, until
+from tests.support.server.lone import Lone, lone
+from tests.support.waiting import until
 
 N2, N3 = NodeId("n2"), NodeId("n3")
 

@@ -14,8 +14,8 @@ from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.store.ring import shard_of
 from raftkv.server.revisions import RevisionWaiters
+from tests.support.server.embedded import configs
 from tests.support.virtual_time import after, settle
-from tests.system.server.test_embedding import configs
 
 
 class Machine:

@@ -19,7 +19,8 @@ from raftkv.server.snapshots.sending import SnapshotSender
 from raftkv.server.worker import ThreadWorker
 from raftkv.transport.snapshot_transfer import SnapshotNotAccepted
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
-from tests.support.server.lone import Lone, lone, until
+from tests.support.server.lone import Lone, lone
+from tests.support.waiting import until
 
 N2, N3 = NodeId("n2"), NodeId("n3")
 ENOUGH = 1 << 30

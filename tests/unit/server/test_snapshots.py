@@ -13,8 +13,9 @@ from raftkv.consensus.types import NO_SNAPSHOT, Index
 from raftkv.errors import SnapshotFailed
 from raftkv.server.snapshots.throttle import Throttle, TokenBucket
 from tests.support.kv.encoded import encode_compact
-from tests.support.server.lone import Reluctant, lone, until
+from tests.support.server.lone import Reluctant, lone
 from tests.support.virtual_time import after
+from tests.support.waiting import until
 
 
 async def test_a_restart_begins_with_the_snapshot_and_applies_what_follows(tmp_path: Path) -> None:

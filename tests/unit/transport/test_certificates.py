@@ -17,7 +17,7 @@ from raftkv.transport.tls.certificates import CertificateError, TlsFiles, load
 from raftkv.transport.tls.reloading import Certificates
 from tests.support.certificates import DAY_S, HOST, Minimal, ca, files_of, install
 from tests.support.logs import capture_logs
-from tests.support.transport.nodes import until
+from tests.support.waiting import until
 
 
 def broken_files(directory: Path) -> dict[str, tuple[TlsFiles, str]]:

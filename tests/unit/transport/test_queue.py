@@ -24,7 +24,8 @@ from raftkv.transport.queue import SendQueue
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelope
 from raftkv.transport.wire.reports import encode_hello, encode_status
 from tests.support.logs import capture_logs
-from tests.support.transport.nodes import Node, envelope, hello, running, until
+from tests.support.transport.nodes import Node, envelope, hello, running
+from tests.support.waiting import until
 
 N2 = NodeId("n2")
 

@@ -26,8 +26,8 @@ from raftkv.kv.store.slices import Sliced
 from raftkv.server.snapshots.backup import MachineBackup, excerpt_of
 from raftkv.storage.backup import check_backup
 from raftkv.storage.segment import FileOwner
-from tests.support.etcd.servers import until
 from tests.support.kv.encoded import encode_put
+from tests.support.waiting import block_until
 
 START_MS = 1_800_000_000_000
 HOME_ID = "1" * 16
@@ -122,4 +122,4 @@ def copy(*copiers: Copier) -> None:
         for _ in range(2):  # the second step notices the end of a snapshot
             while copier.step():
                 pass
-            until(lambda: not copier.is_taking_snapshot)  # noqa: B023
+            block_until(lambda: not copier.is_taking_snapshot)  # noqa: B023

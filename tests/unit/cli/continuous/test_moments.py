@@ -19,9 +19,9 @@ from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.errors import NoQuorum
 from raftkv.server.snapshots import backup as backup_module
 from tests.support.cli.continuous.world import START_MS, World, copy
-from tests.support.etcd.servers import until
 from tests.support.kv.dump import random_command, seen
 from tests.support.kv.encoded import encode_grant, encode_put, encode_tick
+from tests.support.waiting import block_until
 
 HOUR_MS = 3_600_000
 
@@ -144,7 +144,7 @@ def test_there_is_lag_until_a_snapshot_is_stored(world: World, monkeypatch: pyte
 
 def test_the_log_is_copied_while_a_snapshot_is_slow(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def write_late(*arguments: object) -> None:
-        until(lambda: len(times) == 3)
+        block_until(lambda: len(times) == 3)
         objects.write_snapshot(*arguments)  # type: ignore[arg-type]
 
     monkeypatch.setattr(copier_module, "write_snapshot", write_late)

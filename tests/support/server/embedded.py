@@ -1,0 +1,115 @@
+"""Nodes within the test's process: their configurations, and requests that many tests send to them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from raftkv import AsyncClient, Node, RaftkvError, node_config
+from raftkv.client.requests import JSON, Request, json_bytes, json_request
+from raftkv.config import Config
+from raftkv.launcher import free_ports
+from raftkv.server.secrets import Secrets
+from tests.support.certificates import node_files
+from tests.support.waiting import DEADLINE_S
+
+
+def configs(directory: Path, size: int, **more: Any) -> list[Config]:
+    """The members of a new cluster, on free ports. Their requests don't time out on a busy machine."""
+    ports = free_ports(2 * size)
+    peers = {f"n{i + 1}": f"127.0.0.1:{ports[size + i]}" for i in range(size)}
+    return [
+        node_config(
+            name,
+            directory / name,
+            listen=f"127.0.0.1:{ports[i]}",
+            peer_listen=peer,
+            cluster=",".join(f"{each}={address}" for each, address in peers.items()),
+            **{"request_timeout_ms": 1000 * DEADLINE_S, "max_request_timeout_ms": 1000 * DEADLINE_S, **more},
+        )
+        for i, (name, peer) in enumerate(peers.items())
+    ]
+
+
+async def propose(node: Node, command: bytes, key: str | None = None) -> object:
+    """As long as it takes to have a leader."""
+    async with asyncio.timeout(DEADLINE_S):
+        while True:
+            try:
+                return await node.propose(command, idempotency_key=key)
+            except RaftkvError as error:
+                if error.status != 503:
+                    raise
+                await asyncio.sleep(0)
+
+
+async def put(client: AsyncClient, path: str, body: dict[str, object]) -> None:
+    await client._caller.call(Request("PUT", path, (), JSON, json_bytes(body)))
+
+
+async def create_token(client: AsyncClient, user: str) -> str:
+    request = Request("POST", "/v1/tokens", (), JSON, json_bytes({"user": user}))
+    return str((await client._caller.call(request)).json()["token"])
+
+
+def role(*prefixes: str) -> dict[str, object]:
+    return {"permissions": [{"actions": ["read", "write"], "prefix": prefix} for prefix in prefixes]}
+
+
+OLD, NEW = "0" * 64, "1" * 64
+
+
+@asynccontextmanager
+async def running(config: Config) -> AsyncIterator[Node]:
+    async with Node(config) as node:
+        async with node.client(learn=False, timeout=DEADLINE_S) as client:
+            await client.ready(timeout=DEADLINE_S)
+            await client.put("k", "v")
+        yield node
+
+
+def secrets_of(node: Node) -> Secrets:
+    return node._started._environment.secrets
+
+
+def with_token(directory: Path, size: int = 1) -> tuple[Config, Path]:
+    directory.mkdir(exist_ok=True)
+    (file := directory / "root.token").write_text(OLD)
+    return configs(directory, size, root_token_file=file)[0], file
+
+
+async def add_group(other: Node, client: AsyncClient) -> None:
+    await other.barrier(timeout=DEADLINE_S)
+    await client._caller.call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}))
+
+
+async def shard(other: Node, client: AsyncClient) -> None:
+    call = client._caller.call
+    await add_group(other, client)
+    await call(Request("POST", "/v1/moves"))
+    while (
+        not other._started.database.sharding.shards
+        or sum(map(bool, other._started.database.sharding.shards.serving)) < 8
+    ):
+        await call(Request("GET", "/v1/shards"))
+
+
+ADVICE = "requires a client certificate"
+
+
+def requiring(directory: Path, size: int = 1, **more: Any) -> list[Config]:
+    ca, cert, key = node_files()
+    return configs(directory, size, tls_cert=cert, tls_key=key, tls_ca=ca, client_cert_auth=True, **more)
+
+
+async def status_of(client: aiohttp.ClientSession, method: str, path: str, body: bytes | None = None) -> int:
+    headers = {} if body is None else {"Content-Type": "application/json"}
+    async with client.request(method, path, data=body, headers=headers) as response:
+        text = await response.text()
+        assert response.status != 401 or method == "HEAD" or ADVICE in text
+        return response.status

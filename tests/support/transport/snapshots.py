@@ -1,0 +1,79 @@
+"""A sender and a receiver of snapshots."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+
+from raftkv.consensus.types import NodeId
+from raftkv.transport.events import PeerEvents
+from raftkv.transport.network import PeerNetwork
+from raftkv.transport.snapshot_transfer import (
+    IncomingSnapshot,
+    SnapshotRejected,
+)
+from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from tests.support.transport.nodes import identity
+
+N1, N2 = NodeId("n1"), NodeId("n2")
+
+
+@dataclass
+class Receiver:
+    """n1's side: takes what comes, or does what the test says."""
+
+    refuses: SnapshotRejected | None = None
+    refuses_chunk: SnapshotRejected | None = None
+    needs: bool = True
+    hangs: bool = False  # at the end
+    offers: list[tuple[NodeId, SnapshotOffer]] = field(default_factory=list)
+    chunks: list[bytes] = field(default_factory=list)
+    ends: list[str] = field(default_factory=list)
+
+    def offered(self, sender: NodeId, offer: SnapshotOffer) -> IncomingSnapshot | None:
+        self.offers.append((sender, offer))
+        if self.refuses is not None:
+            raise self.refuses
+        return self if self.needs else None
+
+    async def chunk(self, chunk: bytes) -> None:
+        if self.refuses_chunk is not None:
+            raise self.refuses_chunk
+        self.chunks.append(chunk)
+
+    async def finish(self) -> None:
+        if self.hangs:
+            await asyncio.Event().wait()
+        self.ends.append("finished")
+
+    def abort(self) -> None:
+        self.ends.append("given up")
+
+
+@asynccontextmanager
+async def pair(receiving: Receiver, *, cluster: str = "c1") -> AsyncIterator[tuple[PeerNetwork, str]]:
+    """n2's network, and n1's address, whose snapshots go to ``receiving``. NB: n2 is never started: no
+    link.
+    """
+    receiver = PeerNetwork(
+        identity("n1"),
+        PeerEvents(lambda _: None, lambda _: None, receiving.offered),
+        listen=("127.0.0.1", 0),
+    )
+    receiver.set_peers({N2: "127.0.0.1:1"})
+    await receiver.start()
+    host, port = receiver.listening
+    address = f"{host}:{port}"
+    sender = PeerNetwork(
+        identity("n2", cluster=cluster),
+        PeerEvents(lambda _: None, lambda _: None),
+        listen=("127.0.0.1", 0),
+    )
+    sender.set_peers({N1: address})
+    try:
+        yield sender, address
+    finally:
+        await sender.close()
+        await receiver.close()
