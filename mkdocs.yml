@@ -119,6 +119,7 @@ nav:
   - Internals:
       - Architecture: internals/architecture.md
       - The path of a PUT: internals/put.md
+      - Speed: internals/speed.md
       - Algorithms:
           - Raft: internals/paper.md
           - Paxos: internals/paxos.md

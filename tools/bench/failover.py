@@ -1,8 +1,7 @@
 """Measure how long writes fail or wait when the leader is killed, stopped, paused or partitioned.
 
 Clients write through the two other nodes, at a fixed rate, and never retry. No request of raftkv may fail,
-and every acknowledged write must exist exactly once on every surviving node. ``failover_metrics`` has the
-goals.
+and every acknowledged write must exist exactly once on every surviving node.
 
 With ``--against``, the stores take turns: only one of them is under load at a time. Clients that still wait
 for a response (etcd's do, for up to 7 s) don't delay the other store's turn.
@@ -34,7 +33,7 @@ from tools.bench.common.harness import (
     say,
 )
 from tools.bench.failover_metrics import AFTER_S, BEFORE_S, Round, make_round
-from tools.bench.failover_report import goals_table, plot, table, write_document
+from tools.bench.failover_report import plot, table, write_document
 from tools.bench.faults import FAULTS, Network, inject, repair, running_network
 from tools.nemesis.network import why_no_namespaces
 
@@ -97,7 +96,8 @@ class Trial:
         say(
             f"{store.name:6}  round {number:3}  {FAULTS[fault]} {leader.name}"
             f"  next write {result.recovery_ms:7.1f} ms  longest gap {result.gap_ms:7.1f} ms"
-            f"  slowest {result.slowest_ms:7.1f} ms  before {result.before_ms:5.1f} ms"
+            f"  slowest {result.slowest_ms:7.1f} ms  before: a write {result.before_ms:5.1f} ms,"
+            f" longest gap {result.before_gap_ms:5.1f} ms"
             f"  acknowledged {result.acked:6}  failed {len(result.failures):3}  {'; '.join(violations)}"
         )
         return result
@@ -177,8 +177,7 @@ async def run(options: argparse.Namespace) -> int:
     if options.write:
         plot(results)
         write_document(results, versions, options)
-    say(f"\n{table(results)}\n{goals_table(results)}")
-    # Missed goals aren't failures: they depend on the machine, too.
+    say(f"\n{table(results)}")
     return finish("failover", failed, list(dict.fromkeys(directories)))
 
 

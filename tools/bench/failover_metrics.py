@@ -1,4 +1,4 @@
-"""Metrics and goals of scripts/bench failover. Pure functions.
+"""Metrics of scripts/bench failover. Pure functions.
 
 *Recovery*: the time from the fault to the first acknowledgement of a write that was *sent after* it.
 Responses that were already on their way don't count. *Gap*: the longest time between two acknowledgements, of
@@ -7,7 +7,7 @@ which the second came after the fault. The same metrics before the fault show wh
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from statistics import median
@@ -79,45 +79,3 @@ def bins(times_s: Sequence[float]) -> tuple[int, ...]:
 
 Rounds = Mapping[tuple[str, str], Sequence[Round]]
 """(fault, store) -> rounds"""
-
-
-@dataclass(frozen=True, slots=True)
-class Goal:
-    """An upper bound for a metric of raftkv's rounds with ``fault``."""
-
-    name: str
-    fault: str
-    at_most: float
-    measure: Callable[[Sequence[Round]], float]
-
-    def met(self, rounds: Sequence[Round]) -> bool:
-        return self.measure(rounds) <= self.at_most
-
-
-def median_recovery_ms(rounds: Sequence[Round]) -> float:
-    return median(each.recovery_ms for each in rounds)
-
-
-def max_recovery_ms(rounds: Sequence[Round]) -> float:
-    return max(each.recovery_ms for each in rounds)
-
-
-def median_gap_ms(rounds: Sequence[Round]) -> float:
-    return median(each.gap_ms for each in rounds)
-
-
-def failed(rounds: Sequence[Round]) -> int:
-    return sum(len(each.failures) for each in rounds)
-
-
-GOALS = (
-    Goal("kill -9: next acknowledged write, median ms", "kill", 50, median_recovery_ms),
-    Goal("kill -9: next acknowledged write, worst ms", "kill", 400, max_recovery_ms),
-    Goal("kill -9: failed requests", "kill", 0, failed),
-    Goal("SIGTERM: next acknowledged write, median ms", "term", 15, median_recovery_ms),
-    # The leader may acknowledge another write before it transfers its leadership, but not during the
-    # transfer.
-    Goal("SIGTERM: longest gap, median ms", "term", 15, median_gap_ms),
-    Goal("SIGSTOP: next acknowledged write, median ms", "stop", 700, median_recovery_ms),
-    Goal("silent partition: next acknowledged write, median ms", "partition", 700, median_recovery_ms),
-)

@@ -1,4 +1,4 @@
-"""Tables and plot of scripts/bench failover, for docs/reference/benchmarks.md."""
+"""The table and the plot of scripts/bench failover, for docs/reference/benchmarks.md."""
 
 from __future__ import annotations
 
@@ -6,26 +6,20 @@ import argparse
 from collections.abc import Mapping
 from statistics import mean, median
 
-from tools.bench.common.document import BENCHMARKS, environment, goal_table, pyplot, write_section
+from tools.bench.common.document import BENCHMARKS, environment, pyplot, write_section
 from tools.bench.failover_metrics import (
     AFTER_S,
     BEFORE_S,
     BIN_S,
     BINS,
-    GOALS,
     Rounds,
-    failed,
-    max_recovery_ms,
-    median_gap_ms,
-    median_recovery_ms,
 )
 from tools.bench.faults import FAULTS
 
 PLOT = BENCHMARKS.parents[1] / "images" / "failover.png"
 _HEAD = (
-    "| event | store | rounds | next acknowledged write, ms: median | worst "
-    "| longest gap, ms: median | worst | before the event, ms: a write | gap "
-    "| acknowledged | failed | slowest acknowledged, ms |"
+    "| event | store | next write, ms: median | worst | longest gap, ms: median | worst "
+    "| acknowledged writes | failed writes |"
 )
 
 
@@ -35,41 +29,24 @@ def table(results: Rounds) -> str:
         cells = [
             FAULTS[fault],
             store,
-            str(len(rounds)),
-            f"**{median_recovery_ms(rounds):,.0f}**",
-            f"{max_recovery_ms(rounds):,.0f}",
-            f"{median_gap_ms(rounds):,.0f}",
+            f"**{median(each.recovery_ms for each in rounds):,.0f}**",
+            f"{max(each.recovery_ms for each in rounds):,.0f}",
+            f"{median(each.gap_ms for each in rounds):,.0f}",
             f"{max(each.gap_ms for each in rounds):,.0f}",
-            f"{median(each.before_ms for each in rounds):,.0f}",
-            f"{median(each.before_gap_ms for each in rounds):,.0f}",
             f"{sum(each.acked for each in rounds):,}",
-            f"{failed(rounds):,}",
-            f"{max(each.slowest_ms for each in rounds):,.0f}",
+            f"{sum(len(each.failures) for each in rounds):,}",
         ]
         rows.append(f"| {' | '.join(cells)} |")
     return "\n".join(rows) + "\n"
 
 
-def goals_table(results: Rounds) -> str:
-    return goal_table(
-        "at most",
-        [
-            (goal.name, f"{goal.at_most:g}", f"{goal.measure(rounds):.1f}", goal.met(rounds))
-            for goal in GOALS
-            if (rounds := results.get((goal.fault, "raftkv")))
-        ],
-    )
-
-
 def write_document(results: Rounds, versions: Mapping[str, str], options: argparse.Namespace) -> None:
     stores = ", ".join(f"{store} {version}" for store, version in versions.items())
-    intro = environment(
+    details = environment(
         f"{stores}; {options.rate:g} writes per second, {options.rounds} rounds of each event"
     )
-    write_section(
-        "scripts/bench failover",
-        [intro, goals_table(results), table(results), f"![](../images/{PLOT.name})\n"],
-    )
+    image = f"![Acknowledged writes over time, for each event and each store](../images/{PLOT.name})\n"
+    write_section("scripts/bench failover", [table(results), details, image])
 
 
 def plot(results: Rounds) -> None:

@@ -8,7 +8,7 @@ import platform
 import sysconfig
 import textwrap
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
@@ -29,14 +29,6 @@ def write_section(script: str, parts: Sequence[str], page: Path | None = None) -
     if not found_begin or not found_end:
         raise RunError(f"{page} has no section between {begin.strip()} and {end.strip()}")
     page.write_text(before + begin + "\n" + "\n".join(parts) + "\n" + end + after, encoding="utf-8")
-
-
-def goal_table(limit: str, goals: Iterable[tuple[str, str, str, bool]]) -> str:
-    """``limit``: "at least" or "at most". ``goals``: name, limit, measured value, whether it is met."""
-    rows = [f"| goal | {limit} | measured | |", "|---|---:|---:|---|"]
-    for name, bound, value, met in goals:
-        rows.append(f"| {name} | {bound} | {value} | {'met' if met else '**missed**'} |")
-    return "\n".join(rows) + "\n"
 
 
 def require_matplotlib() -> None:

@@ -1,6 +1,6 @@
 """Measure each group of workloads on new clusters, and print its table. Linux only.
 
-A measurement that fails makes the run fail, after all the others. A missed target doesn't.
+A measurement that fails makes the run fail, after all the others.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from tools.bench.common.harness import RunError, finish, make_parser, run_main, 
 from tools.bench.common.old_build import cached_build, run_step
 from tools.bench.workloads import client, etcd_api, rest
 from tools.bench.workloads.store import ETCD, NEW, OLD, find_etcd, running_store
-from tools.bench.workloads.table import HEAD
+from tools.bench.workloads.table import head
 
 # The number of nodes, and the rows.
 GROUPS = {
@@ -36,8 +36,8 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
     rows = [row for row in make_rows(options) if re.search(options.rows, row.name)]
     if not rows:
         return []
-    lines, failed = [HEAD], []
-    say(f"\n{group}\n\n{HEAD}")
+    lines, failed = [head(programs)], []
+    say(f"\n{group}\n\n{lines[0]}")
     async with AsyncExitStack() as stack:
         stores = [
             await stack.enter_async_context(running_store(name, program, size, options))
@@ -48,10 +48,10 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
             failed += [
                 f"{row.name}: failed with {name}" for name, each in figures.items() if math.isnan(each)
             ]
-            lines.append(row.line(figures))
+            lines.append(row.line(programs, figures))
             say(lines[-1])
     version = run_step(str(programs[ETCD]), "--version").split()[2].decode()
-    details = environment(f"old: {options.old or 'none'}, etcd {version}; turns: {options.repetitions}")
+    details = environment(f"etcd {version}; turns: {options.repetitions}")
     say(f"\n{details}")
     if options.write:
         write_section(f"scripts/bench workloads {group}", [*lines, "", details])
@@ -59,10 +59,10 @@ async def run_group(group: str, programs: Mapping[str, Path], options: argparse.
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("bench workloads", "Compare this checkout with an older build and with etcd.")
+    parser = make_parser("bench workloads", "Compare this checkout with etcd.")
     parser.add_argument("--only", nargs="+", choices=list(GROUPS), help="run only these groups")
     parser.add_argument("--rows", default="", metavar="REGEX", help="run only matching rows")
-    parser.add_argument("--old", default="150e745", metavar="REV", help="the older build; '': none")
+    parser.add_argument("--old", metavar="REV", help="also measure a build of this git revision")
     parser.add_argument("--repetitions", type=int, default=3, help="turns of each store")
     parser.add_argument("--seconds", type=int, default=2, help="approximate duration of a turn")
     parser.add_argument("--keys", type=int, default=150_000, help="size of the stores in the group etcd")
@@ -71,8 +71,8 @@ def main(arguments: Sequence[str] | None) -> int:
     options = parser.parse_args(arguments)
     if min(options.repetitions, options.seconds, options.keys, options.megabytes) < 1:
         parser.error("numbers must be at least 1")
-    if options.write and options.rows:
-        parser.error("--write replaces whole tables, so it can't be used with --rows")
+    if options.write and (options.rows or options.old):
+        parser.error("--write publishes whole tables of raftkv and etcd: leave out --rows and --old")
     programs = {NEW: Path(sys.executable).with_name("raftkv"), ETCD: find_etcd()}
     if options.old:
         programs[OLD] = cached_build(options.old)

@@ -10,8 +10,8 @@ from tools.bench.common.wrk import output_of
 from tools.bench.workloads import client_program
 from tools.bench.workloads.client_program import CONTENDERS, TTL_S, repeat
 from tools.bench.workloads.etcd_api import RANGE, call, connect
-from tools.bench.workloads.store import ETCD, OLD, Store
-from tools.bench.workloads.table import Row, rate_of
+from tools.bench.workloads.store import ETCD, Store
+from tools.bench.workloads.table import Row
 
 
 def with_grpcio(operation: str, store: Store) -> float:
@@ -40,13 +40,12 @@ async def per_second(operation: str, store: Store) -> float:
 
 def rows(_: argparse.Namespace) -> list[Row]:
     return [
-        Row("gets/s", partial(per_second, "get"), rate_of(OLD, 1.3)),
-        Row("puts/s", partial(per_second, "put"), rate_of(OLD, 1.3)),
-        Row("locks and unlocks/s", partial(per_second, "lock"), rate_of(ETCD, 1)),
+        Row("gets/s", partial(per_second, "get")),
+        Row("puts/s", partial(per_second, "put")),
+        Row("locks and unlocks/s", partial(per_second, "lock")),
         Row(
             f"locks/s with {CONTENDERS} contenders (`AsyncClient`)",
             partial(per_second, "contend"),
-            rate_of(OLD, 2),
             with_etcd=False,
         ),
     ]

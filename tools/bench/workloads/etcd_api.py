@@ -19,8 +19,8 @@ from raftkv.etcd.formats.messages import POOL, class_of
 from tests.support.cluster.harness import Node
 from tools.bench.common.process_stats import resident_bytes, written_bytes
 from tools.bench.common.wrk import output_of, require_tools
-from tools.bench.workloads.store import DEADLINE_S, ETCD, OLD, Store
-from tools.bench.workloads.table import Row, Target, rate_of, share_of, sooner_than
+from tools.bench.workloads.store import DEADLINE_S, Store
+from tools.bench.workloads.table import Row
 
 RANGE, TXN = "etcdserverpb.KV/Range", "etcdserverpb.KV/Txn"
 OBJECT_BYTES, GROWTH_BYTES = 2048, 4096
@@ -132,25 +132,18 @@ def growth_rows(options: argparse.Namespace) -> list[Row]:
     keys = options.megabytes * 1_000_000 // GROWTH_BYTES
     size = {"keys": keys, "value_bytes": GROWTH_BYTES}
     small, large = f"{options.megabytes / 10:,g} MB", f"{options.megabytes:,} MB"
-    written: dict[tuple[str, int], float] = {}
 
     async def per_byte(store: Store, count: int) -> float:
         await load(store, count, GROWTH_BYTES)
-        written[store.name, count] = written_bytes(store.leader.pid) / (count * GROWTH_BYTES)
-        return written[store.name, count]
+        return written_bytes(store.leader.pid) / (count * GROWTH_BYTES)
 
-    async def spread(store: Store) -> float:
-        both = written[store.name, keys // 10], written[store.name, keys]
-        return max(both) / min(both)
-
-    disk, three = "bytes written to disk per byte loaded", Target("at most 3", at_most=3)
+    disk = "bytes written to disk per byte loaded"
     return [
-        Row(f"{disk}: {small}", partial(per_byte, count=keys // 10), three, once=True),
-        Row(f"{disk}: {large}", partial(per_byte, count=keys), three, once=True),
-        Row(f"{disk}: higher / lower", spread, Target("at most 1.25", at_most=1.25), once=True),
-        Row(f"load {large}, s", partial(load, **size), sooner_than(OLD, 2), once=True),
-        Row(f"memory with {large}, MB", partial(memory_mb, **size), share_of(OLD, 0.88), once=True),
-        Row(f"restart with {large}, s", partial(restart_s, **size), sooner_than(OLD, 2.5)),
+        Row(f"{disk}: {small}", partial(per_byte, count=keys // 10), once=True),
+        Row(f"{disk}: {large}", partial(per_byte, count=keys), once=True),
+        Row(f"load {large}, s", partial(load, **size), once=True),
+        Row(f"memory with {large}, MB", partial(memory_mb, **size), once=True),
+        Row(f"restart with {large}, s", partial(restart_s, **size)),
     ]
 
 
@@ -171,17 +164,13 @@ def rows(options: argparse.Namespace) -> list[Row]:
         Row(
             "conditional updates/s, one at a time",
             partial(updates, count=250 * options.seconds, width=1),
-            rate_of(ETCD, 0.8),
         ),
         Row(
             "conditional updates/s, 64 at a time",
             partial(updates, count=3000 * options.seconds, width=8),
-            rate_of(ETCD, 1.4),
         ),
-        Row("gets/s, 64 at a time", partial(gets, count=5000 * options.seconds, width=8), rate_of(ETCD, 1.2)),
-        Row(f"list {listed:,} values, ms", partial(list_ms, count=listed), sooner_than(ETCD, 1.2)),
-        Row(
-            "list all keys, ms", partial(list_ms, count=options.keys, keys_only=True), sooner_than(ETCD, 1.2)
-        ),
-        Row("restart of a follower, s", partial(restart_s, **size), sooner_than(ETCD, 1.5)),
+        Row("gets/s, 64 at a time", partial(gets, count=5000 * options.seconds, width=8)),
+        Row(f"list {listed:,} values, ms", partial(list_ms, count=listed)),
+        Row("list all keys, ms", partial(list_ms, count=options.keys, keys_only=True)),
+        Row("restart of a follower, s", partial(restart_s, **size)),
     ]

@@ -12,8 +12,8 @@ from http.client import HTTPConnection
 from tools.bench.common.process_stats import CpuMeter
 from tools.bench.common.stores import write_keys
 from tools.bench.common.wrk import require_tools, run_wrk
-from tools.bench.workloads.store import DEADLINE_S, ETCD, OLD, Store
-from tools.bench.workloads.table import Row, rate_of, share_of
+from tools.bench.workloads.store import DEADLINE_S, ETCD, Store
+from tools.bench.workloads.table import Row
 
 KEYS, VALUE_BYTES, CONNECTIONS = 1_000, 64, 64
 WATCHERS, WATCHED_BYTES = 300, 1 << 20
@@ -64,16 +64,15 @@ async def watched_put_ms(store: Store) -> float:
 def rows(_: argparse.Namespace) -> list[Row]:
     own = partial(Row, with_etcd=False)
     return [
-        Row("bare PUTs/s", partial(per_second, "put"), rate_of(ETCD, 1.5)),
-        Row("bare GETs/s", partial(per_second, "get"), rate_of(ETCD, 1.5)),
-        own("PUTs/s with a condition", partial(per_second, "conditional"), rate_of(OLD, 1.4)),
-        own("PUTs/s with a TTL", partial(per_second, "ttl"), rate_of(OLD, 1.4)),
-        own("PUTs/s with an idempotency key", partial(per_second, "idempotent"), rate_of(OLD, 1.4)),
-        own("GETs/s as JSON", partial(per_second, "json"), rate_of(OLD, 1.3)),
-        own("lists/s of 100 keys", partial(per_second, "list"), rate_of(OLD, 1.5)),
+        Row("bare PUTs/s", partial(per_second, "put")),
+        Row("bare GETs/s", partial(per_second, "get")),
+        own("PUTs/s with a condition", partial(per_second, "conditional")),
+        own("PUTs/s with a TTL", partial(per_second, "ttl")),
+        own("PUTs/s with an idempotency key", partial(per_second, "idempotent")),
+        own("GETs/s as JSON", partial(per_second, "json")),
+        own("lists/s of 100 keys", partial(per_second, "list")),
         own(
             f"a PUT of 1 MiB with {WATCHERS} watchers that don't read, ms of CPU time",
             watched_put_ms,
-            share_of(OLD, 1 / 3),
         ),
     ]

@@ -1,61 +1,29 @@
-"""Rows, their targets, and how they are measured in turns and shown."""
+"""Rows, and how they are measured in turns and shown."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 import sys
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from statistics import median
 
 from tools.bench.common.harness import say
-from tools.bench.workloads.store import DEADLINE_S, ETCD, NEW, OLD, Store
-
-HEAD = f"| work | {NEW} | {OLD} | {ETCD} | target | reached | |\n|---|---:|---:|---:|---|---:|---|"
+from tools.bench.workloads.store import DEADLINE_S, ETCD, Store
 
 Figures = Mapping[str, float]
 """By store. NaN if the measurement failed."""
 
 
-@dataclass(frozen=True, slots=True)
-class Target:
-    """A range for the figure of the store ``of``, divided by that of ``by`` if that is given."""
-
-    text: str
-    of: str = NEW
-    by: str = ""
-    at_least: float = 0.0
-    at_most: float = math.inf
-
-    def cells(self, figures: Figures) -> list[str]:
-        divisor = figures.get(self.by) if self.by else 1.0
-        value = figures.get(self.of, math.nan) / (divisor or math.nan)
-        if math.isnan(value):
-            return [self.text, "", "not measured"]
-        return [self.text, f"{value:.2f}", "met" if self.at_least <= value <= self.at_most else "**missed**"]
-
-
-def rate_of(other: str, times: float) -> Target:
-    """For a rate."""
-    return Target(f"{times:g} × as fast as {other}", NEW, other, at_least=times)
-
-
-def sooner_than(other: str, times: float) -> Target:
-    """For a duration."""
-    return Target(f"{times:g} × as fast as {other}", other, NEW, at_least=times)
-
-
-def share_of(other: str, times: float) -> Target:
-    """For a cost."""
-    return Target(f"at most {times:.2g} × {other}", NEW, other, at_most=times)
+def head(stores: Collection[str]) -> str:
+    return f"| work | {' | '.join(stores)} |\n|---|{'---:|' * len(stores)}"
 
 
 @dataclass(frozen=True, slots=True)
 class Row:
     name: str
     measure: Callable[[Store], Awaitable[float]]
-    target: Target | None = None
     once: bool = False
     with_etcd: bool = True
 
@@ -76,10 +44,9 @@ class Row:
                     stores.remove(store)
         return {name: median(each) for name, each in values.items()}
 
-    def line(self, figures: Figures) -> str:
-        shown = [_rounded(figures[name]) if name in figures else "" for name in (NEW, OLD, ETCD)]
-        verdict = self.target.cells(figures) if self.target else ["", "", ""]
-        return f"| {' | '.join([self.name, *shown, *verdict])} |"
+    def line(self, stores: Collection[str], figures: Figures) -> str:
+        shown = [_rounded(figures[name]) if name in figures else "" for name in stores]
+        return f"| {' | '.join([self.name, *shown])} |"
 
 
 def _rounded(value: float) -> str:

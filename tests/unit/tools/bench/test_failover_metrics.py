@@ -1,4 +1,4 @@
-"""Metrics and goals of scripts/bench failover."""
+"""Metrics of scripts/bench failover."""
 
 from __future__ import annotations
 
@@ -12,14 +12,11 @@ from tools.bench.failover_metrics import (
     BEFORE_S,
     BIN_S,
     BINS,
-    GOALS,
-    Goal,
     Round,
     bins,
     longest_gap_s,
     make_round,
 )
-from tools.bench.failover_report import goals_table, table
 
 STARTED_AT = 100.0
 
@@ -67,40 +64,3 @@ def test_bins() -> None:
         middle: 2,
         BINS - 1: 1,
     }
-
-
-def made(recovery_ms: float, *failed: str) -> Round:
-    return Round(recovery_ms, 14.0, 2.0, 3.0, 20.0, 100, dict.fromkeys(failed, "lost"), (), (0,) * BINS)
-
-
-def goal(name: str) -> Goal:
-    return next(each for each in GOALS if each.name.startswith(name))
-
-
-def test_goals_for_kill() -> None:
-    rounds = [made(10), made(50), made(400)]
-    for name in ("kill -9: next acknowledged write, median", "kill -9: next acknowledged write, worst"):
-        assert goal(name).met(rounds)
-    assert not goal("kill -9: next acknowledged write, median").met([*rounds, made(51)])
-    assert not goal("kill -9: next acknowledged write, worst").met([*rounds, made(401)])
-    assert goal("kill -9: failed").met(rounds)
-    assert not goal("kill -9: failed").met([*rounds, made(10, "key")])
-
-
-def test_goals_apply_to_raftkv_only() -> None:
-    rounds = {
-        ("term", "etcd"): [made(9)],
-        ("term", "raftkv"): [made(16)],
-        ("partition", "raftkv"): [made(600), made(700)],
-    }
-    assert goals_table(rounds).splitlines()[2:] == [
-        "| SIGTERM: next acknowledged write, median ms | 15 | 16.0 | **missed** |",
-        "| SIGTERM: longest gap, median ms | 15 | 14.0 | met |",
-        "| silent partition: next acknowledged write, median ms | 700 | 650.0 | met |",
-    ]
-
-
-def test_table() -> None:
-    head, rule, row = table({("kill", "etcd"): [made(1000, "a", "b"), made(3000)]}).splitlines()
-    assert head.count("|") == rule.count("|") == row.count("|")
-    assert row == "| kill -9 | etcd | 2 | **2,000** | 3,000 | 14 | 14 | 2 | 3 | 200 | 2 | 20 |"

@@ -1,25 +1,9 @@
-"""Turns, medians and verdicts of scripts/bench workloads."""
+"""Turns and medians of scripts/bench workloads."""
 
 from __future__ import annotations
 
-import pytest
-
 from tools.bench.workloads.store import ETCD, NEW, OLD
-from tools.bench.workloads.table import Row, Target, rate_of, share_of, sooner_than
-
-
-@pytest.mark.parametrize(
-    ("target", "verdict"),
-    [
-        (rate_of(OLD, 2), ["0.50", "**missed**"]),
-        (sooner_than(OLD, 2), ["2.00", "met"]),
-        (share_of(OLD, 0.5), ["0.50", "met"]),
-        (Target("at most 3", at_most=3), ["4.00", "**missed**"]),
-        (rate_of(ETCD, 1), ["", "not measured"]),
-    ],
-)
-def test_verdict(target: Target, verdict: list[str]) -> None:
-    assert target.cells({NEW: 4, OLD: 8})[1:] == verdict
+from tools.bench.workloads.table import Row
 
 
 class Recorded:
@@ -36,6 +20,6 @@ class Recorded:
 
 
 async def test_a_failure_costs_only_its_own_figure() -> None:
-    row = Row("work", Recorded.measure, rate_of(OLD, 1))
+    row = Row("work", Recorded.measure)
     figures = await row.take_turns([Recorded(NEW, 1, 9, 2), Recorded(OLD, 1), Recorded(ETCD, 5, 4, 6)], 3)
-    assert row.line(figures) == "| work | 2 | failed | 5 | 1 × as fast as old |  | not measured |"
+    assert row.line([NEW, OLD, ETCD], figures) == "| work | 2 | failed | 5 |"
