@@ -13,7 +13,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from raftkv.archive.clock import Timeline
+from raftkv.archive.clock import ChangeClock
 from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
 from raftkv.archive.records import (
     Changed,
@@ -78,7 +78,7 @@ class Archive:
         self.free_disk_bytes = float("inf")  # for clients' data
         self.failures = 0
         self._is_stalled = False  # the backfill gets no answers
-        self._timeline = Timeline()
+        self._change_clock = ChangeClock()
         self._notes: list[Note] = []
         self._waiting_bytes = 0
         self._stored_bytes = self._memory_bytes  # the most since the last write
@@ -104,7 +104,7 @@ class Archive:
 
     def _note_changes(self, changes: list[Change]) -> None:
         machine = self._machine
-        wall_ms = self._timeline.advance(machine.wall_ms, machine.time_ms)
+        wall_ms = self._change_clock.advance(machine.wall_ms, machine.time_ms)
         self._notes.append(Changed(changes, wall_ms, machine.time_ms, machine.user))
         self._waiting_bytes += sum([len(key) + len(old or b"") + _CHANGE_BYTES for _, key, old, _ in changes])
         if self._waiting_bytes > _EARLY_BYTES:

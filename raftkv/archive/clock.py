@@ -1,7 +1,7 @@
 """The wall-clock time of changes, in milliseconds since 1970. Nothing expires by it: see ``consensus/clock``.
 
 A node stamps each batch with the time on which the voters agree (``WallClock``), so one wrong clock changes
-no stamp. Batches of several nodes reach the log slightly out of order, which ``Timeline`` evens out.
+no stamp. Batches of several nodes reach the log slightly out of order, which ``ChangeClock`` evens out.
 """
 
 from __future__ import annotations
@@ -62,7 +62,7 @@ class WallClock:
         self._base_ms = own_ms - self.error_ms - self._monotonic() * 1000
 
 
-class Timeline:
+class ChangeClock:
     """Turns the stamps of consecutive batches into times that don't decrease. The exception: if the clocks
     of a majority were set back, the times follow them after ten seconds.
     """

@@ -12,7 +12,9 @@ Kind = Literal["candidate", "elected", "follows", "transfer", "stepped_down", "l
 MAX_EVENTS = 300
 
 
-class Timeline:
+class RecentEvents:
+    """The node's last ``MAX_EVENTS`` events."""
+
     def __init__(self) -> None:
         self._events = deque[tuple[int, float, Kind, int, str | None]](maxlen=MAX_EVENTS)
         self._count = 0

@@ -446,8 +446,8 @@ def read_lease(document: Document) -> LeaseInfo:
 
 
 def read_holder(document: Document | None) -> Holder | None:
-    return read_place(document) if document else None
+    return read_lock_entry(document) if document else None
 
 
-def read_place(document: Document) -> Holder:
+def read_lock_entry(document: Document) -> Holder:
     return read(Holder, document, value=read_field(document, "value"))

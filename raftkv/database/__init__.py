@@ -8,17 +8,17 @@ it. It knows its node only as an interface (``NodeInterface``), so it imports no
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
 from raftkv.database.database import NodeDatabase
 from raftkv.database.interface import Database
-from raftkv.database.locks import QueueRequest
+from raftkv.database.locks import AcquireRequest
 from raftkv.database.node_interface import NodeInterface
 from raftkv.kv.store.store import prefix_end
 
 __all__ = [
     "LINEARIZABLE",
+    "AcquireRequest",
     "Consistency",
     "Database",
     "Freshness",
     "NodeDatabase",
     "NodeInterface",
-    "QueueRequest",
     "prefix_end",
 ]

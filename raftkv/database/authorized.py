@@ -21,10 +21,10 @@ from raftkv.database.auth.permissions import Action, needs_of
 from raftkv.database.auth.sessions import Session
 from raftkv.database.auth.usage import require_share
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
-from raftkv.database.history.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
+from raftkv.database.history.reading import HistoryPage, KeyChanges, KeyQuestion, PageQuestion
 from raftkv.database.interface import Database
 from raftkv.database.listing import RangeView, item_at
-from raftkv.database.locks import Locks, QueueRequest, held
+from raftkv.database.locks import AcquireRequest, Locks, held
 from raftkv.database.node_interface import Backup, NodeInterface
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
@@ -36,7 +36,7 @@ from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.kv.store.fair_share import NO_USER, FairShares
-from raftkv.kv.store.locks import Place, Places, Queue
+from raftkv.kv.store.locks import LockEntries, LockEntry, LockId
 from raftkv.kv.store.row import FIRST_KEY, Item
 from raftkv.replica.interfaces import PeerView
 
@@ -51,7 +51,7 @@ class UserDatabase:
         self._all = database
         self.sharding = database.sharding
         self.service = UserNode(database.service, session)
-        self.queues = UserLocks(database.queues, session, database.sharding, self._require_lease)
+        self.locks = UserLocks(database.locks, session, database.sharding, self._require_lease)
         self.etcd = database.etcd.through(self)
 
     # -- keys ----------------------------------------------------------------------------------------------
@@ -124,9 +124,9 @@ class UserDatabase:
         self.session.require(READ, start, end)
         return self._all.view(start, end, revision, partial=partial)
 
-    async def window(self, question: WindowQuestion, deadline: float) -> Window:
+    async def history_page(self, question: PageQuestion, deadline: float) -> HistoryPage:
         self.session.require(READ, question.start, question.end)
-        return await self._all.window(question, deadline)
+        return await self._all.history_page(question, deadline)
 
     async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
         self.session.require_key(READ, question.key)
@@ -208,7 +208,7 @@ class UserDatabase:
         sharding.require_lease(lease)  # NB: only its group knows its keys
         shards = sharding.shards
         is_elsewhere = shards is not None and shards.shard_of_lease(lease) is None and not sharding.is_home
-        # NB: only keys outside of the user's ranges are visited, such as the places of locks.
+        # NB: only keys outside of the user's ranges are visited, such as the entries of locks.
         others = (key for gap in access.gaps(action) for key in database.leased_keys(lease, *gap))
         if is_elsewhere or not all(access.permits_key(action, key) for key in others):
             raise session.denied(f"{action} on all keys of lease {lease}")  # NB: without their names
@@ -292,38 +292,38 @@ class UserLocks:
         self._sharding = sharding
         self._require_lease = require_lease
 
-    def places(self, queue: Queue) -> Places:
-        self._session.require_key(READ, queue.name)
-        return self._all.places(queue)
+    def entries(self, lock: LockId) -> LockEntries:
+        self._session.require_key(READ, lock.name)
+        return self._all.entries(lock)
 
-    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
+    def require_room(self, service: LockId, key: bytes, value: bytes) -> None:
         self._session.require_key(WRITE, service.name)
         self._all.require_room(service, key, value)
 
-    async def acquire(self, queue: Queue, candidate: QueueRequest, **options: Any) -> Place:
-        self._session.require_key(WRITE, queue.name)
+    async def acquire(self, lock: LockId, candidate: AcquireRequest, **options: Any) -> LockEntry:
+        self._session.require_key(WRITE, lock.name)
         if candidate.lease:
-            self._sharding.require_command(Put(queue.name, b"", lease=candidate.lease))
+            self._sharding.require_command(Put(lock.name, b"", lease=candidate.lease))
             self._require_lease(WRITE, candidate.lease)
 
         def check() -> None:
-            self._session.require_key(WRITE, queue.name)
+            self._session.require_key(WRITE, lock.name)
 
         own = replace(candidate, user=self._session.user, check=check)
         try:
-            return await self._all.acquire(queue, own, **options)
+            return await self._all.acquire(lock, own, **options)
         except LockHeld:
-            if self._session.access.permits_key(READ, queue.name):
+            if self._session.access.permits_key(READ, lock.name):
                 raise
-            raise held(queue) from None  # not by whom
+            raise held(lock) from None  # not by whom
 
-    async def release(self, queue: Queue, **options: Any) -> DeleteResult:
-        self._session.require_key(WRITE, queue.name)
-        return await self._all.release(queue, user=self._session.user, **options)
+    async def release(self, lock: LockId, **options: Any) -> DeleteResult:
+        self._session.require_key(WRITE, lock.name)
+        return await self._all.release(lock, user=self._session.user, **options)
 
-    async def proclaim(self, queue: Queue, lease: int, value: bytes, **options: Any) -> Place:
-        self._session.require_key(WRITE, queue.name)
-        return await self._all.proclaim(queue, lease, value, user=self._session.user, **options)
+    async def proclaim(self, lock: LockId, lease: int, value: bytes, **options: Any) -> LockEntry:
+        self._session.require_key(WRITE, lock.name)
+        return await self._all.proclaim(lock, lease, value, user=self._session.user, **options)
 
 
 class UserNode:

@@ -21,7 +21,7 @@ from raftkv.errors import Outcome, RaftkvError, ShardMoved
 from raftkv.kv.commands.commands import Batch, encode
 from raftkv.kv.commands.cost import MAX_READ_BYTES
 from raftkv.kv.commands.results import BatchResult, Reason, Rejected, read_bytes
-from raftkv.kv.idempotency.numbers import client_token, parse_token
+from raftkv.kv.idempotency.numbers import numbered_key, parse_numbered_key
 
 PART_OPERATIONS = 200
 _HEAD_START_S = 0.5
@@ -198,9 +198,9 @@ def _key_of(idempotency_key: str | None, number: int) -> str | None:
     """The idempotency key of the part ``number``, counted from 0."""
     if idempotency_key is None or number == 0:
         return idempotency_key
-    token = parse_token(idempotency_key)
-    if token is None:
+    numbered = parse_numbered_key(idempotency_key)
+    if numbered is None:
         return sha256(f"{number} {idempotency_key}".encode()).hexdigest()
     # NB: as if of another client, so that it is released by the client's next batch, not after an hour.
-    client = sha256(f"{number} {token.client}".encode()).hexdigest()[: len(token.client)]
-    return client_token(client, token.seq, token.low)
+    client = sha256(f"{number} {numbered.client}".encode()).hexdigest()[: len(numbered.client)]
+    return numbered_key(client, numbered.seq, numbered.low)

@@ -23,7 +23,7 @@ from raftkv.database.consistency import (
 from raftkv.database.deletions import Range, check_deletion, freed_bytes
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.history.reading import KeyChanges, KeyQuestion, PastReader, Window, WindowQuestion
+from raftkv.database.history.reading import HistoryPage, HistoryReader, KeyChanges, KeyQuestion, PageQuestion
 from raftkv.database.listing import RangeView, item_at, oldest_revision
 from raftkv.database.locks import NodeLocks
 from raftkv.database.node_interface import NodeInterface
@@ -75,7 +75,7 @@ _MAX_KEY_CHARS = 256  # of an idempotency key
 _LOOK_S = 0.1  # how often a write that waits for space checks whether there is some
 _WRITING_SHARE = 0.25  # of its time that is left for the write itself then
 _MOVES_SHARE = 0.9  # of the quota: beyond it, the alert for a full store is raised
-_COPIES = 3  # of what is written: in the log, and in the next snapshot twice, as the past is in it
+_COPIES = 3  # of what is written: in the log, and in the next snapshot twice, with the history
 _LOOKS = 4  # a node may know only what was free a look ago: then a quarter at a time is the most that is safe
 
 
@@ -103,7 +103,7 @@ class NodeDatabase:
         self._machine = machine
         self._store = machine.store  # the same one for as long as the machine lives
         self.sharding = Sharding(machine, service.cluster_id)
-        self._past = PastReader(machine, self.sharding, archive)
+        self._history = HistoryReader(machine, self.sharding, archive)
         self.session: Session | None = None  # only a ``UserDatabase`` has one
         self.other_groups = other_groups
         self._shard_admin = None
@@ -114,7 +114,7 @@ class NodeDatabase:
         self._accounts = Accounts(self, machine, hub, root_tokens)
         self.write_space = WriteSpace()
         self.watch_shares = FairShares()  # of users' watches: ``UserDatabase`` counts them
-        self.queues = NodeLocks(self, self.sharding, machine.store, hub)
+        self.locks = NodeLocks(self, self.sharding, machine.store, hub)
         self.etcd = EtcdOperations(self, self, machine)
         self.etcd_logins = EtcdLogins(self, self._accounts, machine)
         self.quota = quota or Quota()
@@ -225,11 +225,11 @@ class NodeDatabase:
             for lease, each in leases
         ]
 
-    async def window(self, question: WindowQuestion, deadline: float) -> Window:
-        return await self._past.window(question, deadline)
+    async def history_page(self, question: PageQuestion, deadline: float) -> HistoryPage:
+        return await self._history.page(question, deadline)
 
     async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
-        return await self._past.key_changes(question, deadline)
+        return await self._history.key_changes(question, deadline)
 
     # -- watches -------------------------------------------------------------------------------------------
 
@@ -241,7 +241,7 @@ class NodeDatabase:
     def check_watches(self, most: int) -> None:
         if self._hub.is_closed:
             raise ShuttingDown("this node is stopping; watch on another", retry_after_ms=100)
-        if len(self._hub) - self._hub.for_queues >= most:
+        if len(self._hub) - self._hub.for_locks >= most:
             raise TooManyRequests(f"this node has {most} watches; ask another", retry_after_ms=1000)
 
     def close_watches(self) -> None:

@@ -27,7 +27,7 @@ from raftkv.database.consistency import (
 )
 from raftkv.database.deletions import Range
 from raftkv.database.etcd.operations import EtcdOperations
-from raftkv.database.history.reading import KeyChanges, KeyQuestion, Window, WindowQuestion
+from raftkv.database.history.reading import HistoryPage, KeyChanges, KeyQuestion, PageQuestion
 from raftkv.database.listing import RangeView
 from raftkv.database.locks import Locks
 from raftkv.database.node_interface import NodeInterface
@@ -70,7 +70,7 @@ class Database(Protocol):
         ...
 
     @property
-    def queues(self) -> Locks:
+    def locks(self) -> Locks:
         """Locks, elections and services."""
         ...
 
@@ -163,12 +163,12 @@ class Database(Protocol):
         """The keys of a range that are deleted with ``lease``, sorted. Read them before anything changes."""
         ...
 
-    async def window(self, question: WindowQuestion, deadline: float) -> Window:
-        """This group's part of some keys at earlier moments. Raises as ``PastReader.window``."""
+    async def history_page(self, question: PageQuestion, deadline: float) -> HistoryPage:
+        """This group's part of some keys at earlier moments. Raises as ``HistoryReader.page``."""
         ...
 
     async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
-        """This group's part of a key's history. Raises as ``PastReader.key_changes``."""
+        """This group's part of a key's history. Raises as ``HistoryReader.key_changes``."""
         ...
 
     # -- watches -------------------------------------------------------------------------------------------

@@ -1,22 +1,22 @@
-"""Locks and elections: queues whose first place holds the lock, or leads.
+"""Locks and elections: lists of entries, of which the first one holds the lock, or leads.
 
 Rules:
 
-- A place is a key attached to a lease (``kv/store/locks.py``). When a client dies, its place is deleted with
+- An entry is a key attached to a lease (``kv/store/locks.py``). When a client dies, its entry is deleted with
   its lease, and the next one moves up, whether the node that it waits on is alive or not.
-- A lock is granted only after a majority has confirmed that its place still exists: the lease may have
+- A lock is granted only after a majority has confirmed that its entry still exists: the lease may have
   expired meanwhile, and a node that lags behind wouldn't know.
-- Each waiter watches two keys, its own place and the one before it. So a release wakes one waiter, however
-  many there are. With a limit, it watches that many earlier places.
-- A waiter that gives up deletes its place. A place that was requested by name (by its lease, or with an
+- Each waiter watches two keys, its own entry and the one before it. So a release wakes one waiter, however
+  many there are. With a limit, it watches that many earlier entries.
+- A waiter that gives up deletes its entry. An entry that was requested by name (by its lease, or with an
   idempotency key) can be requested again, on any node, and keeps its position. Only the last request for it
   may delete it. One with the same idempotency key writes nothing, so others can't know of it: they don't
-  delete a place that has become the first.
-- With ``keeps_place``, the end of a request isn't the end of the wait: the place stays until it is released,
+  delete an entry that has become the first.
+- With ``keeps_entry``, the end of a request isn't the end of the wait: the entry stays until it is released,
   or its lease ends. So a client can wait with many short requests. Only the first of them writes.
 - A request without an idempotency key stores none, so it never depends on room in their table.
-- A place moves along with its shard. Its waiter raises ``ShardMoved`` then, with an unknown outcome, and with
-  the ``lease`` and ``mod_revision`` of a place that must be deleted unless it is requested again.
+- An entry moves along with its shard. Its waiter raises ``ShardMoved`` then, with an unknown outcome, and
+  with the ``lease`` and ``mod_revision`` of an entry that must be deleted unless it is requested again.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ from raftkv.kv.store.locks import (
     EXCLUSIVE,
     LOCK,
     MAX_LIMIT,
-    Place,
-    Places,
-    Queue,
+    LockEntries,
+    LockEntry,
+    LockId,
     blocking,
     limit_of,
 )
@@ -73,23 +73,23 @@ MAX_WAITING = 10_000  # on one node
 MAX_INSTANCES = 2_000  # of one service
 MAX_SERVICE_BYTES = 1 << 20
 _LEAVE_TIMEOUT_MS = 10_000.0
-_MAX_SHOWN_BYTES = 512  # of a holder's value, to others who want its place
+_MAX_SHOWN_BYTES = 512  # of a holder's value, to others who want its entry
 _RETRY_S = 0.2  # after a confirmation that found no majority
 _NOTHING = Txn([Compare(LOCK, Target.EXISTS, Relation.EQUAL, 1)], [], [])  # no key is called that
 
 
 @dataclass(frozen=True, slots=True)
-class QueueRequest:
-    """A request for a place, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises an
-    error once its client may no longer wait. ``request_id``: if the same request comes again because the
-    shard has moved, it finds its place by this. ``limit``: see ``kv/store/locks.py``.
+class AcquireRequest:
+    """A request for an entry, with an existing ``lease``, or with a new one of ``ttl_ms``. ``check`` raises
+    an error once its client may no longer wait. ``request_id``: if the same request comes again because the
+    shard has moved, it finds its entry by this. ``limit``: see ``kv/store/locks.py``.
     """
 
     value: bytes = b""
     lease: int = 0
     ttl_ms: int = 0
     idempotency_key: str | None = None
-    keeps_place: bool = False  # only with a ``lease``
+    keeps_entry: bool = False  # only with a ``lease``
     user: str = NO_USER
     check: Callable[[], None] = lambda: None
     request_id: str = ""
@@ -97,37 +97,37 @@ class QueueRequest:
 
     @property
     def may_return(self) -> bool:
-        """Whether its client may repeat it, and expects to find its place."""
-        return self.keeps_place or self.idempotency_key is not None
+        """Whether its client may repeat it, and expects to find its entry."""
+        return self.keeps_entry or self.idempotency_key is not None
 
 
 class Locks(Protocol):
     """The locks and elections of a ``Database``. All methods raise as ``Database.execute`` does."""
 
-    def places(self, queue: Queue) -> Places:
-        """The places in a queue on this node, in order. See ``Database.refresh``. Raises ``ShardMoved``."""
+    def entries(self, lock: LockId) -> LockEntries:
+        """The entries of a lock on this node, in order. See ``Database.refresh``. Raises ``ShardMoved``."""
         ...
 
-    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
+    def require_room(self, service: LockId, key: bytes, value: bytes) -> None:
         """Raises ``TooCostly`` if a service would grow too large with this instance: each of its watchers
         gets all instances after each change. Registrations that are in progress aren't counted.
         """
         ...
 
     async def acquire(
-        self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
-    ) -> Place:
-        """The candidate's place once it is the first, after ``wait_ms`` at most. ``timeout_ms`` is for each
-        write and each confirmation. A place that its lease or idempotency key has already is returned again.
+        self, lock: LockId, candidate: AcquireRequest, *, wait_ms: float, timeout_ms: float
+    ) -> LockEntry:
+        """The candidate's entry once it is the first, after ``wait_ms`` at most. ``timeout_ms`` is for each
+        write and each confirmation. An entry that its lease or idempotency key has already is returned again.
 
-        If cancelled, it gives the place up. Raises ``LockHeld`` (it has no place then), and ``NoSuchLease``
-        if the lease doesn't exist or has expired. With ``keeps_place``, it never gives the place up.
+        If cancelled, it gives the entry up. Raises ``LockHeld`` (it has no entry then), and ``NoSuchLease``
+        if the lease doesn't exist or has expired. With ``keeps_entry``, it never gives the entry up.
         """
         ...
 
     async def release(
         self,
-        queue: Queue,
+        lock: LockId,
         *,
         deadline: float,
         lease: int = 0,
@@ -136,22 +136,22 @@ class Locks(Protocol):
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> DeleteResult:
-        """Delete the place with this ``lease``, or with this fencing ``token``. It needn't be the first.
+        """Delete the entry with this ``lease``, or with this fencing ``token``. It needn't be the first.
         ``if_revision``: only if this is its ``mod_revision``.
         """
         ...
 
     async def proclaim(
         self,
-        queue: Queue,
+        lock: LockId,
         lease: int,
         value: bytes,
         *,
         deadline: float,
         idempotency_key: str | None = None,
         user: str = NO_USER,
-    ) -> Place:
-        """Change the value of the first place, which must have this ``lease``. Raises ``NotHolder``."""
+    ) -> LockEntry:
+        """Change the value of the first entry, which must have this ``lease``. Raises ``NotHolder``."""
         ...
 
 
@@ -166,12 +166,12 @@ class NodeLocks:
         self._waiting = FairShares()
         self._leaving: set[asyncio.Task[None]] = set()
 
-    def places(self, queue: Queue) -> Places:
-        self._sharding.require_range(queue.prefix, queue.end)
-        return Places(self._store, queue)
+    def entries(self, lock: LockId) -> LockEntries:
+        self._sharding.require_range(lock.prefix, lock.end)
+        return LockEntries(self._store, lock)
 
-    def require_room(self, service: Queue, key: bytes, value: bytes) -> None:
-        instances = Places(self._store, service)
+    def require_room(self, service: LockId, key: bytes, value: bytes) -> None:
+        instances = LockEntries(self._store, service)
         former = instances.at(key)
         added_bytes = len(value) - len(former.value) if former else len(key) + len(value)
         if former is None and len(instances) >= MAX_INSTANCES:
@@ -186,24 +186,24 @@ class NodeLocks:
         )
 
     async def acquire(
-        self, queue: Queue, candidate: QueueRequest, *, wait_ms: float, timeout_ms: float
-    ) -> Place:
-        key = queue.key(_suffix_of(candidate), candidate.limit)
+        self, lock: LockId, candidate: AcquireRequest, *, wait_ms: float, timeout_ms: float
+    ) -> LockEntry:
+        key = lock.key(_suffix_of(candidate), candidate.limit)
         if 0 < candidate.limit <= MAX_LIMIT:
-            await self._require_limit(queue, candidate.limit, timeout_ms)
+            await self._require_limit(lock, candidate.limit, timeout_ms)
         if not wait_ms and candidate.limit == EXCLUSIVE:
-            return await self._try(queue, key, candidate, timeout_ms)
+            return await self._try(lock, key, candidate, timeout_ms)
         if self._waiting.total >= MAX_WAITING:
             raise TooManyRequests(
                 f"{MAX_WAITING} requests wait for locks on this node; ask another", retry_after_ms=1000
             )
         require_share(self._waiting, candidate.user, MAX_WAITING, "requests that may wait for locks")
         with self._waiting.holding(candidate.user):
-            return await self._queue_up(queue, key, candidate, wait_ms, timeout_ms)
+            return await self._wait_in_turn(lock, key, candidate, wait_ms, timeout_ms)
 
     async def release(
         self,
-        queue: Queue,
+        lock: LockId,
         *,
         deadline: float,
         lease: int = 0,
@@ -213,30 +213,30 @@ class NodeLocks:
         user: str = NO_USER,
     ) -> DeleteResult:
         await self._executor.service.barrier(deadline)
-        place = self.places(queue).find(lease=lease, token=token)
-        if place is None and idempotency_key is None:
+        entry = self.entries(lock).find(lease=lease, token=token)
+        if entry is None and idempotency_key is None:
             return DeleteResult(0, self._store.revision)
         left: TxnResult = await self._executor.execute(
-            _NOTHING if place is None else _encode_leave(place, if_revision),
+            _NOTHING if entry is None else _encode_leave(entry, if_revision),
             deadline=deadline,
             idempotency_key=idempotency_key,
             user=user,
-            fingerprint=fingerprint_of(b"release %b%d %d %d" % (queue.prefix, lease, token, if_revision)),
+            fingerprint=fingerprint_of(b"release %b%d %d %d" % (lock.prefix, lease, token, if_revision)),
         )
         return DeleteResult(int(left.succeeded), left.revision)
 
     async def proclaim(
         self,
-        queue: Queue,
+        lock: LockId,
         lease: int,
         value: bytes,
         *,
         deadline: float,
         idempotency_key: str | None = None,
         user: str = NO_USER,
-    ) -> Place:
+    ) -> LockEntry:
         await self._executor.service.barrier(deadline)
-        first = self.places(queue).first
+        first = self.entries(lock).first
         own = first if first and first.lease == lease else None
         if own or self._executor.has_applied(idempotency_key, user):
             result: TxnResult = await self._executor.execute(
@@ -244,23 +244,23 @@ class NodeLocks:
                 deadline=deadline,
                 idempotency_key=idempotency_key,
                 user=user,
-                adds_bytes=len(queue.prefix) + len(value),
-                fingerprint=fingerprint_of(b"proclaim %b%d " % (queue.prefix, lease) + value),
+                adds_bytes=len(lock.prefix) + len(value),
+                fingerprint=fingerprint_of(b"proclaim %b%d " % (lock.prefix, lease) + value),
             )
             if result.succeeded:
                 assert result.results is not None  # without the value, it is small enough to be kept
                 _, read = result.results
                 assert isinstance(read, RangeResult)
                 ((key, item),) = read.items
-                return Place(key, lease, item.create_revision, item.mod_revision, value)
+                return LockEntry(key, lease, item.create_revision, item.mod_revision, value)
         raise NotHolder(f"lease {lease} isn't the leader's: it was not elected, or has expired")
 
-    async def _require_limit(self, queue: Queue, limit: int, timeout_ms: float) -> None:
+    async def _require_limit(self, lock: LockId, limit: int, timeout_ms: float) -> None:
         """NB: two that come at once may both pass. But different limits never hold a lock together."""
         await self._executor.service.barrier(_after(timeout_ms))
-        first = self.places(queue).first
+        first = self.entries(lock).first
         if first and 0 < first.limit <= MAX_LIMIT and first.limit != limit:
-            name = queue.name.decode("utf-8", "backslashreplace")
+            name = lock.name.decode("utf-8", "backslashreplace")
             raise BadRequest(
                 f"the semaphore {name!r} is in use with a limit of {first.limit}, not {limit}. Nothing was "
                 "changed. The limit can only change while no one holds it"
@@ -268,47 +268,47 @@ class NodeLocks:
 
     # -- without waiting -----------------------------------------------------------------------------------
 
-    async def _try(self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float) -> Place:
-        """The place at once, or none. The log decides which: one write, and no confirmation."""
-        free = Compare(queue.prefix, Target.CREATE_REVISION, Relation.EQUAL, 0, queue.end)
+    async def _try(self, lock: LockId, key: bytes, candidate: AcquireRequest, timeout_ms: float) -> LockEntry:
+        """The entry at once, or none. The log decides which: one write, and no confirmation."""
+        free = Compare(lock.prefix, Target.CREATE_REVISION, Relation.EQUAL, 0, lock.end)
         command = Txn([free], [_put_of(key, candidate)], [Get(key)])
-        result: TxnResult = await self._request(queue, candidate, command, timeout_ms)
-        first = Places(self._store, queue).first
+        result: TxnResult = await self._request(lock, candidate, command, timeout_ms)
+        first = LockEntries(self._store, lock).first
         if first and first.limit == EXCLUSIVE and (first.key == key or first.lease == candidate.lease):
             return first
         if result.succeeded:
             raise NoSuchLease("it was granted, and its lease has expired since")
-        raise held(queue, first)
+        raise held(lock, first)
 
     async def _request(
-        self, queue: Queue, candidate: QueueRequest, command: UserCommand, timeout_ms: float
+        self, lock: LockId, candidate: AcquireRequest, command: UserCommand, timeout_ms: float
     ) -> Any:
         return await self._executor.execute(
             command,
             deadline=_after(timeout_ms),
             idempotency_key=candidate.idempotency_key,
             user=candidate.user,
-            adds_bytes=len(queue.prefix) + len(candidate.value),
+            adds_bytes=len(lock.prefix) + len(candidate.value),
         )
 
     # -- waiting -------------------------------------------------------------------------------------------
 
-    async def _queue_up(
-        self, queue: Queue, key: bytes, candidate: QueueRequest, wait_ms: float, timeout_ms: float
-    ) -> Place:
+    async def _wait_in_turn(
+        self, lock: LockId, key: bytes, candidate: AcquireRequest, wait_ms: float, timeout_ms: float
+    ) -> LockEntry:
         end_s = _after(wait_ms)
-        lease, revision = await self._enter(queue, key, candidate, timeout_ms)
-        first = Places(self._store, queue).first
+        lease, revision = await self._enter(lock, key, candidate, timeout_ms)
+        first = LockEntries(self._store, lock).first
         if first and first.lease == lease and first.key != key and first.limit == candidate.limit:
             # It was acquired with a ttl, whose lease comes back now: it must not wait for itself.
             await self._leave(key, revision, timeout_ms)
             return first
         waiter = _Waiter(
-            self._executor, self._hub, lambda: self.places(queue), key, lease, candidate=candidate
+            self._executor, self._hub, lambda: self.entries(lock), key, lease, candidate=candidate
         )
         try:
-            while (granted := await waiter.turn(end_s, timeout_ms)) is None and not candidate.keeps_place:
-                behind = self._holders_before(queue, key) if candidate.may_return else []
+            while (granted := await waiter.turn(end_s, timeout_ms)) is None and not candidate.keeps_entry:
+                behind = self._holders_before(lock, key) if candidate.may_return else []
                 if await self._leave(key, revision, timeout_ms, behind):
                     break
         except ShardMoved as error:
@@ -321,33 +321,35 @@ class NodeLocks:
             # NB: if only its credentials were revoked, it may return with new ones.
             if not (candidate.may_return or goes_on or isinstance(error, NoSuchLease)):
                 self._leave_later(key, revision)
-            elif isinstance(error, PermissionDenied) and (ahead := self._holders_before(queue, key)):
+            elif isinstance(error, PermissionDenied) and (ahead := self._holders_before(lock, key)):
                 self._leave_later(key, revision, ahead)  # without any, a repetition may hold the lock by now
             raise
         if granted is None:
-            raise held(queue, Places(self._store, queue).first, " and was not released in time")
+            raise held(lock, LockEntries(self._store, lock).first, " and was not released in time")
         return granted
 
-    def _holders_before(self, queue: Queue, key: bytes) -> list[Place]:
-        """Places that keep the one at ``key`` waiting for as long as all of them exist."""
-        return blocking(limit_of(key), takewhile(lambda each: each.key != key, Places(self._store, queue)))
+    def _holders_before(self, lock: LockId, key: bytes) -> list[LockEntry]:
+        """Entries that keep the one at ``key`` waiting for as long as all of them exist."""
+        return blocking(
+            limit_of(key), takewhile(lambda each: each.key != key, LockEntries(self._store, lock))
+        )
 
     async def _enter(
-        self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
+        self, lock: LockId, key: bytes, candidate: AcquireRequest, timeout_ms: float
     ) -> tuple[int, int]:
-        """Get a place, or find it again. Returns its lease, and the revision of its last write. If cancelled,
-        the write goes on, and its place is given up afterwards.
+        """Get an entry, or find it again. Returns its lease, and the revision of its last write. If
+        cancelled, the write goes on, and its entry is given up afterwards.
         """
 
         def leave(done: asyncio.Task[Any]) -> None:
             if not done.cancelled() and done.exception() is None and not candidate.may_return:
                 self._leave_later(key, done.result().revision)
 
-        if candidate.keeps_place and Places(self._store, queue).at(key):
+        if candidate.keeps_entry and LockEntries(self._store, lock).at(key):
             await self._executor.service.barrier(_after(timeout_ms))
-            if (own := self.places(queue).at(key)) and own.value == candidate.value:
+            if (own := self.entries(lock).at(key)) and own.value == candidate.value:
                 return own.lease, own.mod_revision
-        writing = asyncio.create_task(self._take_place(queue, key, candidate, timeout_ms))
+        writing = asyncio.create_task(self._put_entry(lock, key, candidate, timeout_ms))
         try:
             result = await asyncio.shield(writing)
         except asyncio.CancelledError:
@@ -355,27 +357,27 @@ class NodeLocks:
             raise
         return result.lease, result.revision
 
-    async def _take_place(
-        self, queue: Queue, key: bytes, candidate: QueueRequest, timeout_ms: float
+    async def _put_entry(
+        self, lock: LockId, key: bytes, candidate: AcquireRequest, timeout_ms: float
     ) -> PutResult:
-        """Put the candidate's place. One that it has already keeps its position, and its lease."""
+        """Put the candidate's entry. One that it has already keeps its position, and its lease."""
         command = _put_of(key, candidate)
         if candidate.lease or candidate.idempotency_key or self._sharding.shards is None:
-            return cast(PutResult, await self._request(queue, candidate, command, timeout_ms))
-        lease = 0  # that the place is known to have; 0: it doesn't exist
+            return cast(PutResult, await self._request(lock, candidate, command, timeout_ms))
+        lease = 0  # that the entry is known to have; 0: it doesn't exist
         while True:
             put = Put(key, candidate.value, lease=lease) if lease else command
             txn = Txn([Compare(key, Target.LEASE, Relation.EQUAL, lease)], [put], [Get(key)])
-            (result,) = (await self._request(queue, candidate, txn, timeout_ms)).results
+            (result,) = (await self._request(lock, candidate, txn, timeout_ms)).results
             if isinstance(result, PutResult):
                 return result
             lease = 0 if result.item is None else result.item.lease
 
     async def _leave(
-        self, key: bytes, mod_revision: int, timeout_ms: float, behind: Sequence[Place] = ()
+        self, key: bytes, mod_revision: int, timeout_ms: float, behind: Sequence[LockEntry] = ()
     ) -> bool:
-        """Delete the place, unless it was requested again since ``mod_revision``. ``behind``: only while
-        these earlier places exist. Returns False if one doesn't.
+        """Delete the entry, unless it was requested again since ``mod_revision``. ``behind``: only while
+        these earlier entries exist. Returns False if one doesn't.
         """
         unchanged = Compare(key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
         earlier = list(map(_exists, behind))
@@ -392,42 +394,40 @@ class NodeLocks:
             ) from error
         return left.succeeded
 
-    def _leave_later(self, key: bytes, mod_revision: int, behind: Sequence[Place] = ()) -> None:
-        """Nobody waits for it. If it fails, the place ends with its lease."""
+    def _leave_later(self, key: bytes, mod_revision: int, behind: Sequence[LockEntry] = ()) -> None:
+        """Nobody waits for it. If it fails, the entry ends with its lease."""
         task = asyncio.create_task(self._leave_quietly(key, mod_revision, behind))
         self._leaving.add(task)  # the loop itself holds tasks weakly
         task.add_done_callback(self._leaving.discard)
 
-    async def _leave_quietly(self, key: bytes, mod_revision: int, behind: Sequence[Place]) -> None:
+    async def _leave_quietly(self, key: bytes, mod_revision: int, behind: Sequence[LockEntry]) -> None:
         try:
             await self._leave(key, mod_revision, _LEAVE_TIMEOUT_MS, behind)
         except RaftkvError as error:
-            logger.info(
-                "Place in a queue not removed: it expires with its lease", key=key, reason=error.detail
-            )
+            logger.info("Lock entry not removed: it expires with its lease", key=key, reason=error.detail)
 
 
 class _Waiter:
-    """One request that waits for its turn. ``key`` and ``lease``: of its place."""
+    """One request that waits for its turn. ``key`` and ``lease``: of its entry."""
 
     def __init__(
         self,
         executor: Executor,
         hub: Hub,
-        places: Callable[[], Places],
+        entries: Callable[[], LockEntries],
         key: bytes,
         lease: int,
         *,
-        candidate: QueueRequest,
+        candidate: AcquireRequest,
     ) -> None:
         self._executor, self._hub = executor, hub
-        self._places, self._key, self._lease = places, key, lease
+        self._entries, self._key, self._lease = entries, key, lease
         self._check = candidate.check
         # A lease that was made here is renewed here: its client doesn't know it yet.
         self._alive_s = candidate.ttl_ms / 3000 if candidate.ttl_ms else float("inf")
 
-    async def turn(self, end_s: float, timeout_ms: float) -> Place | None:
-        """The place, confirmed, when it is the first; None if it isn't by ``end_s``.
+    async def turn(self, end_s: float, timeout_ms: float) -> LockEntry | None:
+        """The entry, confirmed, when it is the first; None if it isn't by ``end_s``.
 
         Raises ``NoSuchLease``, ``ShuttingDown``, or at the end why no majority could confirm it.
         """
@@ -457,11 +457,11 @@ class _Waiter:
                 alive_due_s = loop.time() + self._alive_s
                 await self._keep_alive(min(timeout_ms, self._alive_s * 1000))
 
-    def _look(self) -> tuple[Place, list[Place]]:
-        """Our place, and the nearest ones that it waits for, on this node."""
-        places = self._places()
-        if (own := places.at(self._key)) is not None:
-            return own, blocking(own.limit, places.before(own))
+    def _look(self) -> tuple[LockEntry, list[LockEntry]]:
+        """Our entry, and the nearest ones that it waits for, on this node."""
+        entries = self._entries()
+        if (own := entries.at(self._key)) is not None:
+            return own, blocking(own.limit, entries.before(own))
         raise NoSuchLease("the place in the queue is gone: its lease has expired, or it was released")
 
     async def _confirm(self, timeout_ms: float) -> None:
@@ -485,14 +485,14 @@ class _Waiter:
     async def _changed(self, keys: list[bytes], until_s: float) -> None:
         event, hub = asyncio.Event(), self._hub
         watchers = [hub.watch_key(key, None, event.set) for key in keys]
-        hub.for_queues += len(watchers)
+        hub.for_locks += len(watchers)
         try:
             async with asyncio.timeout_at(until_s):
                 await event.wait()
         except TimeoutError:
             return
         finally:
-            hub.for_queues -= len(watchers)
+            hub.for_locks -= len(watchers)
             for watcher in watchers:
                 hub.remove(watcher)
         if hub.is_closed:
@@ -504,42 +504,42 @@ def _after(delay_ms: float) -> float:
     return asyncio.get_running_loop().time() + delay_ms / 1000
 
 
-def _suffix_of(candidate: QueueRequest) -> bytes:
-    """The last part of the place's key."""
+def _suffix_of(candidate: AcquireRequest) -> bytes:
+    """The last part of the entry's key."""
     if candidate.lease:
         return b"%016x" % candidate.lease
     if candidate.idempotency_key is not None:
-        name = candidate.user + "\n" + candidate.idempotency_key  # another user's key names another place
+        name = candidate.user + "\n" + candidate.idempotency_key  # another user's key names another entry
         return b"t" + sha256(name.encode()).hexdigest()[:32].encode()
     return b"r" + sha256((candidate.request_id or secrets.token_hex(16)).encode()).hexdigest()[:32].encode()
 
 
-def _put_of(key: bytes, candidate: QueueRequest) -> Put:
+def _put_of(key: bytes, candidate: AcquireRequest) -> Put:
     return Put(key, candidate.value, lease=candidate.lease, ttl_ms=candidate.ttl_ms)
 
 
-def _exists(place: Place) -> Compare:
-    return Compare(place.key, Target.CREATE_REVISION, Relation.EQUAL, place.token)
+def _exists(entry: LockEntry) -> Compare:
+    return Compare(entry.key, Target.CREATE_REVISION, Relation.EQUAL, entry.token)
 
 
-def _encode_leave(place: Place, mod_revision: int) -> Txn:
-    there = _exists(place)
+def _encode_leave(entry: LockEntry, mod_revision: int) -> Txn:
+    there = _exists(entry)
     if mod_revision:
-        there = Compare(place.key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
-    return Txn([there], [Delete(place.key)], [])
+        there = Compare(entry.key, Target.MOD_REVISION, Relation.EQUAL, mod_revision)
+    return Txn([there], [Delete(entry.key)], [])
 
 
-def _proclamation(own: Place, value: bytes) -> Txn:
-    # NB: who is first stays first while its place is there.
+def _proclamation(own: LockEntry, value: bytes) -> Txn:
+    # NB: who is first stays first while its entry is there.
     there = _exists(own)
     put = Put(own.key, value, lease=own.lease)
     return Txn([there], [put, GetRange(own.key, own.key + b"\0", 1, keys_only=True)], [])
 
 
-def held(queue: Queue, first: Place | None = None, waited: str = "") -> LockHeld:
-    """The error for a lock or election that has another holder. ``first``: its place; None: don't name it."""
-    what = "leadership of" if queue.kind == ELECTION else "lock"
-    name = queue.name.decode("utf-8", "backslashreplace")
+def held(lock: LockId, first: LockEntry | None = None, waited: str = "") -> LockHeld:
+    """The error for a lock or election that has another holder. ``first``: its entry; None: don't name it."""
+    what = "leadership of" if lock.kind == ELECTION else "lock"
+    name = lock.name.decode("utf-8", "backslashreplace")
     if first is None:  # it may be released since
         return LockHeld(f"the {what} {name!r} was held by another{waited}", extra={"holder": None})
     holder: dict[str, object] = {"lease": first.lease, "fencing_token": first.token}

@@ -22,7 +22,7 @@ _REASONS: dict[Reason, type[RaftkvError]] = {
     Reason.TOO_MANY_LEASES: errors.TooManyLeases,
     Reason.NOT_A_NUMBER: errors.NotANumber,
     Reason.NUMBER_TOO_LARGE: errors.NumberTooLarge,
-    Reason.TOKEN_REUSED: errors.TokenReused,
+    Reason.KEY_REUSED: errors.TokenReused,
     Reason.FUTURE_REVISION: errors.FutureRevision,
     Reason.COMPACTED: errors.RevisionCompacted,
     Reason.ANSWER_TOO_LARGE: errors.TooLarge,

@@ -45,18 +45,18 @@ class Observer:
         if transfer is not None and transfer is not self._transfer:
             self._transfer = transfer
             logger.info("Transferring leadership", to=transfer.target)
-            self._histograms.timeline.add("transfer", node.current_term, transfer.target)
+            self._histograms.events.add("transfer", node.current_term, transfer.target)
         now = (role_name(node.role), node.current_term, node.leader)
         if now == self._seen:
             return
         (old_role, old_term, old_leader), self._seen = self._seen, now
         role, term, leader = now
-        timeline = self._histograms.timeline
+        events = self._histograms.events
         if old_role == "leader":
-            timeline.add("stepped_down", old_term)
+            events.add("stepped_down", old_term)
         if term != old_term and role in ("candidate", "leader"):
             self._histograms.elections += 1
-            timeline.add("candidate", term)
+            events.add("candidate", term)
         if leader is not None and leader != old_leader:
             self._histograms.leader_changes += 1
         if role != old_role:
@@ -64,7 +64,7 @@ class Observer:
         if leader != old_leader or (leader is not None and term != old_term):
             if leader is not None:
                 logger.info("New leader", leader=leader, term=term)
-                timeline.add("elected" if role == "leader" else "follows", term, leader)
+                events.add("elected" if role == "leader" else "follows", term, leader)
             elif old_role == "leader":
                 logger.info("This node is no longer the leader", term=term)
             else:  # a later term may be that of a leadership transfer

@@ -32,7 +32,7 @@ from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.server.monitors.exposure import warn_if_exposed
-from raftkv.server.monitors.history import Past
+from raftkv.server.monitors.history import HistoryMonitor
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
@@ -133,7 +133,7 @@ class NodeRuntime:
                 on_peer_lost=self._on_peer_lost,
                 on_offer=lambda sender, offer: self._snapshots.receiver.offered(sender, offer),
                 on_question=self._on_question,
-                on_archive_question=lambda question: backfill.answer(self._past.archive, question),
+                on_archive_question=lambda question: backfill.answer(self._history.archive, question),
                 acknowledged=lambda node: self._rejection.acknowledged(node),
                 last_index=lambda: consensus.promised_index,
                 on_bulk_up=self._on_bulk_link_up,
@@ -146,9 +146,9 @@ class NodeRuntime:
         self._revisions = RevisionWaiters(lambda: store.revision)
         self._members = MemberTracker(core, self._begin_to_stop)
         self._hub = Hub(store, asyncio.get_running_loop().call_soon)
-        self._past = Past(core, self._environment.wall_clock, self._environment.worker)
+        self._history = HistoryMonitor(core, self._environment.wall_clock, self._environment.worker)
         self._snapshots = SnapshotJobs(core, begin, self._environment)
-        self._snapshots.own.before_finish = self._past.flush
+        self._snapshots.own.before_finish = self._history.flush
         self._space_worker = self._environment.worker("raftkv-disk-space")
         self._space = DiskSpace(core, self._snapshots.own, self._space_worker, self._on_space)
         self._scrub_worker = self._environment.worker("raftkv-scrub")
@@ -167,7 +167,7 @@ class NodeRuntime:
             comparison=self._comparison,
             revisions=self._revisions,
             log_monitor=self._log_monitor,
-            archive=self._past.archive,
+            archive=self._history.archive,
             memory=self._memory,
             damage=self._damage,
         )
@@ -179,7 +179,7 @@ class NodeRuntime:
             quota=self._memory.quota,
             root_tokens=self._environment.secrets.root_tokens(),
             other_groups=self._other_groups,
-            archive=self._past.archive,
+            archive=self._history.archive,
         )
         self._environment.secrets.on_new_root_tokens = self.database.accounts.set_root_tokens
 
@@ -221,7 +221,7 @@ class NodeRuntime:
             if self._other_groups is not None:
                 await self._other_groups.close()
             await asyncio.to_thread(self._disk.close)
-            await self._past.close()
+            await self._history.close()
             self._snapshots.close()
             self._space_worker.close()
             self._scrub_worker.close()
@@ -240,7 +240,7 @@ class NodeRuntime:
             "exposure_warning": self._warn_if_exposed,
             "mover": self._move_shards,
             "group_reports": self._report_group,
-            **self._past.background_work(),
+            **self._history.background_work(),
         }
         if self._damage.has_work:
             work["scrubbing"] = self._damage.run
@@ -253,8 +253,8 @@ class NodeRuntime:
     async def _report_status(self) -> None:
         while True:
             self._log_monitor.check(self._intervals.status_s)
-            self._past.check_clock()
-            self._network.publish(self.service.summary() | self._past.report())
+            self._history.check_clock()
+            self._network.publish(self.service.summary() | self._history.report())
             self._note_links()
             self._members.check()
             self._memory.check()
@@ -375,7 +375,7 @@ class NodeRuntime:
         self._driver.on_bulk_link_up(peer)
 
     def _note_links(self) -> None:
-        self.histograms.timeline.note_links([peer.node for peer in self._network.views() if peer.connected])
+        self.histograms.events.note_links([peer.node for peer in self._network.views() if peer.connected])
 
     def _on_turn(self, ready: Ready) -> None:
         self._members.after_turn(ready)
@@ -411,8 +411,8 @@ class NodeRuntime:
     def _on_space(self, own: OwnSpace) -> None:
         service, replica, voters = self.service, self._replica, self._replica.node.membership.voters
         service.own_space = own
-        if self._past.archive is not None:
-            self._past.archive.free_disk_bytes = own.free_bytes
+        if self._history.archive is not None:
+            self._history.archive.free_disk_bytes = own.free_bytes
         free_bytes = majority_free_bytes(voters, replica.node.node_id, own, self._network.views())
         self._housekeeping.note_disk_space(is_short=not free_bytes)
         unwritten_bytes = replica.waiting["command_bytes"]

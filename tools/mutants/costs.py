@@ -8,7 +8,7 @@ from typing import Any
 from raftkv.kv.commands.cost import BudgetExceeded, Work
 from raftkv.kv.commands.results import Result
 from raftkv.kv.idempotency.keys import Objection
-from raftkv.kv.idempotency.numbers import ClientRow, ClientToken, ClientTokens
+from raftkv.kv.idempotency.numbers import ClientRow, NumberedKey, NumberedKeyTable
 from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.state import State
@@ -60,18 +60,18 @@ def _not_put_back(self: PendingCommands, commands: Sequence[Any]) -> None:
 
 
 def _late_copies_taken() -> Patch:
-    original = ClientTokens.look_up
+    original = NumberedKeyTable.look_up
 
-    def look_up(self: ClientTokens, token: ClientToken, time_ms: int) -> StoredResult | Objection | None:
-        known = self._clients.get(token.client)
-        if known is not None and token.seq < known.low:
+    def look_up(self: NumberedKeyTable, key: NumberedKey, time_ms: int) -> StoredResult | Objection | None:
+        known = self._clients.get(key.client)
+        if known is not None and key.seq < known.low:
             return None
-        return original(self, token, time_ms)
+        return original(self, key, time_ms)
 
-    return ClientTokens, "look_up", look_up
+    return NumberedKeyTable, "look_up", look_up
 
 
-def _no_rows(self: ClientTokens) -> list[ClientRow]:
+def _no_rows(self: NumberedKeyTable) -> list[ClientRow]:
     return []
 
 
@@ -89,5 +89,5 @@ ALL: dict[str, Patch] = {
     "an entry may cost any amount": (KvMachine, "_execute_budgeted", _never_postponed),
     "postponed commands are forgotten": (PendingCommands, "put_back", _not_put_back),
     "late copies of settled writes are applied": _late_copies_taken(),
-    "clients' own keys left out of snapshots": (ClientTokens, "rows", _no_rows),
+    "clients' own keys left out of snapshots": (NumberedKeyTable, "rows", _no_rows),
 }

@@ -11,8 +11,8 @@ from raftkv.consensus.roles import Leader
 from raftkv.kv.commands.commands import Tick
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.results import Result, unpack_result
-from raftkv.kv.idempotency.keys import Tokens
-from raftkv.kv.idempotency.numbers import ClientToken
+from raftkv.kv.idempotency.keys import IdempotencyTable
+from raftkv.kv.idempotency.numbers import NumberedKey
 from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine import machine as machine_module
 from raftkv.kv.machine import snapshot as snapshot_module
@@ -29,14 +29,14 @@ from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.sim.node.checked_node import CheckedMachine
 
 Execute = Callable[[list[Any]], Result]
-Token = str | ClientToken
+IdempotencyKey = str | NumberedKey
 Patch = tuple[Any, str, Any]
 
 
 # -- snapshots ---------------------------------------------------------------------------------------------
 
 
-def _no_tokens(self: Tokens) -> list[tuple[str, StoredResult]]:
+def _no_keys(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
     return []
 
 
@@ -125,16 +125,20 @@ def _leases_stay(self: OpenTxn) -> None:
     pass
 
 
-def _always_execute(self: KvMachine, token: Token, fingerprint: bytes, command: Any, execute: Execute) -> Any:
+def _always_execute(
+    self: KvMachine, key: IdempotencyKey, fingerprint: bytes, command: Any, execute: Execute
+) -> Any:
     return execute(command)
 
 
-def _same_for_all(self: KvMachine, token: Token, fingerprint: bytes, command: Any, execute: Execute) -> Any:
-    """Whoever comes with a known token gets what it gave, whatever it was for."""
-    known = self.tokens.get(token) if isinstance(token, str) else self.client_tokens.get(token)
+def _same_for_all(
+    self: KvMachine, key: IdempotencyKey, fingerprint: bytes, command: Any, execute: Execute
+) -> Any:
+    """Whoever comes with a known key gets what it gave, whatever it was for."""
+    known = self.idempotency_keys.get(key) if isinstance(key, str) else self.numbered_keys.get(key)
     if known is not None:
         return unpack_result(known.result)
-    return (yield from execute_once(self, token, fingerprint, command, execute))
+    return (yield from execute_once(self, key, fingerprint, command, execute))
 
 
 def _own_leases_stay(self: KvMachine) -> Sliced[None]:
@@ -156,7 +160,7 @@ def _since_the_next(self: History, revision: int, skipped: int = 0) -> Iterator[
 
 
 def _pages_all_the_same() -> Patch:
-    """Pages of the past don't suffer from what is done to watches."""
+    """Pages of the history don't suffer from what is done to watches."""
     original, since = RangeReader.catch_up, History.since
 
     def catch_up(self: RangeReader) -> bool:
@@ -177,7 +181,7 @@ def _get_now(self: Store, key: bytes, revision: int) -> Item | None:
 
 
 def _deleted_not_seen() -> Patch:
-    """A page of the past lacks what has been deleted since."""
+    """A page of the history lacks what has been deleted since."""
     original = RangeReader.catch_up
 
     def catch_up(self: RangeReader) -> bool:
@@ -189,7 +193,7 @@ def _deleted_not_seen() -> Patch:
 
 
 ALL: dict[str, tuple[Patch, ...]] = {
-    "idempotency tokens left out of snapshots": ((Tokens, "rows", _no_tokens),),
+    "idempotency keys left out of snapshots": ((IdempotencyTable, "rows", _no_keys),),
     "leases left out of snapshots": (_leases_left_out(),),
     "history left out of snapshots": (_history_left_out(),),
     "checksum begins anew with a snapshot": ((snapshot_module, "History", _new_checksum),),
@@ -202,14 +206,14 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "a revision for each part of a transaction": ((Store, "take", _take_one_by_one),),
     "what is undone stays": ((OpenTxn, "roll_back", _commit_half),),
     "leases of what is undone stay": ((OpenTxn, "roll_back", _leases_stay),),
-    "a token is applied each time": ((machine_module, "execute_once", _always_execute),),
-    "a token's fingerprint is not compared": ((machine_module, "execute_once", _same_for_all),),
+    "an idempotency key is applied each time": ((machine_module, "execute_once", _always_execute),),
+    "an idempotency key's fingerprint is not compared": ((machine_module, "execute_once", _same_for_all),),
     "leases of their own outlive their key": ((KvMachine, "_forget_own", _own_leases_stay),),
     "a resumed watch tells of a revision again": (
         (History, "since", _since_and_then),
         _pages_all_the_same(),
     ),
     "a resumed watch leaves one revision out": ((History, "since", _since_the_next), _pages_all_the_same()),
-    "the past is read as it is now": ((Store, "get_at", _get_now),),
-    "the past lacks what was deleted": (_deleted_not_seen(),),
+    "old revisions are read as they are now": ((Store, "get_at", _get_now),),
+    "old revisions lack what was deleted": (_deleted_not_seen(),),
 }

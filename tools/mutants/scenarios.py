@@ -13,7 +13,7 @@ from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
 from raftkv.kv.commands.cost import SHORT_WORK, most_leased
 from raftkv.kv.commands.operations import Put, Txn
-from raftkv.kv.idempotency import keys as token_module
+from raftkv.kv.idempotency import keys as idempotency_keys
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.environment import Intervals
 from raftkv.sim.node.bootstrap import DIRECTORY
@@ -88,7 +88,7 @@ def transfer_to_unreachable_member(cluster: ScriptedCluster) -> None:
 @scenario(timing=Timing(20_000.0, 60_000.0, 120_000.0), intervals=Intervals(60.0, 60.0, 60.0))
 def too_many_idempotency_keys(cluster: ScriptedCluster) -> None:
     """Other clients fill the table. A key must be valid for its hour, and then make room."""
-    with patch.object(token_module, "MAX_BYTES", 2_000):
+    with patch.object(idempotency_keys, "MAX_BYTES", 2_000):
         first = cluster.put(cluster.leader, b"once", "first")
         accepted = 0
         with suppress(TooManyKeys):

@@ -14,7 +14,7 @@ from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
-from raftkv.kv.idempotency.keys import KEPT_MS, Objection, Tokens
+from raftkv.kv.idempotency.keys import KEPT_MS, IdempotencyTable, Objection
 from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.txn import OpenTxn
 from raftkv.server.bootstrap import initial_members
@@ -51,14 +51,14 @@ def _forwarded_dropped() -> Patch:
 
 
 def _oldest_evicted() -> Patch:
-    original = Tokens.look_up
+    original = IdempotencyTable.look_up
 
-    def look_up(self: Tokens, token: str, time_ms: int) -> StoredResult | None:
-        while isinstance(known := original(self, token, time_ms), Objection):
+    def look_up(self: IdempotencyTable, key: str, time_ms: int) -> StoredResult | None:
+        while isinstance(known := original(self, key, time_ms), Objection):
             self._forget(self.rows()[0][1].time_ms + KEPT_MS)
         return known
 
-    return Tokens, "look_up", look_up
+    return IdempotencyTable, "look_up", look_up
 
 
 def _any_checksum(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -> dict[NodeId, str]:

@@ -36,7 +36,7 @@ def _any_epoch(held: Holding, step: Step, epoch: int) -> Holding | None:
     )
 
 
-def _tokens_left_behind() -> Patch:
+def _idempotency_keys_left_behind() -> Patch:
     original = copying_module.read_rest
 
     def read_rest(*arguments: Any) -> Rest:
@@ -94,7 +94,7 @@ async def _report_nothing(self: ShardAdmin) -> None:
 ALL: dict[str, Patch] = {
     "a shard thaws without asking the target": (mover_module, "next_action", _thaw_at_once),
     "epochs of moves aren't compared": (moves_module, "advance", _any_epoch),
-    "a shard leaves its idempotency keys behind": _tokens_left_behind(),
+    "a shard leaves its idempotency keys behind": _idempotency_keys_left_behind(),
     "a shard's new group keeps its revision": _revision_not_raised(),
     "frozen shards are read": (Sharding, "take", _frozen_shards_read),
     "a restored group serves at once": _serves_at_once(),

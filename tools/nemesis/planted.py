@@ -19,7 +19,7 @@ from raftkv.database.auth.sessions import Session
 from raftkv.kv.machine.sharding import copying
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.lease import Leases
-from raftkv.kv.store.locks import Place
+from raftkv.kv.store.locks import LockEntry
 from raftkv.server.driver import Driver
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.storage.disk import OsAppendFile
@@ -34,7 +34,7 @@ MUTANT_NAMES = {
     "duplicates-applied": "duplicates applied again",
     "unknown-as-not-applied": "unknown told as not applied",
     "votes-without-comparing-logs": "vote without comparing logs",
-    "idempotency-keys-ignored": "a token is applied each time",
+    "idempotency-keys-ignored": "an idempotency key is applied each time",
     "transactions-not-atomic": "a revision for each part of a transaction",
     "watches-lose-events": "a resumed watch leaves one revision out",
     "watches-repeat-events": "a resumed watch tells of a revision again",
@@ -153,7 +153,7 @@ def locks_without_queue() -> Iterator[None]:
     """Every client believes to be the first in the queue for a lock."""
     look = locks._Waiter._look
 
-    def look_at_own(self: locks._Waiter) -> tuple[Place, Place | None]:
+    def look_at_own(self: locks._Waiter) -> tuple[LockEntry, LockEntry | None]:
         return look(self)[0], None
 
     with mock.patch.object(locks._Waiter, "_look", look_at_own):

@@ -91,7 +91,7 @@ async def get_overview(request: Request) -> Response:
         "commit_s": histograms.commit.sum,
         "group": database.sharding.shards and database.sharding.shards.group,
         "shards_version": 0 if table is None else table.version,
-        **histograms.timeline.recent(float("inf") if request[_ALL_EVENTS] else _RECENT_S),
+        **histograms.events.recent(float("inf") if request[_ALL_EVENTS] else _RECENT_S),
         "user": _user_fields(database.session),
     }
     if request[_GROUPS]:

@@ -297,7 +297,7 @@ REVISION = integer(
     "Read the state at this revision",
     errors=(FutureRevision, RevisionCompacted),
 )
-PAST_ERRORS: Errors = (*CLUSTER_ERRORS, RevisionCompacted, FutureRevision, CrossShard, NotInStore)
+HISTORY_ERRORS: Errors = (*CLUSTER_ERRORS, RevisionCompacted, FutureRevision, CrossShard, NotInStore)
 
 
 def moment(name: str, description: str, component: str = "") -> Parameter[Moment | None]:
@@ -307,7 +307,7 @@ def moment(name: str, description: str, component: str = "") -> Parameter[Moment
         text(examples=["10m", "2026-12-27T09:00:00Z"]),
         lambda data, _: Moment.parse(decoded(data)),
         None,
-        errors=PAST_ERRORS,
+        errors=HISTORY_ERRORS,
         component=component,
     )
 

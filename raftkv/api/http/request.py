@@ -260,7 +260,7 @@ class Request:
         self.freshness = await self.database.refresh(consistency, self.deadline)
         return self.freshness
 
-    def past_moment(self) -> Moment | None:
+    def history_moment(self) -> Moment | None:
         """The moment in ``at``; None if there is none. A revision there is taken as ``revision``."""
         at: Moment | None = self._values.get(AT.name)
         if at is not None and self[REVISION] is not None:

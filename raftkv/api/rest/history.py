@@ -13,7 +13,7 @@ from raftkv.api.http.cursors import CURSOR, Cursor
 from raftkv.api.http.documents import Document, Envelope, Natural, described
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import (
-    PAST_ERRORS,
+    HISTORY_ERRORS,
     RANGE,
     TIMEOUT,
     WRITE_ERRORS,
@@ -27,12 +27,12 @@ from raftkv.api.http.request import Body, Request
 from raftkv.api.http.routes import Returns, Routes, structured
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.rollback import RolledBack, is_reversible, roll_back
-from raftkv.api.sharding.history import PART_ROUTE, PastRange, key_changes
+from raftkv.api.sharding.history import PART_ROUTE, HistoryRange, key_changes
 from raftkv.base.moments import as_text
 from raftkv.database import LINEARIZABLE
 from raftkv.database.history.merging import Then, is_same, versions
 from raftkv.database.history.moments import NOW, Moment
-from raftkv.database.history.reading import MAX_KEYS, KeyQuestion, WindowQuestion
+from raftkv.database.history.reading import MAX_KEYS, KeyQuestion, PageQuestion
 from raftkv.errors import BadRequest, DiskFull, NoQuorum, Outcome, QuotaExceeded, RaftkvError, TooLarge
 from raftkv.kv.commands.commands import Purge
 from raftkv.kv.store.row import FIRST_KEY, client_key
@@ -43,7 +43,7 @@ _MAX_PAGE_BYTES = 4 << 20
 _MAX_QUESTION_BYTES = 64 << 10
 
 _KEY: Parameter[bytes | None] = Parameter(
-    "key", "One key", {"type": "string", "minLength": 1}, parse_key, None, "query", (TooLarge,), "PastKey"
+    "key", "One key", {"type": "string", "minLength": 1}, parse_key, None, "query", (TooLarge,), "HistoryKey"
 )
 _LIMIT = integer("limit", 1, MAX_KEYS, 100, "The maximum number of entries", component="HistoryLimit")
 _DIFF_LIMIT = integer(
@@ -152,7 +152,7 @@ def _keys(request: Request) -> tuple[bytes, bytes | None]:
     "GET /v1/history",
     *(_KEY, _LIMIT, CURSOR, TIMEOUT),
     returns=structured("A page of versions", KeyHistory),
-    errors=PAST_ERRORS,
+    errors=HISTORY_ERRORS,
 )
 async def list_versions(request: Request) -> StreamResponse:
     """List the versions of a key, with their times and users.
@@ -188,22 +188,22 @@ async def list_versions(request: Request) -> StreamResponse:
     "GET /v1/history/deleted",
     *(*RANGE, _LIMIT, CURSOR, TIMEOUT),
     returns=structured("A page of keys", DeletedKeyPage),
-    errors=PAST_ERRORS,
+    errors=HISTORY_ERRORS,
 )
 async def list_deleted_keys(request: Request) -> Response:
     """List the keys that were deleted, and don't exist now.
 
     Requires `prefix`, `start` or `end`.
     """
-    past = PastRange(request, key_range(*(request[each] for each in RANGE)), (), request[CURSOR])
+    history = HistoryRange(request, key_range(*(request[each] for each in RANGE)), (), request[CURSOR])
     found: list[DeletedKey] = []
-    async for key, now, (then,) in past.changed(request[_LIMIT]):
+    async for key, now, (then,) in history.changed(request[_LIMIT]):
         if now is None and (last := then.change) is not None:
             if len(found) == request[_LIMIT]:
-                past.stop_before(key)
+                history.stop_before(key)
                 break
             found.append(DeletedKey(client_key(key), last.revision, as_text(last.wall_ms), last.user or None))
-    return request.respond(DeletedKeyPage(found, past.cursor))
+    return request.respond(DeletedKeyPage(found, history.cursor))
 
 
 @routes.add(
@@ -217,16 +217,16 @@ async def list_differences(request: Request) -> StreamResponse:
     Requires `key`, `prefix`, `start` or `end`.
     """
     moments = _required(request, _FROM), request[_TO] or NOW
-    past, limit = PastRange(request, _keys(request), moments, request[CURSOR]), request[_DIFF_LIMIT]
+    history, limit = HistoryRange(request, _keys(request), moments, request[CURSOR]), request[_DIFF_LIMIT]
     found: list[Difference] = []
     size_bytes = 0
     if not limit:
-        await past.window(1, changed_only=True)
-        return request.respond(Differences([], None, *(each.encode() for each in past.moments)))
-    async for key, _, (before, after) in past.changed(limit):
+        await history.next_keys(1, changed_only=True)
+        return request.respond(Differences([], None, *(each.encode() for each in history.moments)))
+    async for key, _, (before, after) in history.changed(limit):
         if before.is_gone or after.is_gone or not is_same(before.item, after.item):
             if len(found) == limit or size_bytes >= _MAX_PAGE_BYTES:
-                past.stop_before(key)
+                history.stop_before(key)
                 break
             found.append(difference := _difference(key, before, after))
             size_bytes += len(key)
@@ -234,7 +234,7 @@ async def list_differences(request: Request) -> StreamResponse:
                 items = [each.item for each in (before, after)]
                 difference.before, difference.after = (each and Envelope.of(key, each) for each in items)
                 size_bytes += sum(len(key) + len(each.value) for each in items if each)
-    page = Differences(found, past.cursor, *(each.encode() for each in past.moments))
+    page = Differences(found, history.cursor, *(each.encode() for each in history.moments))
     return await request.respond_large(page, request.database.revision, size_bytes)
 
 
@@ -304,21 +304,21 @@ async def purge_key(request: Request) -> Response:
     TIMEOUT,
     body=Body({MSGPACK: {}}),
     returns=Returns("This group's part", {MSGPACK: {}}),
-    errors=PAST_ERRORS,
+    errors=HISTORY_ERRORS,
 )
 async def read_part(request: Request) -> Response:
-    """For nodes of other groups only: read what this group knows about the past of some keys."""
+    """For nodes of other groups only: read what this group knows about the history of some keys."""
     database, body = request.database, await request.body(_MAX_QUESTION_BYTES, "the question")
     try:
-        question = msgspec.msgpack.decode(body, type=WindowQuestion | KeyQuestion)
+        question = msgspec.msgpack.decode(body, type=PageQuestion | KeyQuestion)
     except (msgspec.DecodeError, ValueError, RecursionError) as error:
-        raise BadRequest(f"not a question about the past: {str(error)[:200]}") from None
+        raise BadRequest(f"not a question about the history: {str(error)[:200]}") from None
     if (question.key if isinstance(question, KeyQuestion) else question.start) < FIRST_KEY:
         raise BadRequest("reserved keys have no history")
     await database.refresh(LINEARIZABLE, request.deadline)
     part = await (
         database.key_changes(question, request.deadline)
         if isinstance(question, KeyQuestion)
-        else database.window(question, request.deadline)
+        else database.history_page(question, request.deadline)
     )
     return Response(headers={"Content-Type": MSGPACK}, body=msgspec.msgpack.encode(part))

@@ -36,7 +36,7 @@ from raftkv.api.http.request import Body, Request, check_encoding
 from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
-from raftkv.api.sharding.history import PastRange
+from raftkv.api.sharding.history import HistoryRange
 from raftkv.database.listing import item_at
 from raftkv.database.rejections import condition_failed
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
@@ -158,7 +158,7 @@ async def get_key(request: Request) -> Response:
     else:
         form, variant = IN_JSON if request[_FORMAT] == "json" else None, ""
     condition = read_condition(request, variant)
-    at = request.past_moment()
+    at = request.history_moment()
     freshness = await request.refresh()
     if (unchanged_at := await _unchanged_at(request)) is not None:
         return Response(headers=common_headers(database.service, unchanged_at, None, freshness), status=304)
@@ -166,7 +166,7 @@ async def get_key(request: Request) -> Response:
     if at is None:
         item = await item_at(database, key, revision) if revision else database.item(key)
     else:
-        item = await PastRange(request, (key, key + b"\0"), [at]).item()
+        item = await HistoryRange(request, (key, key + b"\0"), [at]).item()
     if item is None:
         raise no_such_key(database.service, database.revision, freshness)
     headers = common_headers(database.service, database.revision, None, freshness) | item_headers(

@@ -44,9 +44,18 @@ from raftkv.api.http.response import Holder
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream, streamed
 from raftkv.api.sharding.parts import read_parts
-from raftkv.database import QueueRequest, prefix_end
+from raftkv.database import AcquireRequest, prefix_end
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, NotHolder, TooManyLeases
-from raftkv.kv.store.locks import ELECTION, EXCLUSIVE, LOCK, MAX_LIMIT, SHARED, Place, Queue, count_holders
+from raftkv.kv.store.locks import (
+    ELECTION,
+    EXCLUSIVE,
+    LOCK,
+    MAX_LIMIT,
+    SHARED,
+    LockEntry,
+    LockId,
+    count_holders,
+)
 
 routes = Routes("locks")
 election_routes = Routes("elections")
@@ -56,7 +65,7 @@ _WAIT = duration(
     0,
     3_600_000,
     "How long to wait in the queue, up to an hour. Default: don't wait",
-    component="QueueWait",
+    component="LockWait",
 )
 _KEEP_PLACE = flag(
     "keep_place",
@@ -70,8 +79,8 @@ _UNCHANGED = integer(
     1,
     MAX_REVISION,
     0,
-    "Only if the place was last requested or changed at this revision",
-    component="PlaceRevision",
+    "Only if the entry was last requested or changed at this revision",
+    component="EntryRevision",
 )
 _RELEASE = (_HOLDER_LEASE, _FENCING_TOKEN, _UNCHANGED, *WRITE)
 _ONLY: Parameter[bytes | None] = Parameter(
@@ -83,7 +92,7 @@ _ONLY: Parameter[bytes | None] = Parameter(
     errors=LOCK_NAME.errors,
     component="OnlyName",
 )
-_MAX_PLACES = 1_000
+_MAX_ENTRIES = 1_000
 _TOKEN = attrgetter("token")
 
 
@@ -167,7 +176,7 @@ class NamedQueue(Document):
     holders: Positive | UnsetType = UNSET
 
 
-_Queues = tuple[list[NamedQueue], bool]  # and whether there are more
+_Listed = tuple[list[NamedQueue], bool]  # and whether there are more
 
 
 class Locks(Document):
@@ -196,7 +205,7 @@ async def list_locks(request: Request) -> web.Response:
 
     `more`: there are too many for one response. Ask for the others by `name`.
     """
-    return request.respond(Locks(*await _list_queues(request, LOCK, "locks")))
+    return request.respond(Locks(*await _list_locks(request, LOCK, "locks")))
 
 
 @routes.add(
@@ -207,7 +216,7 @@ async def list_locks(request: Request) -> web.Response:
 )
 async def get_lock(request: Request) -> web.Response:
     """Show the current holder, and how many wait."""
-    return await _show_queue(request, Queue(LOCK, request[LOCK_NAME]), Lock)
+    return await _show_lock(request, LockId(LOCK, request[LOCK_NAME]), Lock)
 
 
 @routes.add(
@@ -226,13 +235,13 @@ async def acquire_lock(request: Request) -> web.Response:
     if body.limit is not UNSET and body.shared is not UNSET:
         raise BadRequest("give limit or shared, not both")
     limit = SHARED if body.shared else body.limit or EXCLUSIVE
-    return await _acquire(request, Queue(LOCK, request[LOCK_NAME]), body, limit)
+    return await _acquire(request, LockId(LOCK, request[LOCK_NAME]), body, limit)
 
 
 @routes.add("DELETE /v1/locks/{name}", LOCK_NAME, *_RELEASE, returns=_RELEASED)
 async def release_lock(request: Request) -> web.Response:
     """Release the lock, or leave the queue. Requires `lease` or `fencing_token`."""
-    return await _release(request, Queue(LOCK, request[LOCK_NAME]))
+    return await _release(request, LockId(LOCK, request[LOCK_NAME]))
 
 
 # -- elections -----------------------------------------------------------------------------------------------
@@ -241,7 +250,7 @@ async def release_lock(request: Request) -> web.Response:
 @election_routes.add("GET /v1/elections", _ONLY, *READ, returns=structured("The elections", Elections))
 async def list_elections(request: Request) -> web.Response:
     """List the elections, each with its leader and the other candidates in order."""
-    return request.respond(Elections(*await _list_queues(request, ELECTION, "elections")))
+    return request.respond(Elections(*await _list_locks(request, ELECTION, "elections")))
 
 
 @election_routes.add(
@@ -252,7 +261,7 @@ async def list_elections(request: Request) -> web.Response:
 )
 async def get_election(request: Request) -> web.Response:
     """Show the current leader, and how many wait."""
-    return await _show_queue(request, Queue(ELECTION, request[ELECTION_NAME]), Election)
+    return await _show_lock(request, LockId(ELECTION, request[ELECTION_NAME]), Election)
 
 
 @election_routes.add(
@@ -267,7 +276,9 @@ async def get_election(request: Request) -> web.Response:
 )
 async def campaign(request: Request) -> web.Response:
     """Become the leader, or wait for it in the queue."""
-    return await _acquire(request, Queue(ELECTION, request[ELECTION_NAME]), await request.document(Candidate))
+    return await _acquire(
+        request, LockId(ELECTION, request[ELECTION_NAME]), await request.document(Candidate)
+    )
 
 
 @election_routes.add(
@@ -287,17 +298,17 @@ async def proclaim(request: Request) -> web.Response:
     lease = request[_HOLDER_LEASE]
     if lease is None:
         raise BadRequest("give ?lease=, the leader's lease")
-    queue = Queue(ELECTION, request[ELECTION_NAME])
+    lock = LockId(ELECTION, request[ELECTION_NAME])
     body = await request.document(Proclamation)
     value = bytes_of("value", body.value, body.value_base64) or b""
-    place = await request.database.queues.proclaim(queue, lease, value, **request.write_options)
-    return _respond_with_place(request, queue, place)
+    entry = await request.database.locks.proclaim(lock, lease, value, **request.write_options)
+    return _respond_with_entry(request, lock, entry)
 
 
 @election_routes.add("DELETE /v1/elections/{name}", ELECTION_NAME, *_RELEASE, returns=_RELEASED)
 async def resign(request: Request) -> web.Response:
     """Resign, or leave the queue. Requires `lease` or `fencing_token`."""
-    return await _release(request, Queue(ELECTION, request[ELECTION_NAME]))
+    return await _release(request, LockId(ELECTION, request[ELECTION_NAME]))
 
 
 @election_routes.add(
@@ -309,91 +320,89 @@ async def resign(request: Request) -> web.Response:
 async def observe(request: Request) -> web.StreamResponse:
     """Watch the leader and its value."""
     await request.refresh()
-    queue = Queue(ELECTION, request[ELECTION_NAME])
+    lock = LockId(ELECTION, request[ELECTION_NAME])
 
     def leader() -> Leadership:
-        first = request.database.queues.places(queue).first
-        return Leadership(queue.name, _holder(first) if first else None)
+        first = request.database.locks.entries(lock).first
+        return Leadership(lock.name, _holder(first) if first else None)
 
-    with open_watch(request, queue.prefix, queue.end) as watch:
+    with open_watch(request, lock.prefix, lock.end) as watch:
         return await stream(request, States(request, watch, "leader", leader))
 
 
 # -- both ----------------------------------------------------------------------------------------------------
 
 
-async def _show_queue(request: Request, queue: Queue, kind: type[Lock | Election]) -> web.Response:
+async def _show_lock(request: Request, lock: LockId, kind: type[Lock | Election]) -> web.Response:
     await request.refresh()
-    places = request.database.queues.places(queue)
-    holder = _holder(first) if (first := places.first) else None
-    holders = count_holders(place.key for place in places)
-    shown = kind(queue.name, holder, len(places) - holders, request.database.revision)
+    entries = request.database.locks.entries(lock)
+    holder = _holder(first) if (first := entries.first) else None
+    holders = count_holders(entry.key for entry in entries)
+    shown = kind(lock.name, holder, len(entries) - holders, request.database.revision)
     if holders > 1 and isinstance(shown, Lock):
         shown.holders = holders
     return request.respond(shown)
 
 
-async def _list_queues(request: Request, kind: bytes, plural: str) -> tuple[list[NamedQueue], bool, int]:
-    """The queues, whether there are more, and the revision. ``plural``: their field in a response."""
+async def _list_locks(request: Request, kind: bytes, plural: str) -> tuple[list[NamedQueue], bool, int]:
+    """The locks, whether there are more, and the revision. ``plural``: their field in a response."""
     database = request.database
 
-    async def read() -> _Queues:
-        page = await database.view(kind, prefix_end(kind), partial=True).page(_MAX_PLACES)
-        queues: dict[bytes, list[Place]] = {}
+    async def read() -> _Listed:
+        page = await database.view(kind, prefix_end(kind), partial=True).page(_MAX_ENTRIES)
+        locks: dict[bytes, list[LockEntry]] = {}
         for key, item in page.items:
-            place = Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
-            queues.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(place)
-        if page.rest is not None and queues:
-            queues.popitem()  # its holder may be on the next page
-        return [
-            _queue(name, sorted(each, key=_TOKEN)) for name, each in queues.items()
-        ], page.rest is not None
+            entry = LockEntry(key, item.lease, item.create_revision, item.mod_revision, item.value)
+            locks.setdefault(key[len(kind) :].partition(b"\0")[0], []).append(entry)
+        if page.rest is not None and locks:
+            locks.popitem()  # its holder may be on the next page
+        return [_named(name, sorted(each, key=_TOKEN)) for name, each in locks.items()], page.rest is not None
 
-    def decode(part: dict[str, Any]) -> _Queues:
-        return list(map(_queue_in, part[plural])), part["more"]
+    def decode(part: dict[str, Any]) -> _Listed:
+        return list(map(_lock_in, part[plural])), part["more"]
 
     if (only := request[_ONLY]) is None:
-        return *_first_queues(await read_parts(request, read, decode)), database.revision
-    queue = Queue(kind, only)
-    database.sharding.require_range(queue.prefix, queue.end)
+        return *_first_locks(await read_parts(request, read, decode)), database.revision
+    lock = LockId(kind, only)
+    database.sharding.require_range(lock.prefix, lock.end)
     await request.refresh()
-    places = database.queues.places(queue)
-    found = [_queue(only, list(islice(places, _MAX_PLACES)))] if places else []
-    return found, len(places) > _MAX_PLACES, database.revision
+    entries = database.locks.entries(lock)
+    found = [_named(only, list(islice(entries, _MAX_ENTRIES)))] if entries else []
+    return found, len(entries) > _MAX_ENTRIES, database.revision
 
 
-def _first_queues(parts: Sequence[_Queues]) -> _Queues:
-    """As many of all groups' queues as one response may have, by name."""
+def _first_locks(parts: Sequence[_Listed]) -> _Listed:
+    """As many of all groups' locks as one response may have, by name."""
     found: list[NamedQueue] = []
     count = 0
-    for queue in sorted((each for queues, _ in parts for each in queues), key=attrgetter("name")):
-        if (count := count + len(queue.queue)) > _MAX_PLACES:
+    for lock in sorted((each for locks, _ in parts for each in locks), key=attrgetter("name")):
+        if (count := count + len(lock.queue)) > _MAX_ENTRIES:
             return found, True
-        found.append(queue)
+        found.append(lock)
     return found, any(more for _, more in parts)
 
 
-def _queue(name: bytes, places: Sequence[Place]) -> NamedQueue:
-    holders = count_holders(place.key for place in places)
-    return NamedQueue(name, list(map(_holder, places)), holders if holders > 1 else UNSET)
+def _named(name: bytes, entries: Sequence[LockEntry]) -> NamedQueue:
+    holders = count_holders(entry.key for entry in entries)
+    return NamedQueue(name, list(map(_holder, entries)), holders if holders > 1 else UNSET)
 
 
-def _holder(place: Place) -> Holder:
-    return Holder(place.lease, place.token, place.value)
+def _holder(entry: LockEntry) -> Holder:
+    return Holder(entry.lease, entry.token, entry.value)
 
 
-def _queue_in(fields: dict[str, Any]) -> NamedQueue:
+def _lock_in(fields: dict[str, Any]) -> NamedQueue:
     """Of another group's response."""
     holders = [Holder(each["lease"], each["fencing_token"], each["value"]) for each in fields["queue"]]
     return NamedQueue(fields["name"], holders, fields.get("holders", UNSET))
 
 
-async def _acquire(request: Request, queue: Queue, body: Candidate, limit: int = EXCLUSIVE) -> web.Response:
+async def _acquire(request: Request, lock: LockId, body: Candidate, limit: int = EXCLUSIVE) -> web.Response:
     lease, lasts_ms = body.lease_or_ttl()
     value = bytes_of("value", body.value, body.value_base64) or b""
     if request[_KEEP_PLACE] and not (lease and request[_WAIT]):
         raise BadRequest('keep_place requires wait, and a "lease" that the client renews')
-    candidate = QueueRequest(
+    candidate = AcquireRequest(
         value,
         lease,
         lasts_ms,
@@ -402,21 +411,21 @@ async def _acquire(request: Request, queue: Queue, body: Candidate, limit: int =
         request_id=request.id,
         limit=limit,
     )
-    acquired = request.database.queues.acquire(
-        queue, candidate, wait_ms=request[_WAIT] or 0, timeout_ms=request.timeout_s * 1000
+    acquired = request.database.locks.acquire(
+        lock, candidate, wait_ms=request[_WAIT] or 0, timeout_ms=request.timeout_s * 1000
     )
-    return _respond_with_place(request, queue, await request.while_connected(acquired))
+    return _respond_with_entry(request, lock, await request.while_connected(acquired))
 
 
-async def _release(request: Request, queue: Queue) -> web.Response:
+async def _release(request: Request, lock: LockId) -> web.Response:
     lease, token = request[_HOLDER_LEASE], request[_FENCING_TOKEN]
     if (lease is None) == (token is None):
         raise BadRequest("give either ?lease= or ?fencing_token=")
-    result = await request.database.queues.release(
-        queue, lease=lease or 0, token=token or 0, if_revision=request[_UNCHANGED], **request.write_options
+    result = await request.database.locks.release(
+        lock, lease=lease or 0, token=token or 0, if_revision=request[_UNCHANGED], **request.write_options
     )
     return request.respond(Deleted(result.deleted, result.revision))
 
 
-def _respond_with_place(request: Request, queue: Queue, place: Place) -> web.Response:
-    return request.respond(Held(queue.name, place.lease, place.token, place.value, place.key))
+def _respond_with_entry(request: Request, lock: LockId, entry: LockEntry) -> web.Response:
+    return request.respond(Held(lock.name, entry.lease, entry.token, entry.value, entry.key))

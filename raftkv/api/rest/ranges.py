@@ -36,7 +36,7 @@ from raftkv.api.http.parameters import (
 from raftkv.api.http.request import Request
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.rest.key_ranges import key_range
-from raftkv.api.sharding.history import PastRange
+from raftkv.api.sharding.history import HistoryRange
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database.history.moments import Moment
 from raftkv.database.listing import Listing, merged
@@ -131,7 +131,7 @@ async def list_keys(request: Request) -> StreamResponse:
     reverse, keys_only, limit = request[_REVERSE], request[_KEYS_ONLY], request[_LIMIT]
     if not limit and not request[_COUNT]:
         raise BadRequest(f"limit must be from 1 to {_MAX_PAGE_ITEMS}, or 0 with count=true")
-    cursor, at = request[CURSOR], request.past_moment()
+    cursor, at = request[CURSOR], request.history_moment()
     revision = request[REVISION] or (cursor.revision if cursor else 0)
     if cursor is not None and revision != cursor.revision:
         raise BadRequest(f"the cursor belongs to a listing of revision {cursor.revision}")
@@ -155,7 +155,7 @@ async def list_keys(request: Request) -> StreamResponse:
         return _Part(found, await view.count() if request[_COUNT] else 0, view.revision, is_kept=True)
 
     if moments := cursor.moments[:1] if cursor and cursor.moments else () if at is None else (at,):
-        whole = await _read_past(request, (start, end), moments, max_bytes)
+        whole = await _read_history(request, (start, end), moments, max_bytes)
     elif request.database.sharding.spans_groups(start, end):
         parts = await read_parts(request, read, lambda page: _part_in(page, request.limits))
         found = merged([part.found for part in parts], limit, max_bytes, reverse=reverse)
@@ -201,18 +201,18 @@ async def delete_keys(request: Request) -> Response:
     return request.respond(deleted, result.revision)
 
 
-async def _read_past(
+async def _read_history(
     request: Request, keys: tuple[bytes, bytes | None], moments: tuple[Moment, ...], max_bytes: int | None
 ) -> _Part:
-    past = PastRange(request, keys, moments, request[CURSOR], reverse=request[_REVERSE])
+    history = HistoryRange(request, keys, moments, request[CURSOR], reverse=request[_REVERSE])
     found, count = Listing([], [], None), 0
     if limit := request[_LIMIT]:
         delimiter, prefix = request[_DELIMITER] or b"", request[PREFIX] or b""
-        found = await past.page(limit, delimiter=delimiter, prefix=prefix, max_bytes=max_bytes)
+        found = await history.page(limit, delimiter=delimiter, prefix=prefix, max_bytes=max_bytes)
     if request[_COUNT]:
-        past = PastRange(request, keys, past.moments)
-        count = await past.count()
-    return _Part(found, count, past.revisions[0], is_kept=False, moments=past.moments)
+        history = HistoryRange(request, keys, history.moments)
+        count = await history.count()
+    return _Part(found, count, history.revisions[0], is_kept=False, moments=history.moments)
 
 
 def _part_in(page: dict[str, Any], limits: ApiLimits) -> _Part:

@@ -15,7 +15,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.rest.batches import apply_operations
 from raftkv.api.rest.operations import Comparison, DeleteFields, OneOperation, PutFields, Transaction
 from raftkv.api.sharding.forwarding import Attempts
-from raftkv.api.sharding.history import PastRange
+from raftkv.api.sharding.history import HistoryRange
 from raftkv.database.history.merging import KeyStates, is_same
 from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import MAX_KEYS
@@ -62,22 +62,22 @@ async def roll_back(
 ) -> RolledBack:
     """``moments``: the one to return to, and that of the preview."""
     request.database.authorize(DeleteRange(*keys))  # before any key is written
-    past, done = PastRange(request, keys, moments, cursor), RolledBack(0, 0, [], None)
+    history, done = HistoryRange(request, keys, moments, cursor), RolledBack(0, 0, [], None)
     pending: list[KeyStates] = []
     size_bytes, max_bytes = 0, min(_PAGE_BYTES, request.limits.max_request_bytes // 2)
-    async for each in past.changed(_PAGE_KEYS):
+    async for each in history.changed(_PAGE_KEYS):
         target = each.then[0].item
         more_bytes = _OPERATION_BYTES + 2 * len(each.key) + (len(target.value) if target else 0)
         is_full = bool(pending) and size_bytes + more_bytes > max_bytes
         if is_full or len(pending) + len(done.skipped) + done.restored + done.deleted == _PAGE_KEYS:
-            past.stop_before(each.key)
+            history.stop_before(each.key)
             break
         if not _settle(each, done):
             pending.append(each)
             size_bytes += more_bytes
-    done.cursor = past.cursor
+    done.cursor = history.cursor
     try:
-        await _write(request, pending, past.moments, done)
+        await _write(request, pending, history.moments, done)
     except RaftkvError as error:
         if done.restored or done.deleted:
             error.outcome = Outcome.UNKNOWN
@@ -111,9 +111,9 @@ async def _read_again(request: Request, keys: Sequence[bytes], moments: Sequence
     found: list[KeyStates] = []
     left = sorted(keys)
     while left:
-        past, wanted = PastRange(request, (left[0], left[-1] + b"\0"), moments), set(left)
-        found += [each for each in await past.window(MAX_KEYS, changed_only=True) if each.key in wanted]
-        left = [key for key in left if past.rest is not None and key >= past.rest]
+        history, wanted = HistoryRange(request, (left[0], left[-1] + b"\0"), moments), set(left)
+        found += [each for each in await history.next_keys(MAX_KEYS, changed_only=True) if each.key in wanted]
+        left = [key for key in left if history.rest is not None and key >= history.rest]
     return found
 
 

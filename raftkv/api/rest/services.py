@@ -22,7 +22,7 @@ from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooCostly, TooManyLeases
-from raftkv.kv.store.locks import SERVICE, Place, Queue
+from raftkv.kv.store.locks import SERVICE, LockEntry, LockId
 
 routes = Routes("services")
 
@@ -109,17 +109,17 @@ async def list_services(request: Request) -> web.Response:
 async def list_instances(request: Request) -> web.StreamResponse:
     """List the instances of a service."""
     await request.refresh()
-    queue = Queue(SERVICE, request[SERVICE_NAME])
+    service = LockId(SERVICE, request[SERVICE_NAME])
 
     def instances() -> InstancesEvent:
-        places = request.database.queues.places(queue)
-        return InstancesEvent(queue.name, [_instance(queue, place, IN_JSON) for place in places])
+        entries = request.database.locks.entries(service)
+        return InstancesEvent(service.name, [_instance(service, entry, IN_JSON) for entry in entries])
 
     if not request[_WATCH]:
-        places, revision = list(request.database.queues.places(queue)), request.database.revision
-        found = await TimeSlice().collect(_instance(queue, place, request.form) for place in places)
-        return request.respond(Instances(queue.name, found, revision), revision)
-    with open_watch(request, queue.prefix, queue.end) as watch:
+        entries, revision = list(request.database.locks.entries(service)), request.database.revision
+        found = await TimeSlice().collect(_instance(service, entry, request.form) for entry in entries)
+        return request.respond(Instances(service.name, found, revision), revision)
+    with open_watch(request, service.prefix, service.end) as watch:
         return await stream(request, States(request, watch, "instances", instances))
 
 
@@ -140,13 +140,13 @@ async def register_instance(request: Request) -> web.Response:
             "meta can't be encoded as JSON: it may have text, numbers of 64 bits, true, false and null, "
             f"in up to {_MAX_META_DEPTH} levels of lists and objects"
         )
-    queue = Queue(SERVICE, request[SERVICE_NAME])
-    key = queue.key(parse_name(body.id.encode(), request.limits))
+    service = LockId(SERVICE, request[SERVICE_NAME])
+    key = service.key(parse_name(body.id.encode(), request.limits))
     value = msgspec.json.encode(_Stored(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
-    request.database.queues.require_room(queue, key, value)
+    request.database.locks.require_room(service, key, value)
     result = await request.database.put(key, value, lease=lease, ttl_ms=ttl_ms, **request.write_options)
     return request.respond(
-        Registered(queue.name, body.id, result.lease, result.revision), result.revision, status=201
+        Registered(service.name, body.id, result.lease, result.revision), result.revision, status=201
     )
 
 
@@ -160,15 +160,15 @@ async def register_instance(request: Request) -> web.Response:
 async def deregister_instance(request: Request) -> web.Response:
     """Remove an instance."""
     result = await request.database.delete(
-        Queue(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]), **request.write_options
+        LockId(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]), **request.write_options
     )
     return request.respond(Deleted(result.deleted, result.revision), result.revision)
 
 
-def _instance(queue: Queue, place: Place, form: Form) -> Instance:
-    stored = msgspec.json.decode(place.value, type=_Stored)
+def _instance(service: LockId, entry: LockEntry, form: Form) -> Instance:
+    stored = msgspec.json.decode(entry.value, type=_Stored)
     meta = stored.meta if form is IN_JSON else msgspec.json.decode(stored.meta)
-    return Instance(place.key[len(queue.prefix) :].decode(), stored.address, meta, place.lease, place.token)
+    return Instance(entry.key[len(service.prefix) :].decode(), stored.address, meta, entry.lease, entry.token)
 
 
 def _is_json(value: object, depth: int = 0) -> bool:

@@ -54,7 +54,7 @@ from raftkv.kv.store.row import client_key
 _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 OF_THE_HOME_CLUSTER = frozenset({"accounts", "groups"})  # the tags of routes for what it manages
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.005, 0.08
-_LEAVE_S = 60.0  # to remove a place from a queue that is moving
+_LEAVE_S = 60.0  # to remove an entry from a lock that is moving
 # The headers that handlers read, in addition to those that their route declares.
 _SENT = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
 _NOT_RETURNED = frozenset(
@@ -158,7 +158,7 @@ class Forwarding:
         """
         if self._sharding.shards is not None and request.signature.in_path:
             first = request.signature.in_path[0]
-            if first in _NAMES and request.past_moment() is None:  # else all groups are asked, from here
+            if first in _NAMES and request.history_moment() is None:  # else all groups are asked, from here
                 self._sharding.require(shard_of(client_key(request[first])))
             elif first is LEASE_ID:
                 self._sharding.require_lease(request[LEASE_ID])
@@ -167,23 +167,23 @@ class Forwarding:
     async def _follow(self, request: Request, route: Route, moved: ShardMoved) -> web.StreamResponse | Answer:
         """Try the other groups and this one in turn, until one serves the request's shard."""
         attempts, user = Attempts(request.answer_by), _user_of(request)  # NB: while the client is connected
-        place: ShardMoved | None = None  # tells the request's place in a queue, which moves with the shard
+        entry: ShardMoved | None = None  # tells the request's lock entry, which moves with the shard
         try:
             while True:
-                place = moved if _has_place(moved) else place
+                entry = moved if _has_entry(moved) else entry
                 request.resume(moved)
                 if moved.shard is not None:
                     sent = await _forwarded(request)
                     with nullcontext() if request.wait_until is None else self._lasting(request):
                         answer = await self._ask_owner(sent, moved.shard, request.answer_by, with_own=False)
                     if answer is not None and isinstance(answer.error, ShardMoved):
-                        place = answer.error if _has_place(answer.error) else place
+                        entry = answer.error if _has_entry(answer.error) else entry
                         request.resume(answer.error)
                     elif answer is not None:
                         if answer.error is None:
-                            place = None
-                        elif place is not None and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-                            raise answer.error  # that group doesn't know that the request has a place
+                            entry = None
+                        elif entry is not None and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+                            raise answer.error  # that group doesn't know that the request has an entry
                         return answer
                 if not await attempts.maybe_pause():
                     raise moved
@@ -193,21 +193,21 @@ class Forwarding:
                 except ShardMoved as error:
                     moved = error
                 else:
-                    place = None
+                    entry = None
                     return response
         except RaftkvError as error:
-            if place is not None and error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            if entry is not None and error.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
                 error.outcome = Outcome.UNKNOWN
             raise
         finally:
-            if place is not None and "lease" in place.extra:
-                self._leave_later(request, user, place.extra)
+            if entry is not None and "lease" in entry.extra:
+                self._leave_later(request, user, entry.extra)
 
-    def _leave_later(self, request: Request, user: Mapping[str, str], place: Mapping[str, object]) -> None:
-        """Remove the place of a request that has failed, unless it was requested again since. If that fails,
-        too, the place ends with its lease.
+    def _leave_later(self, request: Request, user: Mapping[str, str], entry: Mapping[str, object]) -> None:
+        """Remove the entry of a request that has failed, unless it was requested again since. If that fails,
+        too, the entry ends with its lease.
         """
-        path = f"{request.http.rel_url.raw_path}?lease={place['lease']}&if_revision={place['mod_revision']}"
+        path = f"{request.http.rel_url.raw_path}?lease={entry['lease']}&if_revision={entry['mod_revision']}"
         leave = Forwarded("DELETE", path, user, b"", is_repeatable=True)
         shard = shard_of(client_key(request[request.signature.in_path[0]]))
 
@@ -246,7 +246,7 @@ class Forwarding:
             if with_own or name != shards.group:
                 answer = await self._send(name, request, deadline)
                 error = answer.error
-                if not isinstance(error, ShardMoved) or "since" in error.extra or _has_place(error):
+                if not isinstance(error, ShardMoved) or "since" in error.extra or _has_entry(error):
                     break  # NB: a request that has waited there continues otherwise than it began
         return answer
 
@@ -340,8 +340,8 @@ def _declared_method(request: Request) -> str:
     return "GET" if request.http.method == "HEAD" else request.http.method
 
 
-def _has_place(moved: ShardMoved) -> bool:
-    """Whether the request got a place in a queue before its shard moved."""
+def _has_entry(moved: ShardMoved) -> bool:
+    """Whether the request got a lock entry before its shard moved."""
     return moved.outcome is Outcome.UNKNOWN
 
 

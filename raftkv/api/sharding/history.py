@@ -1,4 +1,4 @@
-"""Reads of the past, for handlers: asks all groups for their parts (``database/history``), page by page."""
+"""Reads the history for handlers: asks all groups for their parts (``database/history``), page by page."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from raftkv.archive.archive import gone
 from raftkv.database import LINEARIZABLE, prefix_end
 from raftkv.database.history.merging import KeyStates, key_states, pinned
 from raftkv.database.history.moments import Moment
-from raftkv.database.history.reading import MAX_KEYS, KeyChanges, KeyQuestion, Window, WindowQuestion
+from raftkv.database.history.reading import MAX_KEYS, HistoryPage, KeyChanges, KeyQuestion, PageQuestion
 from raftkv.database.large_requests import let_others_run
 from raftkv.database.listing import Listing, folder_of
 from raftkv.errors import BadRequest, NoQuorum, NotInStore, ShardMoved, TimedOut
 from raftkv.kv.store.ring import SHARDS
 from raftkv.kv.store.row import Item, without_value
 
-Part = TypeVar("Part", Window, KeyChanges)
+Part = TypeVar("Part", HistoryPage, KeyChanges)
 
 PART_ROUTE = "POST /v1/history/part"
 _FEW_KEYS = 100
@@ -32,7 +32,7 @@ _FEW_KEYS = 100
 async def _ask_all(
     request: Request,
     read: Callable[[], Awaitable[Part]],
-    question_for: Callable[[Part], WindowQuestion | KeyQuestion],
+    question_for: Callable[[Part], PageQuestion | KeyQuestion],
 ) -> list[Part]:
     """The part of each group, the own one first. They are read again unless every shard is in exactly one,
     and has moved at most once meanwhile. Else a group may have had it, and changed it, after it was asked.
@@ -76,10 +76,10 @@ async def key_changes(request: Request, question: KeyQuestion) -> list[KeyChange
     )
 
 
-class PastRange:
-    """The keys of a range at some moments. Its methods raise as ``Database.window``, and ``NoQuorum``.
+class HistoryRange:
+    """The keys of a range at some moments. Its methods raise as ``Database.history_page``, and ``NoQuorum``.
 
-    ``moments`` are pinned after the first window, and ``revisions`` are those of this group at them.
+    ``moments`` are pinned after the first page, and ``revisions`` are those of this group at them.
     """
 
     def __init__(
@@ -105,7 +105,7 @@ class PastRange:
 
     @property
     def rest(self) -> bytes | None:
-        """As in ``Listing``. Only after a window."""
+        """As in ``Listing``. Only after a page."""
         return None if self.is_done else self._end if self._reverse else self._start
 
     @property
@@ -121,21 +121,21 @@ class PastRange:
             self._start = rest
 
     def stop_before(self, key: bytes) -> None:
-        """The next window begins with a key of the last one again."""
+        """The next page begins with a key of the last one again."""
         self.is_done = False
         self._continue_at(key + b"\0" * self._reverse)
 
-    async def window(self, limit: int, *, changed_only: bool = False) -> list[KeyStates]:
+    async def next_keys(self, limit: int, *, changed_only: bool = False) -> list[KeyStates]:
         """The next keys that exist now or have changed since a moment: about ``limit`` of each group."""
         request = self._request
-        question = WindowQuestion(self._start, self._end, self.moments, limit, self._reverse, changed_only)
-        windows = await _ask_all(
+        question = PageQuestion(self._start, self._end, self.moments, limit, self._reverse, changed_only)
+        pages = await _ask_all(
             request,
-            lambda: request.database.window(question, request.deadline),
+            lambda: request.database.history_page(question, request.deadline),
             lambda own: msgspec.structs.replace(question, moments=tuple(own.moments)),
         )
-        self.moments, self.revisions = pinned(windows), windows[0].revisions
-        found, rest = key_states(windows, reverse=self._reverse)
+        self.moments, self.revisions = pinned(pages), pages[0].revisions
+        found, rest = key_states(pages, reverse=self._reverse)
         self._continue_at(rest)
         return found
 
@@ -143,7 +143,7 @@ class PastRange:
         """At least the keys that have changed, for a page of ``limit``. It ends early if that takes long."""
         limit = min(MAX_KEYS, limit + 1)
         while True:
-            for each in await self.window(limit, changed_only=True):
+            for each in await self.next_keys(limit, changed_only=True):
                 yield each
             if self.is_done or self._is_late:
                 return
@@ -164,7 +164,7 @@ class PastRange:
         folders: list[bytes] = []
         size_bytes = 0
         while True:
-            for key, _, (then,) in await self.window(min(_FEW_KEYS if delimiter else MAX_KEYS, limit + 1)):
+            for key, _, (then,) in await self.next_keys(min(_FEW_KEYS if delimiter else MAX_KEYS, limit + 1)):
                 if (folders and key.startswith(folders[-1])) or not (then.item or then.is_gone):
                     continue
                 if len(items) + len(folders) == limit or (max_bytes is not None and size_bytes >= max_bytes):

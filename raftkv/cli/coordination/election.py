@@ -10,7 +10,7 @@ import click
 
 from raftkv import Client
 from raftkv.cli.coordination.queues import (
-    QueueTarget,
+    LockTarget,
     holder_cells,
     holding_options,
     run_while_held,
@@ -34,8 +34,8 @@ name_argument = click.argument("name", callback=nonempty_name)
 leader_lease_option = lease_option("The leader's lease.", required=True)
 
 
-def _queue(client: Client, name: str) -> QueueTarget:
-    return QueueTarget(client.elections, "leadership of", name)
+def _target(client: Client, name: str) -> LockTarget:
+    return LockTarget(client.elections, "leadership of", name)
 
 
 @click.group()
@@ -66,13 +66,13 @@ def campaign(
     Waits to be elected, and resigns when COMMAND ends. COMMAND is stopped if leadership is lost, as with
     raftkv lock. With --lease, it only waits to be elected: renew the lease with raftkv lease keepalive.
     """
-    queue, value = _queue(client, name), value or b""
+    target, value = _target(client, name), value or b""
     if (lease is None) == (not command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --lease.")
     if lease is None:
-        sys.exit(run_while_held(client, queue, command, ttl_s=ttl_s, wait_s=wait_s, value=value))
-    held = wait_with_lease(queue, lease, wait_s, value)
-    show(held.document, output, f"lease {lease} holds {queue} (fencing token {held.fencing_token})")
+        sys.exit(run_while_held(client, target, command, ttl_s=ttl_s, wait_s=wait_s, value=value))
+    held = wait_with_lease(target, lease, wait_s, value)
+    show(held.document, output, f"lease {lease} holds {target} (fencing token {held.fencing_token})")
 
 
 @election.command()
@@ -80,7 +80,7 @@ def campaign(
 @read_options
 def leader(name: str, client: Client, output: str) -> None:
     """Show the leader of NAME. Exits with 1 if there is none."""
-    show_holder(_queue(client, name), client.elections.info(name), "leader", output)
+    show_holder(_target(client, name), client.elections.info(name), "leader", output)
 
 
 @election.command()
@@ -111,9 +111,9 @@ def observe(name: str, limit: int | None, client: Client, output: str) -> None:
 @write_options
 def proclaim(name: str, value: bytes, lease: int, client: Client, output: str) -> None:
     """Change the value that the leader of NAME publishes."""
-    queue = _queue(client, name)
+    target = _target(client, name)
     done = client.elections.proclaim(name, lease, value)
-    show(done.document, output, f"lease {lease} holds {queue} with the value {printable(value)}")
+    show(done.document, output, f"lease {lease} holds {target} with the value {printable(value)}")
 
 
 @election.command()
@@ -126,9 +126,9 @@ def resign(name: str, lease: int, client: Client, output: str) -> None:
     Exits with 1 if the lease neither led nor waited. This doesn't stop a COMMAND of raftkv election campaign:
     use raftkv lease revoke for that.
     """
-    queue = _queue(client, name)
+    target = _target(client, name)
     done = client.elections.release(name, lease)
-    left = f"lease {lease} has left {queue} (revision {done.revision})"
+    left = f"lease {lease} has left {target} (revision {done.revision})"
     show(done.document, output, left if done.deleted else "")
     if not done.deleted:
-        raise Failure(f"lease {lease} neither holds {queue} nor waits for it")
+        raise Failure(f"lease {lease} neither holds {target} nor waits for it")

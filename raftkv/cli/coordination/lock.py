@@ -7,7 +7,7 @@ import sys
 import click
 
 from raftkv import Client
-from raftkv.cli.coordination.queues import QueueTarget, holding_options, run_while_held, show_holder
+from raftkv.cli.coordination.queues import LockTarget, holding_options, run_while_held, show_holder
 from raftkv.cli.options import ParentCommand, nonempty_name, write_options
 from raftkv.cli.output import reported
 from raftkv.client.recipes.locks import this_process
@@ -47,11 +47,11 @@ def lock(
 
     Returns the exit code of COMMAND, or 1 if the lock wasn't acquired or was lost.
     """
-    queue = QueueTarget(client.locks, "lock", name, limit)
+    target = LockTarget(client.locks, "lock", name, limit)
     if show == bool(command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --show.")
     if show:
         with reported(client.endpoints):
-            show_holder(queue, client.lock_info(name), "holder", output)
+            show_holder(target, client.lock_info(name), "holder", output)
     else:
-        sys.exit(run_while_held(client, queue, command, ttl_s=ttl_s, wait_s=wait_s, value=this_process()))
+        sys.exit(run_while_held(client, target, command, ttl_s=ttl_s, wait_s=wait_s, value=this_process()))

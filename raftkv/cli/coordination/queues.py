@@ -1,4 +1,4 @@
-"""Common parts of ``raftkv lock`` and ``raftkv election``: queues of clients, of which the first one
+"""Common parts of ``raftkv lock`` and ``raftkv election``: clients wait in order, and the first one
 holds the lock or is the leader.
 """
 
@@ -32,7 +32,7 @@ _RENEWED_LATE = (
 
 
 @dataclass(frozen=True, slots=True)
-class QueueTarget:
+class LockTarget:
     """A lock or an election. As text, it is what its holder holds."""
 
     calls: Locks | Elections
@@ -47,7 +47,7 @@ class QueueTarget:
         return f"the {self.what} {printable(key_bytes(self.name))}"
 
 
-def show_holder(queue: QueueTarget, found: LockInfo, title: str, output: str) -> None:
+def show_holder(target: LockTarget, found: LockInfo, title: str, output: str) -> None:
     """``title``: of the column with the holder. Raises ``Failure`` if there is none."""
     if output == "json":
         print_json(found.document)
@@ -57,7 +57,7 @@ def show_holder(queue: QueueTarget, found: LockInfo, title: str, output: str) ->
         if found.holders > 1:
             click.echo(f"{found.holders} hold it together. This is the first of them.")
     if found.holder is None:
-        raise Failure(f"{queue} is not held")
+        raise Failure(f"{target} is not held")
 
 
 def holder_cells(holder: Holder) -> tuple[str, str, str]:
@@ -65,7 +65,7 @@ def holder_cells(holder: Holder) -> tuple[str, str, str]:
     return printable(holder.value), str(holder.fencing_token), str(holder.lease)
 
 
-# -- a command that runs while its process is the first in the queue ----------------------------------------
+# -- a command that runs while its process holds the lock ---------------------------------------------------
 
 
 class CommandPrevented(Exception):
@@ -90,23 +90,23 @@ holding_options = combined(
 
 def run_while_held(
     client: Client,
-    queue: QueueTarget,
+    target: LockTarget,
     command: tuple[str, ...],
     *,
     ttl_s: float,
     wait_s: float,
     value: bytes,
 ) -> int:
-    """Wait for ``queue``, run ``command``, and release it. Returns the exit code. Raises ``RaftkvError``, and
-    ``Failure`` if it was lost.
+    """Wait for ``target``, run ``command``, and release it. Returns the exit code. Raises ``RaftkvError``,
+    and ``Failure`` if it was lost.
     """
     require_unix("Running a COMMAND")
     end_on_sigterm()
-    lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=queue.name)
+    lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=target.name)
     was_lost = False
     try:
         lease.start()
-        held = _acquire(queue, lease, wait_s, value)
+        held = _acquire(target, lease, wait_s, value)
         variables = {
             "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
             "RAFTKV_HELD_LEASE": str(lease.id),  # NB: RAFTKV_LEASE would be --lease of every put within it
@@ -115,40 +115,40 @@ def run_while_held(
     except CommandPrevented as prevented:
         was_lost = True
         why = lease.why_lost if lease.lost else _RENEWED_LATE
-        raise Failure(f"{queue} was lost, so {prevented}: {why}") from None
+        raise Failure(f"{target} was lost, so {prevented}: {why}") from None
     finally:
         try:
             lease.end(client.timeout_s)
         except RaftkvError as error:
             if not was_lost:
-                click.echo(f"Can't release {queue} ({error}). It expires within {ttl_s:g} s", err=True)
+                click.echo(f"Can't release {target} ({error}). It expires within {ttl_s:g} s", err=True)
 
 
-def wait_with_lease(queue: QueueTarget, lease: int, wait_s: float, value: bytes) -> Holder:
-    """Wait for ``queue``. ``lease`` outlives this process, so giving up includes leaving the queue."""
+def wait_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
+    """Wait for ``target``. ``lease`` outlives this process, so giving up includes leaving the queue."""
     end_on_sigterm()
     try:
-        return queue.acquire(lease, value, wait_s)
+        return target.acquire(lease, value, wait_s)
     except (LockHeld, KeyboardInterrupt, SystemExit):
         try:
             if wait_s:
-                queue.calls.release(queue.name, lease)
+                target.calls.release(target.name, lease)
         except RaftkvError as error:
-            click.echo(f"Can't leave the queue ({error}). Lease {lease} may still get {queue}", err=True)
+            click.echo(f"Can't leave the queue ({error}). Lease {lease} may still get {target}", err=True)
         raise
 
 
-def _acquire(queue: QueueTarget, lease: KeptLease, wait_s: float, value: bytes) -> Holder:
+def _acquire(target: LockTarget, lease: KeptLease, wait_s: float, value: bytes) -> Holder:
     """Raises ``LockLost`` as soon as the lease is lost. On a terminal, it says that it waits."""
     if wait_s and sys.stderr.isatty():
         with suppress(LockHeld):
-            return queue.acquire(lease.id, value, 0)
-        click.echo(f"Waiting for {queue}, for up to {wait_s:g} s", err=True)
-    waiting = in_background(queue.acquire, lease.id, value, wait_s)
+            return target.acquire(lease.id, value, 0)
+        click.echo(f"Waiting for {target}, for up to {wait_s:g} s", err=True)
+    waiting = in_background(target.acquire, lease.id, value, wait_s)
     while not (waiting.done() or lease.lost):
         wait([waiting], _CHECK_S)
     if lease.lost and not (waiting.done() and waiting.exception()):  # a response may be old
-        raise LockLost(f"the place in the queue for {queue} was lost: {lease.why_lost}")
+        raise LockLost(f"the place in the queue for {target} was lost: {lease.why_lost}")
     return waiting.result()
 
 

@@ -13,12 +13,12 @@ from raftkv.base.durations import Duration
 from raftkv.client.encoding import Data, data_bytes, field, name_path
 from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.requests import Request, json_request, query_of
-from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_lock_info, read_place
+from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_lock_entry, read_lock_info
 from raftkv.errors import LockHeld
 
 
 class AsyncLocks(Calls):
-    """``client.locks``: each lock is a queue of leases, of which the first one holds it."""
+    """``client.locks``: leases wait for a lock in order, and the first one holds it."""
 
     _path = "/v1/locks"
 
@@ -51,7 +51,7 @@ class AsyncLocks(Calls):
         """
         path = name_path(self._path, name)
         fields = field("value", data_bytes(value)) | ({} if limit is None else {"limit": limit})
-        return read_place(await acquired(self._caller, path, lease, durations.limit(wait), fields))
+        return read_lock_entry(await acquired(self._caller, path, lease, durations.limit(wait), fields))
 
     async def release(self, name: str, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
         """Leave the queue. If the lease was the first, the next one takes over.
@@ -110,7 +110,7 @@ class AsyncElections(AsyncLocks):
             NotHolder: The lease isn't the leader's. Nothing was changed.
         """
         request = proclamation(name_path(self._path, name), lease, data_bytes(value))
-        return read_place(await self._caller.json(request, timeout))
+        return read_lock_entry(await self._caller.json(request, timeout))
 
 
 async def acquired(
@@ -119,11 +119,11 @@ async def acquired(
     """Wait until ``lease`` holds the lock or leadership at ``path``. Returns its ``fencing_token`` and
     ``key``. Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``. ``fields``: others of the request.
 
-    NB: the lease keeps its place in the queue, also after an error. To give up, revoke or release it.
+    NB: the lease keeps its entry, also after an error. To give up, revoke or release it.
     """
     runtime = caller.runtime
     deadline = float("inf") if wait_s is None else runtime.time() + wait_s
-    # NB: without an idempotency key: a repeated request finds the place of its lease.
+    # NB: without an idempotency key: a repeated request finds the entry of its lease.
     request = json_request("POST", path, {"lease": lease, **fields})
     if wait_s != 0:
         request = request._replace(query=query_of(keep_place=True), polls=True)

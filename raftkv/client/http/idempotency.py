@@ -13,7 +13,7 @@ from contextlib import contextmanager
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.native import native_lock
 from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.idempotency.numbers import MAX_RETRY_MS, client_token
+from raftkv.kv.idempotency.numbers import MAX_RETRY_MS, numbered_key
 
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after the first attempt a write may be sent again with such a key."""
@@ -53,7 +53,7 @@ class WriteKeys:
             client, number = self._client, self._next
             self._next += 1
             self._open[number] = None
-            key = client_token(client, number, self._low)
+            key = numbered_key(client, number, self._low)
         try:
             yield key
         finally:

@@ -1,4 +1,4 @@
-"""Locks and elections: each client has a place in a queue, attached to a lease that is renewed in the
+"""Locks and elections: each client has an entry in the lock, attached to a lease that is renewed in the
 background.
 
 Pitfall: a process that was paused may believe that it still holds a lock that has expired. So pass the
@@ -28,7 +28,7 @@ from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied
 
 
 class Held:
-    """A lock or a leadership: a place in the queue at ``_path``. For one task at a time."""
+    """A lock or a leadership: an entry in the lock at ``_path``. For one task at a time."""
 
     _path: str
     _what: str
@@ -56,7 +56,7 @@ class Held:
         self._value = None if value is None else data_bytes(value)
         self._kept: AsyncKeptLease | None = None
         self._token: int | None = None
-        self._key = b""  # of the place in the queue
+        self._key = b""  # of the entry
         self._why_lost = ""  # the last time, if it was
         self._block: AbstractAsyncContextManager[Timeout] | None = None
 

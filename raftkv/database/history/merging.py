@@ -1,4 +1,4 @@
-"""Puts the groups' parts of the past together. Pure.
+"""Puts the groups' parts of the history together. Pure.
 
 A key's revisions only grow when it moves. So its state at a moment is the row that was replaced by its later
 change with the smallest revision, in any group; if there is none, its current row.
@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from raftkv.archive.records import Record
 from raftkv.database.history.moments import Moment
-from raftkv.database.history.reading import KeyChanges, Window
+from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.kv.store.row import Item, item_of, mod_revision_of
 
 _REVISION = attrgetter("revision")
@@ -40,28 +40,28 @@ class Version(NamedTuple):
     record: Record | None
 
 
-def pinned(windows: Sequence[Window]) -> tuple[Moment, ...]:
+def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
     """The moments of a question, with the revision of each group."""
-    first = windows[0]
+    first = pages[0]
     return tuple(
         moment
         if moment.revision is not None
         else Moment(
             first.now_ms if moment.wall_ms is None else moment.wall_ms,
-            {each.cluster_id: each.revisions[at] for each in windows},
+            {each.cluster_id: each.revisions[at] for each in pages},
         )
         for at, moment in enumerate(first.moments)
     )
 
 
-def key_states(windows: Sequence[Window], *, reverse: bool) -> tuple[list[KeyStates], bytes | None]:
-    """The keys that all windows cover, in order, and where the range continues."""
-    rest = (max if reverse else min)((each.rest for each in windows if each.rest is not None), default=None)
-    rows = {key: row for each in windows for key, row in each.rows}
+def key_states(pages: Sequence[HistoryPage], *, reverse: bool) -> tuple[list[KeyStates], bytes | None]:
+    """The keys that all pages cover, in order, and where the range continues."""
+    rest = (max if reverse else min)((each.rest for each in pages if each.rest is not None), default=None)
+    rows = {key: row for each in pages for key, row in each.rows}
     changes: list[tuple[dict[bytes, Record], set[bytes]]] = []
-    for formers in zip(*(each.formers for each in windows), strict=True):
+    for formers in zip(*(each.formers for each in pages), strict=True):
         records = [record for each in formers for record in each.records]
-        records.sort(key=_REVISION, reverse=bool(windows[0].moments))  # the last one of a key counts
+        records.sort(key=_REVISION, reverse=bool(pages[0].moments))  # the last one of a key counts
         changes.append(({each.key: each for each in records}, {key for each in formers for key in each.gone}))
     found = []
     for key in sorted(set(rows).union(*(keys for pair in changes for keys in pair)), reverse=reverse):

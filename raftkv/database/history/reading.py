@@ -1,4 +1,4 @@
-"""One group's part of a read of the past. Questions and parts also travel between groups.
+"""One group's part of a read of the history. Questions and parts also travel between groups.
 
 The current rows are read before the archive: if a key changes in between, the archive has its former row.
 """
@@ -19,12 +19,12 @@ from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.shards import Holding, SeveralShards, shard_of_range
 
-MAX_KEYS = 1_000  # in a window
-_WINDOW_BYTES = 1 << 20
+MAX_KEYS = 1_000  # in a page
+_PAGE_BYTES = 1 << 20
 _UNCHANGED = Former([], [], None)
 
 
-class WindowQuestion(Struct, frozen=True, tag="window"):
+class PageQuestion(Struct, frozen=True, tag="window"):
     """Asks for about ``limit`` keys at the beginning of a range, or at its end. Without ``moments``, it asks
     for the keys that were deleted, and ``reverse`` is ignored.
     """
@@ -37,9 +37,11 @@ class WindowQuestion(Struct, frozen=True, tag="window"):
     changed_only: bool = False  # keys that are the same at all moments and now may be left out
 
 
-class Window(Struct):
-    """``rows``: the current ones, of the shards in ``serving``. ``formers``: for each of the ``moments``, or
-    one with the last deletions. All of them are complete up to ``rest``, and may go beyond it.
+class HistoryPage(Struct):
+    """One group's keys in a range, now and at the requested moments.
+
+    ``rows`` has the current rows of the shards in ``serving``. ``formers`` has the former rows for each of
+    the ``moments``, or one item with the last deletions. Both are complete up to ``rest``, and may go beyond.
     """
 
     serving: bytes  # see ``Shards``; empty without shards
@@ -73,8 +75,11 @@ class KeyChanges(Struct):
     since_ms: int  # earlier changes may be missing; 0: none are
 
 
-class PastReader:
-    """Its methods raise ``RevisionCompacted`` if the history doesn't reach back, and ``TimedOut``."""
+class HistoryReader:
+    """Reads this group's part of the history.
+
+    Its methods raise ``RevisionCompacted`` if the history doesn't reach back, and ``TimedOut``.
+    """
 
     def __init__(self, machine: KvMachine, sharding: Sharding, archive: Archive | None) -> None:
         self._machine, self._store = machine, machine.store
@@ -97,21 +102,21 @@ class PastReader:
         shards = self._sharding.shards
         return [] if shards is None else [each.epoch for each in shards.held]
 
-    async def window(self, question: WindowQuestion, deadline: float) -> Window:
+    async def page(self, question: PageQuestion, deadline: float) -> HistoryPage:
         """Also raises ``BadRequest``, ``FutureRevision`` and ``CrossShard`` for a moment that isn't valid."""
         archive, store, now_ms = self._archive, self._store, self._machine.wall_clock()
         start, end, reverse = question.start, question.end, question.reverse and bool(question.moments)
         moments = [each.without_age(now_ms) for each in question.moments]
         revisions = [await self._revision_of(each, start, end, deadline) for each in moments]
         cluster_id, serving = self._sharding.identity.incarnation, self._sharding.layout.serving
-        window = Window(serving, self._epochs, cluster_id, now_ms, moments, revisions, [], [], None)
+        page = HistoryPage(serving, self._epochs, cluster_id, now_ms, moments, revisions, [], [], None)
         is_sparse = question.changed_only and not serving  # else other groups may have changed any row
         if not is_sparse:
-            window.rows, window.rest = self._rows(start, end, question.limit, reverse=reverse)
+            page.rows, page.rest = self._rows(start, end, question.limit, reverse=reverse)
         formers: dict[int, Former] = {}
         keys: set[bytes] | None = None
         for revision in sorted(set(revisions)) or [-1]:
-            low, high = (window.rest or start, end) if reverse else (start, window.rest or end)
+            low, high = (page.rest or start, end) if reverse else (start, page.rest or end)
             if not moments:
                 former = await archive.deletions(low, high, question.limit, deadline)
             elif revision < store.revision:
@@ -120,11 +125,11 @@ class PastReader:
                 former = _UNCHANGED
             if is_sparse and keys is None:  # the earliest moment has all keys that differ
                 keys = {*(each.key for each in former.records), *former.gone}
-                window.rows = [(key, row) for key in keys if (row := store.row(key)) is not None]
+                page.rows = [(key, row) for key in keys if (row := store.row(key)) is not None]
             formers[revision] = former if keys is None else _only(former, keys)
-            window.rest = former.rest or window.rest
-        window.formers = [formers[each] for each in revisions or [-1]]
-        return window
+            page.rest = former.rest or page.rest
+        page.formers = [formers[each] for each in revisions or [-1]]
+        return page
 
     def _rows(
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
@@ -133,7 +138,7 @@ class PastReader:
         rows: list[tuple[bytes, bytes]] = []
         hides, size_bytes = self._sharding.hides(), 0
         for count, (key, row) in enumerate(self._store.rows(start, end, reverse=reverse)):
-            if count == limit or size_bytes >= _WINDOW_BYTES:
+            if count == limit or size_bytes >= _PAGE_BYTES:
                 return rows, key + b"\0" * reverse
             if hides is None or not hides(key):
                 rows.append((key, row))
@@ -186,7 +191,7 @@ class PastReader:
         found = KeyChanges(serving, self._epochs, row, [], has_more=True, gap=None, since_ms=0)
         before = (self._store.revision if question.until is None else question.until) + 1
         size_bytes = 0
-        while found.has_more and len(found.records) < (question.limit if size_bytes < _WINDOW_BYTES else 2):
+        while found.has_more and len(found.records) < (question.limit if size_bytes < _PAGE_BYTES else 2):
             records, found.gap = await archive.of_key(key, before, question.limit, deadline)
             found.records += records
             size_bytes += sum(len(key) + len(each.old or b"") for each in records)

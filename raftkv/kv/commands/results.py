@@ -61,7 +61,7 @@ class Reason(StrEnum):
     TOO_MANY_LEASES = "too_many_leases"
     NOT_A_NUMBER = "not_a_number"
     NUMBER_TOO_LARGE = "number_too_large"
-    TOKEN_REUSED = "token_reused"  # noqa: S105 - a code, not a password
+    KEY_REUSED = "token_reused"
     FUTURE_REVISION = "future_revision"
     COMPACTED = "compacted"
     ANSWER_TOO_LARGE = "answer_too_large"

@@ -1,12 +1,11 @@
-"""Idempotency keys that users set, here called *tokens*: the stored results of commands that may be retried
-through any node.
+"""Idempotency keys that users set: the stored results of commands that may be retried through any node.
 
-The result for a token is stored for ``KEPT_MS`` of cluster time. When there is no space left, new tokens are
-rejected; none is ever evicted early. A *fingerprint* of the command is stored, too, to detect a token that is
-reused for another command. ``client_tokens`` has the tokens that clients add automatically.
+The result for a key is stored for ``KEPT_MS`` of cluster time. When there is no space left, new keys are
+rejected; none is ever evicted early. A *fingerprint* of the command is stored, too, to detect a key that is
+reused for another command. ``numbers.py`` has the keys that clients add automatically.
 
-Each user has tokens of its own, and a share of the space (``fair_share``). So both tables store a token
-under a *name* that begins with its user.
+Each user has keys of its own, and a share of the space (``fair_share``). So both tables store a key under a
+*name* that begins with its user.
 """
 
 from __future__ import annotations
@@ -19,37 +18,38 @@ from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.store.fair_share import NO_USER, FairShares, share_used_up
 
 KEPT_MS = 3_600_000
-MAX_BYTES = 32 << 20  # some 120,000 tokens of 32 characters with small results
+MAX_BYTES = 32 << 20  # some 120,000 keys of 32 characters with small results
 _FORGOTTEN = 1_000  # removed per call
-_AFTER_USER = "\n"  # tokens are printable
+_AFTER_USER = "\n"  # keys are printable
 
 
-def name_in(table: Container[str], shares: FairShares, user: str, token: str) -> str:
-    """The name under which ``table`` has ``user``'s token, or gets it.
+def name_in(table: Container[str], shares: FairShares, user: str, key: str) -> str:
+    """The name under which ``table`` has ``user``'s key, or gets it.
 
     NB: credentials may have become required, or optional, between a request and its retry. Without them,
-    everything is permitted, so a token that had no user then, or has none now, isn't secret.
+    everything is permitted, so a key that had no user then, or has none now, isn't secret.
     """
-    own = _name(user, token)
+    own = _name(user, key)
     if own in table:
         return own
     for other in shares.users() if user == NO_USER else [NO_USER]:
-        if (name := _name(other, token)) in table:
+        if (name := _name(other, key)) in table:
             return name
     return own
 
 
-def _name(user: str, token: str) -> str:
-    return token if user == NO_USER else user + _AFTER_USER + token
+def _name(user: str, key: str) -> str:
+    return key if user == NO_USER else user + _AFTER_USER + key
 
 
 def user_of(name: str) -> str:
     return name.rpartition(_AFTER_USER)[0]
 
 
-class Tokens:
-    """By name. Ordered by the time at which they were added. Only those of a shard that has moved here are
-    older.
+class IdempotencyTable:
+    """The results of recent writes by the name of their idempotency key, in insertion order.
+
+    That is also the order of their times, except for the results of a shard that has moved here.
     """
 
     def __init__(self) -> None:
@@ -60,12 +60,12 @@ class Tokens:
     def __len__(self) -> int:
         return len(self._outcomes)
 
-    def named(self, user: str, token: str) -> str:
-        """What the other methods take for ``user``'s token."""
-        return name_in(self._outcomes, self._bytes, user, token)
+    def named(self, user: str, key: str) -> str:
+        """What the other methods take for ``user``'s key."""
+        return name_in(self._outcomes, self._bytes, user, key)
 
     def look_up(self, name: str, time_ms: int) -> StoredResult | Objection | None:
-        """The stored result. None: the token is new; apply the command and ``add`` its result."""
+        """The stored result. None: the key is new; apply the command and ``add`` its result."""
         self._forget(time_ms)
         known, user = self._outcomes.get(name), user_of(name)
         if known is not None and known.time_ms + KEPT_MS <= time_ms:
@@ -107,7 +107,7 @@ class Tokens:
         return outcome
 
     def _forget(self, time_ms: int) -> None:
-        """Remove tokens that have expired at ``time_ms``, a few at a time: more than are added meanwhile."""
+        """Remove keys that have expired at ``time_ms``, a few at a time: more than are added meanwhile."""
         for _ in range(_FORGOTTEN):
             oldest = next(iter(self._outcomes.values()), None)
             if oldest is None or oldest.time_ms + KEPT_MS > time_ms:
@@ -115,5 +115,5 @@ class Tokens:
             self._remove(next(iter(self._outcomes)))
 
     def rows(self) -> list[tuple[str, StoredResult]]:
-        """A copy of all tokens, in order."""
+        """A copy of all keys, in order."""
         return list(self._outcomes.items())

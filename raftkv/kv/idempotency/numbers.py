@@ -1,7 +1,7 @@
 """Idempotency keys that clients add to all of their writes automatically. They have their own space limit,
 and are released as soon as the client has the response.
 
-Such a token has the client's random id, a sequence number, and the lowest one that isn't settled:
+Such a key has the client's random id, a sequence number, and the lowest one that isn't settled:
 ``client:ID:SEQ:LOW``. Writes below ``LOW`` were answered or given up. Their results are discarded, and a
 delayed copy of one of them is rejected, however late it arrives.
 
@@ -33,23 +33,25 @@ _HEX = frozenset("0123456789abcdef")
 _MAX_DIGITS = 15
 
 
-class ClientToken(NamedTuple):
-    client: str  # its id; in the table, its name (see ``token``)
+class NumberedKey(NamedTuple):
+    """An idempotency key that a client has generated."""
+
+    client: str  # its id; in the table, its name (see ``keys.py``)
     seq: int
     low: int  # every write below it is settled; 0 < low <= seq < low + MAX_SPAN
 
 
-def client_token(client: str, seq: int, low: int) -> str:
+def numbered_key(client: str, seq: int, low: int) -> str:
     return f"client:{client}:{seq}:{low}"
 
 
-def parse_token(token: str) -> ClientToken | None:
-    """None if ``token`` was set by a user."""
-    if not token.startswith("client:"):
+def parse_numbered_key(key: str) -> NumberedKey | None:
+    """None if ``key`` was set by a user."""
+    if not key.startswith("client:"):
         return None
-    match token.split(":"):
+    match key.split(":"):
         case [_, client, seq, low] if len(client) == 32 and _HEX.issuperset(client):
-            found = ClientToken(client, _number(seq), _number(low))
+            found = NumberedKey(client, _number(seq), _number(low))
             return found if are_write_numbers(found.seq, found.low) else None
         case _:
             return None
@@ -57,7 +59,7 @@ def parse_token(token: str) -> ClientToken | None:
 
 def applied_once(key: str, fingerprint: bytes, command: UserCommand) -> Once | OnceForClient:
     """``command``, to be applied only once for the idempotency ``key`` of a user or a client."""
-    if (by_client := parse_token(key)) is None:
+    if (by_client := parse_numbered_key(key)) is None:
         return Once(key, fingerprint, command)
     return OnceForClient(*by_client, fingerprint, command)
 
@@ -86,8 +88,8 @@ class _Client:
         self.outcomes: dict[int, StoredResult] = {}
 
 
-class ClientTokens:
-    """Ordered by the time of the last write; the client that has been idle the longest is first."""
+class NumberedKeyTable:
+    """The results of unsettled writes by client. The client that has been idle the longest is first."""
 
     def __init__(self) -> None:
         self._clients: OrderedDict[str, _Client] = OrderedDict()
@@ -97,28 +99,28 @@ class ClientTokens:
     def __len__(self) -> int:
         return len(self._clients)
 
-    def named(self, user: str, token: ClientToken) -> ClientToken:
-        """What the other methods take for ``user``'s token."""
-        return ClientToken(name_in(self._clients, self._count, user, token.client), token.seq, token.low)
+    def named(self, user: str, key: NumberedKey) -> NumberedKey:
+        """What the other methods take for ``user``'s key."""
+        return NumberedKey(name_in(self._clients, self._count, user, key.client), key.seq, key.low)
 
-    def get(self, token: ClientToken) -> StoredResult | None:
-        known = self._clients.get(token.client)
-        return None if known is None else known.outcomes.get(token.seq)
+    def get(self, key: NumberedKey) -> StoredResult | None:
+        known = self._clients.get(key.client)
+        return None if known is None else known.outcomes.get(key.seq)
 
-    def look_up(self, token: ClientToken, time_ms: int) -> StoredResult | Objection | None:
-        """See ``token.Tokens``. Discards the results that ``token`` declares as settled."""
+    def look_up(self, key: NumberedKey, time_ms: int) -> StoredResult | Objection | None:
+        """See ``keys.IdempotencyTable``. Discards the results that ``key`` declares as settled."""
         self._forget(time_ms)
-        known = self._clients.get(token.client)
+        known = self._clients.get(key.client)
         if known is not None:
             known.used_ms = time_ms
-            self._clients.move_to_end(token.client)
-            self._release(known, token.low)
-            if token.seq < known.low:
+            self._clients.move_to_end(key.client)
+            self._release(known, key.low)
+            if key.seq < known.low:
                 detail = "this copy of the write was not applied: its client has already given it up"
                 return Objection(Reason.KEY_RELEASED, detail)
-            if token.seq in known.outcomes:
-                return known.outcomes[token.seq]
-        user = user_of(token.client)
+            if key.seq in known.outcomes:
+                return known.outcomes[key.seq]
+        user = user_of(key.client)
         if self._bytes.admits(user, MAX_BYTES) and (known or self._count.admits(user, MAX_CLIENTS)):
             return None
         why = f": {share_used_up(user, 'space for them')}" if self._count[user] else ""
@@ -136,9 +138,9 @@ class ClientTokens:
             self._bytes.add(known.user, -known.outcomes.pop(seq).size_bytes)
         known.low = low
 
-    def add(self, token: ClientToken, outcome: StoredResult) -> None:
-        """See ``token.Tokens``. ``token`` was looked up before."""
-        self._store(self._client(token.client, outcome.time_ms, token.low), token.seq, outcome)
+    def add(self, key: NumberedKey, outcome: StoredResult) -> None:
+        """See ``keys.IdempotencyTable``. ``key`` was looked up before."""
+        self._store(self._client(key.client, outcome.time_ms, key.low), key.seq, outcome)
 
     def _client(self, name: str, used_ms: int, low: int) -> _Client:
         """The entry of a client. The numbers are for a new one."""

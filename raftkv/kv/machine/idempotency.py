@@ -1,4 +1,4 @@
-"""Executes a command once for its idempotency key. See ``token`` and ``client_tokens``."""
+"""Executes a command once for its idempotency key. See ``kv/idempotency/``."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from raftkv.kv.commands.commands import Batch, UserCommand
 from raftkv.kv.commands.results import BatchResult, Objection, Reason, Rejected, Result, pack_for_retry
-from raftkv.kv.idempotency.numbers import ClientToken
+from raftkv.kv.idempotency.numbers import NumberedKey
 from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.slices import Sliced
@@ -15,7 +15,7 @@ from raftkv.kv.store.slices import Sliced
 
 def execute_once(
     state: State,
-    token: str | ClientToken,
+    key: str | NumberedKey,
     fingerprint: bytes,
     command: UserCommand,
     execute: Callable[[UserCommand], Sliced[Result]],
@@ -23,8 +23,8 @@ def execute_once(
     """The result of ``command``, or the stored one if it was executed before. In a sharded store, a batch is
     executed once in each shard: see ``stored_result``.
     """
-    table: Any = state.tokens if isinstance(token, str) else state.client_tokens
-    name = table.named(state.user, token)
+    table: Any = state.idempotency_keys if isinstance(key, str) else state.numbered_keys
+    name = table.named(state.user, key)
     known = table.look_up(name, state.time_ms)
     revision = state.store.revision
     if isinstance(known, Objection):
@@ -34,7 +34,7 @@ def execute_once(
     if known is not None:
         if not known.fingerprint.startswith(fingerprint):
             detail = "this idempotency key was already used for a different request"
-            return Rejected(Reason.TOKEN_REUSED, detail, revision)
+            return Rejected(Reason.KEY_REUSED, detail, revision)
         if (stored := known.for_retry(batch_shard)) is not None:
             return cast(Result, stored)
     result = yield from execute(command)

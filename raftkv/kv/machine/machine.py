@@ -63,7 +63,7 @@ from raftkv.kv.commands.results import (
     Result,
     RevokeResult,
 )
-from raftkv.kv.idempotency.numbers import ClientToken
+from raftkv.kv.idempotency.numbers import NumberedKey
 from raftkv.kv.machine.etcd import execution, importing
 from raftkv.kv.machine.etcd_state import ACCOUNTS_CHANGED, Import
 from raftkv.kv.machine.idempotency import execute_once
@@ -146,7 +146,11 @@ class KvMachine(State):
     def _become(self, other: State) -> KvMachine:
         self._former = self.store.become(other.store).pieces()
         self.leases, self.sessions, self.level = other.leases, other.sessions, other.level
-        self.tokens, self.client_tokens, self.time_ms = other.tokens, other.client_tokens, other.time_ms
+        self.idempotency_keys, self.numbered_keys, self.time_ms = (
+            other.idempotency_keys,
+            other.numbered_keys,
+            other.time_ms,
+        )
         other.etcd.logins = self.etcd.logins
         self.etcd = other.etcd
         moves.load(self)
@@ -314,7 +318,7 @@ class KvMachine(State):
             return (yield from self._execute_txn(command, work))
         match command:
             case OnceForClient():
-                key: ClientToken | str = ClientToken(command.client, command.seq, command.low)
+                key: NumberedKey | str = NumberedKey(command.client, command.seq, command.low)
                 return (
                     yield from execute_once(self, key, command.fingerprint, command.command, self._execute)
                 )

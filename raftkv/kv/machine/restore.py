@@ -60,7 +60,7 @@ def initial_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes
     yield bytes(msgpack.packb(new))
     for _ in islice(rest, (old.version == VERSION) + old.sessions):
         pass
-    yield from _rows(rest, old.leases + old.tokens + old.clients)
+    yield from _rows(rest, old.leases + old.idempotency_keys + old.clients)
     for _ in _rows(rest, old.changes, beginning=1):
         pass
     yield from rest

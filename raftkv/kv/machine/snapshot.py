@@ -66,7 +66,7 @@ class Head(NamedTuple):
     checksum: int
     next_lease: int
     leases: int
-    tokens: int
+    idempotency_keys: int
     changes: int
     restored_revision: int
     clients: int
@@ -124,8 +124,12 @@ class Export(Iterator[bytes]):
 
 def _beyond_rows(machine: State, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """All but the sessions and keys: its fields of the head, and its chunks."""
-    leases, tokens, blocks = machine.leases.rows(), machine.tokens.rows(), history.blocks()
-    clients = machine.client_tokens.rows()
+    leases, idempotency_keys, blocks = (
+        machine.leases.rows(),
+        machine.idempotency_keys.rows(),
+        history.blocks(),
+    )
+    clients = machine.numbered_keys.rows()
     head = {
         "level": machine.level,
         "time_ms": machine.time_ms,
@@ -133,16 +137,16 @@ def _beyond_rows(machine: State, history: History) -> tuple[dict[str, int], Iter
         "checksum": history.checksum,
         "next_lease": machine.leases.next_id,
         "leases": len(machine.leases),
-        "tokens": len(tokens),
+        "idempotency_keys": len(idempotency_keys),
         "changes": len(history),
         "restored_revision": machine.store.restored_revision,
         "clients": len(clients),
     }
     lease_rows = ((lease, row.ttl_ms, row.expires_ms, row.origin) for lease, row in leases)
-    token_rows = ((token, *outcome) for token, outcome in tokens)
+    result_rows = ((name, *outcome) for name, outcome in idempotency_keys)
     client_rows = map(pack_client, clients)
     return head, chain(
-        _pieces(lease_rows), _pieces(token_rows), _pieces(client_rows), _history_pieces(blocks)
+        _pieces(lease_rows), _pieces(result_rows), _pieces(client_rows), _history_pieces(blocks)
     )
 
 
@@ -211,7 +215,9 @@ class Restore(Generic[Machine]):
             take(b"")
         for kind, wanted in self._wanted.items():
             if self._left[kind]:
-                raise ValueError(f"only {wanted - self._left[kind]} of {wanted} {kind} were found")
+                raise ValueError(
+                    f"only {wanted - self._left[kind]} of {wanted} {kind.replace('_', ' ')} were found"
+                )
         self._last.clear()
         return self._install(self._machine)
 
@@ -220,7 +226,7 @@ class Restore(Generic[Machine]):
             _ETCD: self._take_etcd,
             "sessions": self._take_session,
             "leases": self._take_leases,
-            "tokens": self._take_tokens,
+            "idempotency_keys": self._take_idempotency_keys,
             "clients": self._take_clients,
             "changes": self._take_changes,
             "keys": self._take_rows,
@@ -237,7 +243,7 @@ class Restore(Generic[Machine]):
         machine.leases.next_id = head.next_lease
         machine.store.history = History(head.compacted, head.checksum)
         machine.store.restored_revision = head.restored_revision
-        counted = ("sessions", "leases", "tokens", "clients", "changes", "keys")
+        counted = ("sessions", "leases", "idempotency_keys", "clients", "changes", "keys")
         self._wanted = {_ETCD: int(head.version == VERSION)} | {kind: getattr(head, kind) for kind in counted}
         self._left = self._wanted.copy()
 
@@ -260,19 +266,19 @@ class Restore(Generic[Machine]):
                 raise ValueError("a lease has invalid numbers")
             leases.add(lease, Lease.of(ttl_ms, expires_ms, origin))
 
-    def _take_tokens(self, chunk: bytes) -> None:
-        tokens = self._machine.tokens
-        for token, time_ms, fingerprint, result in self._rows_of(chunk, "tokens"):
-            sound = type(token) is str and type(time_ms) is int
+    def _take_idempotency_keys(self, chunk: bytes) -> None:
+        table = self._machine.idempotency_keys
+        for name, time_ms, fingerprint, result in self._rows_of(chunk, "idempotency_keys"):
+            sound = type(name) is str and type(time_ms) is int
             if not sound or type(fingerprint) is not bytes or type(result) is not bytes:
                 raise ValueError("not an idempotency key")
-            if tokens.get(token) is not None:
+            if table.get(name) is not None:
                 raise ValueError("an idempotency key is repeated")
-            tokens.add(token, StoredResult(time_ms, fingerprint, result).checked())
+            table.add(name, StoredResult(time_ms, fingerprint, result).checked())
 
     def _take_clients(self, chunk: bytes) -> None:
         for row in self._rows_of(chunk, "clients"):
-            self._machine.client_tokens.add_row(unpack_client(row))
+            self._machine.numbered_keys.add_row(unpack_client(row))
 
     def _take_changes(self, chunk: bytes) -> None:
         history, last = self._machine.store.history, self._last

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from raftkv.kv.commands.commands import Sessions
 from raftkv.kv.commands.features import OLDEST_LEVEL
-from raftkv.kv.idempotency.keys import Tokens
-from raftkv.kv.idempotency.numbers import ClientTokens, parse_token
+from raftkv.kv.idempotency.keys import IdempotencyTable
+from raftkv.kv.idempotency.numbers import NumberedKeyTable, parse_numbered_key
 from raftkv.kv.machine.etcd_state import EtcdState
 from raftkv.kv.machine.shards import Shards
 from raftkv.kv.store.fair_share import NO_USER
@@ -19,8 +19,8 @@ class State:
     def __init__(self) -> None:
         self.store = Store()
         self.leases = Leases()
-        self.tokens = Tokens()
-        self.client_tokens = ClientTokens()
+        self.idempotency_keys = IdempotencyTable()
+        self.numbered_keys = NumberedKeyTable()
         self.sessions = Sessions()
         self.shards: Shards | None = None  # a view of a row of the store; None: this is the only group
         self.etcd = EtcdState()
@@ -28,11 +28,11 @@ class State:
         self.time_ms = 0  # cluster time of the last batch
         self.user = NO_USER  # of the command that is being executed, so it isn't in snapshots
 
-    def knows(self, user: str, token: str) -> bool:
+    def knows(self, user: str, key: str) -> bool:
         """Whether a command with this idempotency key was applied, and its result is still stored."""
-        if (by_client := parse_token(token)) is None:
-            return self.tokens.get(self.tokens.named(user, token)) is not None
-        return self.client_tokens.get(self.client_tokens.named(user, by_client)) is not None
+        if (by_client := parse_numbered_key(key)) is None:
+            return self.idempotency_keys.get(self.idempotency_keys.named(user, key)) is not None
+        return self.numbered_keys.get(self.numbered_keys.named(user, by_client)) is not None
 
     def shows(self, lease: int, known: Lease) -> bool:
         """Whether readers see a lease. One that belongs to a key appears and disappears with that key, also

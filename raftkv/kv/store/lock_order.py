@@ -1,5 +1,5 @@
-"""The places (``places``) of each name in the order of their creation. The store keeps it up to date, so that
-finding the holder of a lock, or the place before a waiter's, doesn't depend on the length of the queue.
+"""The entries of each lock (``locks.py``) in the order of their creation. The store keeps it up to date, so
+that finding the holder of a lock, or the entry before a waiter's, doesn't depend on the number of waiters.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from raftkv.kv.store.row import unpack_header
 _pack = Struct(">Q").pack  # a revision, so that the order of the bytes is that of the numbers
 
 
-class PlaceOrder:
-    """``prefix`` is what the keys of a name's places begin with, up to the NUL after the name."""
+class LockOrder:
+    """``prefix`` is what the keys of a name's entries begin with, up to the NUL after the name."""
 
     def __init__(self) -> None:
         self._keys = OrderedRows()  # by prefix, create revision and key
         self._size_bytes: dict[bytes, int] = {}  # by prefix
 
     def note(self, key: bytes, old: bytes | None, new: bytes | None) -> None:
-        """The row of a reserved key was replaced. None: there is none, or it has no lease, so is no place."""
+        """The row of a reserved key was replaced. None: there is none, or it has no lease, so is no entry."""
         prefix = key[: key.find(b"\0", 1) + 1]
         size_bytes = self._size_bytes.pop(prefix, 0)
         if old is not None:
@@ -34,13 +34,13 @@ class PlaceOrder:
         if size_bytes:
             self._size_bytes[prefix] = size_bytes
 
-    def draft(self) -> PlaceOrder:
+    def draft(self) -> LockOrder:
         """See ``DraftRows``."""
-        draft = PlaceOrder()
+        draft = LockOrder()
         draft._keys, draft._size_bytes = DraftRows(self._keys), self._size_bytes.copy()
         return draft
 
-    def publish(self, draft: PlaceOrder) -> None:
+    def publish(self, draft: LockOrder) -> None:
         self._keys.publish(draft._keys)
         self._size_bytes = draft._size_bytes
 

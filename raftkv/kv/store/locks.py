@@ -1,16 +1,16 @@
-"""Locks, elections and services, stored as keys that are attached to a lease: each is a *place* that ends
-when its lease does.
+"""Locks, elections and services, stored as keys that are attached to a lease: each is an *entry* that
+ends when its lease does.
 
 They have reserved keys (``row.py``), which key-value requests can't access: ``kind NAME 00 SUFFIX``.
-A name has no NUL, so the places of different names never mix.
+A name has no NUL, so the entries of different names never mix.
 
-The places of a lock are its queue, ordered by creation: the one with the smallest ``create_revision`` holds
-the lock, and that revision is its fencing token. An election is such a queue, too. The places of a service
-are its instances.
+The entries of a lock are ordered by creation: the one with the smallest ``create_revision`` holds the lock,
+and that revision is its fencing token. The others wait. An election is such a lock, too. The entries of a
+service are its instances.
 
-Places of a lock may hold it together: those of a semaphore up to its limit, and those of readers. Their keys
-end with ``/LIMIT``, so a place never changes its limit. A place holds the lock when all places before it have
-its limit, and are fewer than that. Places are only ever added at the end, so it then holds it until it ends.
+Several entries may hold a lock together: those of a semaphore up to its limit, and those of readers. Their
+keys end with ``/LIMIT``, so an entry never changes its limit. An entry holds the lock when all entries before
+it have its limit, and are fewer than that. Entries are only added at the end, so it holds it until it ends.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from raftkv.kv.store.store import Store, prefix_end
 
 LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
 
-# A waiter watches as many places as its limit, so these are small.
+# A waiter watches as many entries as its limit, so these are small.
 EXCLUSIVE = 0  # instead of a limit: a plain lock, or a writer
 MAX_LIMIT = 100  # of a semaphore
 SHARED = 250  # the limit of readers
 
 
 @dataclass(frozen=True, slots=True)
-class Queue:
-    """All places of a name. ``kind`` is one of the constants above."""
+class LockId:
+    """Names a lock, an election or a service, and the keys of its entries. ``kind`` is a constant above."""
 
     kind: bytes
     name: bytes
@@ -44,7 +44,7 @@ class Queue:
 
     @property
     def end(self) -> bytes:
-        """The first key after all of its places."""
+        """The first key after all of its entries."""
         return self.kind + self.name + b"\x01"
 
     def key(self, suffix: bytes, limit: int = EXCLUSIVE) -> bytes:
@@ -52,7 +52,9 @@ class Queue:
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class LockEntry:
+    """A holder of a lock, a waiter for it, or an instance of a service."""
+
     key: bytes
     lease: int
     token: int  # the revision that made it
@@ -65,26 +67,26 @@ class Place:
 
 
 def limit_of(key: bytes) -> int:
-    """Of a place of a lock or election."""
+    """The limit in the key of an entry of a lock or election."""
     return int(key.rpartition(b"\0")[2].partition(b"/")[2] or EXCLUSIVE)
 
 
-def blocking(limit: int, earlier: Iterable[Place]) -> list[Place]:
-    """Some of the ``earlier`` places that, while all of them exist, keep a place with this ``limit`` from
+def blocking(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
+    """Some of the ``earlier`` entries that, while all of them exist, keep an entry with this ``limit`` from
     holding the lock. Empty if it holds it.
     """
-    found: list[Place] = []
-    for place in earlier:
-        if place.limit != limit:
-            return [place]
-        found.append(place)
+    found: list[LockEntry] = []
+    for entry in earlier:
+        if entry.limit != limit:
+            return [entry]
+        found.append(entry)
         if len(found) >= limit:
             return found
     return []
 
 
 def count_holders(keys: Iterable[bytes]) -> int:
-    """How many of a lock's places hold it. ``keys``: theirs, in order."""
+    """How many of a lock's entries hold it. ``keys``: theirs, in order."""
     count, first = 0, EXCLUSIVE
     for limit in map(limit_of, keys):
         if count and (limit != first or count >= limit):
@@ -93,46 +95,46 @@ def count_holders(keys: Iterable[bytes]) -> int:
     return count
 
 
-class Places:
-    """The places of a queue as they are now, in the order of their creation. There may be thousands, and
+class LockEntries:
+    """The entries of a lock as they are now, in the order of their creation. There may be thousands, and
     only iterating visits them all.
     """
 
-    def __init__(self, store: Store, queue: Queue) -> None:
+    def __init__(self, store: Store, lock: LockId) -> None:
         self._store = store
-        self._prefix = queue.prefix
+        self._prefix = lock.prefix
 
     def __len__(self) -> int:
-        return self._store.places.count(self._prefix)
+        return self._store.lock_order.count(self._prefix)
 
-    def __iter__(self) -> Iterator[Place]:
+    def __iter__(self) -> Iterator[LockEntry]:
         """The store must not change meanwhile."""
-        return filter(None, map(self.at, self._store.places.since(self._prefix, 0)))
+        return filter(None, map(self.at, self._store.lock_order.since(self._prefix, 0)))
 
     @property
     def size_bytes(self) -> int:
         """Of their keys and rows."""
-        return self._store.places.size_bytes(self._prefix)
+        return self._store.lock_order.size_bytes(self._prefix)
 
     @property
-    def first(self) -> Place | None:
+    def first(self) -> LockEntry | None:
         return next(iter(self), None)
 
-    def at(self, key: bytes | None) -> Place | None:
+    def at(self, key: bytes | None) -> LockEntry | None:
         if key is None or (item := self._store.get(key)) is None:
             return None
-        return Place(key, item.lease, item.create_revision, item.mod_revision, item.value)
+        return LockEntry(key, item.lease, item.create_revision, item.mod_revision, item.value)
 
-    def before(self, place: Place) -> Iterator[Place]:
-        """The earlier places, the last one first."""
+    def before(self, entry: LockEntry) -> Iterator[LockEntry]:
+        """The earlier entries, the last one first."""
         # NB: only a transaction can create several at one revision, and it can't access reserved keys.
-        return filter(None, map(self.at, self._store.places.before(self._prefix, place.token)))
+        return filter(None, map(self.at, self._store.lock_order.before(self._prefix, entry.token)))
 
-    def find(self, *, lease: int = 0, token: int = 0) -> Place | None:
-        """The first place that has one of these."""
+    def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
+        """The first entry that has one of these."""
         keys = list(self._store.leased_keys.of(lease, self._prefix, prefix_end(self._prefix)))
         if 0 < token <= MAX_REVISION:
-            keys += islice(self._store.places.since(self._prefix, token), 1)
+            keys += islice(self._store.lock_order.since(self._prefix, token), 1)
         found = [each for each in map(self.at, keys) if each and (each.lease == lease or each.token == token)]
         return min(found, key=lambda each: each.token, default=None)
 
@@ -155,8 +157,8 @@ def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None
 
 
 def shard_of_row(key: bytes) -> int | None:
-    """The shard of a row of the store: a place belongs to that of its name. None: it isn't clients' data, and
-    never moves.
+    """The shard of a row of the store: an entry belongs to that of its name. None: it isn't clients' data,
+    and never moves.
     """
     if key[:1] != b"\0":
         return shard_of(key)

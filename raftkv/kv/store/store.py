@@ -10,7 +10,7 @@ from itertools import compress
 
 from raftkv.kv.store.history import Change, History
 from raftkv.kv.store.leased_keys import LeasedKeys
-from raftkv.kv.store.lock_order import PlaceOrder
+from raftkv.kv.store.lock_order import LockOrder
 from raftkv.kv.store.ordered import DraftRows, OrderedRows
 from raftkv.kv.store.row import (
     FIRST_KEY,
@@ -64,7 +64,7 @@ class Store:
         self.slice_rows = SLICE_ROWS  # the simulator has fewer
         self.leased_keys = LeasedKeys()
         self.emptied_leases: list[int] = []  # leases that have just lost their last key
-        self.places = PlaceOrder()
+        self.lock_order = LockOrder()
         self.on_changes: Callable[[list[Change]], None] = lambda changes: None  # of whole revisions
 
     def __len__(self) -> int:
@@ -225,7 +225,7 @@ class Store:
         draft = Store()
         draft.revision, draft.size_bytes = self.revision + 1, self.size_bytes
         draft._rows, draft.history = DraftRows(self._rows), self.history.draft()
-        draft.leased_keys, draft.places = self.leased_keys.draft(), self.places.draft()
+        draft.leased_keys, draft.lock_order = self.leased_keys.draft(), self.lock_order.draft()
         return draft
 
     def _publish(self, draft: Store) -> None:
@@ -233,7 +233,7 @@ class Store:
         self._rows.publish(draft._rows)
         self.history.publish(draft.history)
         self.leased_keys.publish(draft.leased_keys)
-        self.places.publish(draft.places)
+        self.lock_order.publish(draft.lock_order)
         self.emptied_leases += draft.emptied_leases
 
     def _change(self, changes: NewRows) -> list[Change]:
@@ -291,7 +291,7 @@ class Store:
             if not (before or lease):
                 continue
             if key < FIRST_KEY:
-                self.places.note(key, old if before else None, new if lease else None)
+                self.lock_order.note(key, old if before else None, new if lease else None)
             if before and before != lease and not self.leased_keys.remove(before, key):
                 self.emptied_leases.append(before)
             if lease and before != lease:
@@ -319,7 +319,7 @@ class Store:
         former = self._rows
         self.revision, self.history, self.size_bytes = other.revision, other.history, other.size_bytes
         self.restored_revision = other.restored_revision
-        self._rows, self.leased_keys, self.places = other._rows, other.leased_keys, other.places
+        self._rows, self.leased_keys, self.lock_order = other._rows, other.leased_keys, other.lock_order
         self._open_snapshots = []
         self.emptied_leases = []  # of a command that was applied in part
         self.unseen_changes += 1

@@ -188,7 +188,7 @@ class Hub:
         self._late_changes, self._unseen_changes = store.late_changes, store.unseen_changes
         self.large: _LargeRevision | None = None  # the last one that was searched, until it is compacted
         self.beats = 0
-        self.for_queues = 0  # watchers of requests that wait for locks, which have a limit of their own
+        self.for_locks = 0  # watchers of requests that wait for locks, which have a limit of their own
         self.is_closed = False
         self._watchers: dict[Watcher, None] = {}
         self._keys: dict[bytes, dict[Watcher, None]] = {}

@@ -21,8 +21,8 @@ ARCHIVE_NAME = "archive.sqlite"
 _WARNED_MS = 10_000  # less may be the delay of reports
 
 
-class Past:
-    """``archive``: None if it is turned off."""
+class HistoryMonitor:
+    """Gives the node's changes their times, and runs its archive. ``archive`` is None if it is turned off."""
 
     def __init__(
         self, core: NodeCore, own_clock: Callable[[], float] | None, worker: Callable[[str], Worker]

@@ -64,7 +64,7 @@ class Command:
     floor: int  # the highest acknowledged revision when it was first sent
     began_ms: float  # then
     value: bytes | None = None  # it exists if and only if this was applied
-    token: str | None = None  # the idempotency key
+    idempotency_key: str | None = None
     release: Callable[[], object] | None = None  # for an automatic key: the client won't retry
     is_late: bool = False  # a copy that arrives after the key was released
     attempts: int = 0
@@ -92,7 +92,7 @@ class CommandGenerator:
         random = self._random
         if self._retries and random.random() < 0.3:
             command = self._retries.popleft()
-            self._world.probes["token repeated"] += 1
+            self._world.probes["idempotency key repeated"] += 1
         elif self._released and random.random() < 0.1:
             command = replace(random.choice(self._released), release=None, is_late=True)
         else:
@@ -107,7 +107,7 @@ class CommandGenerator:
 
     def ended(self, command: Command, outcome: str) -> None:
         """Maybe retry a command with an idempotency key, whatever its outcome."""
-        if command.token is None or command.is_late:
+        if command.idempotency_key is None or command.is_late:
             return
         chance = 0.9 if outcome != "ok" else 0.4
         if command.attempts < 4 and self._random.random() < chance:
@@ -124,20 +124,20 @@ class CommandGenerator:
         kind = random.choice(("txn", "batch", "put", "increment", "increment", "costly"))
         inner = self._draw(kind, known, command)
         command.value = None  # a retry may be applied
-        users = [token for token in self.results if not token.startswith("client:")]
+        users = [key for key in self.results if not key.startswith("client:")]
         if random.random() < 0.6:
             program = random.choice(self._programs)
             if random.random() < 0.05:
                 program.after_fork()  # as if it ended, and another one began
             write = program.one()
-            token = command.token = write.__enter__()
+            key = command.idempotency_key = write.__enter__()
             command.release = partial(write.__exit__, None, None, None)
         elif users and random.random() < 0.2:
-            token = random.choice(users)  # of another request: it must be rejected
+            key = random.choice(users)  # of another request: it must be rejected
         else:
-            token = command.token = f"t{self._count}"
+            key = command.idempotency_key = f"t{self._count}"
         self._count += 1
-        command.data = applied_once(token, b"%d" % self._count, inner)
+        command.data = applied_once(key, b"%d" % self._count, inner)
 
     def _draw(self, kind: str, known: dict[bytes, int], command: Command) -> Single | Batch:
         if kind != "batch":

@@ -106,7 +106,7 @@ class ModelSummary(NamedTuple):
     checksum: int = 0
     next_lease: int = 1
     leases: Mapping[int, ModelLease] = {}
-    tokens: int = 0  # their number
+    idempotency_keys: int = 0  # their number
     clients: Mapping[str, ClientResults] = {}
 
 
@@ -142,7 +142,7 @@ class StoreModel:
             checksum=self.keys.checksum,
             next_lease=self._next_lease,
             leases=self._leases,
-            tokens=len(self.known.tokens),
+            idempotency_keys=len(self.known.idempotency_keys),
             clients=self.known.clients,
         )
 
@@ -243,7 +243,7 @@ class StoreModel:
         if known is not None:
             known_fingerprint, result = known
             if known_fingerprint != command.fingerprint:
-                return self._rejected(Reason.TOKEN_REUSED)
+                return self._rejected(Reason.KEY_REUSED)
             return cast(Result, result)
         result = self.execute(command.command)
         self.known.add(name, command, self._time_ms, result)

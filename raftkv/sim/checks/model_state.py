@@ -41,21 +41,21 @@ class KeyHistory:
         self.changes: list[dict[bytes, tuple[KeyVersion, KeyVersion]]] = []  # by revision: (before, after)
         self.checksum = 0
         self.now: dict[bytes, KeyVersion] = {}
-        self._past: dict[bytes, list[KeyVersion]] = {}
+        self._history: dict[bytes, list[KeyVersion]] = {}
 
     @property
     def revision(self) -> int:
         return len(self.changes)
 
     def at(self, key: bytes, revision: int) -> KeyVersion:
-        past = self._past.get(key, [])
-        position = bisect_right(past, revision, key=lambda version: version.modified)
-        found = past[position - 1] if position else ABSENT
+        history = self._history.get(key, [])
+        position = bisect_right(history, revision, key=lambda version: version.modified)
+        found = history[position - 1] if position else ABSENT
         return ABSENT if found.value is None else found
 
     def all_at(self, revision: int) -> dict[bytes, KeyVersion]:
         """All keys, in order."""
-        found = ((key, self.at(key, revision)) for key in sorted(self._past))
+        found = ((key, self.at(key, revision)) for key in sorted(self._history))
         return {key: version for key, version in found if version.value is not None}
 
     def between(self, after: int, upto: int) -> Iterator[KeyChange]:
@@ -73,7 +73,7 @@ class KeyHistory:
                 self.now[key] = then
             if then != before:
                 change[key] = before, then
-                self._past.setdefault(key, []).append(then._replace(modified=self.revision))
+                self._history.setdefault(key, []).append(then._replace(modified=self.revision))
                 self.checksum = self._add_to_checksum(self.checksum, key, then)
 
     def _add_to_checksum(self, checksum: int, key: bytes, then: KeyVersion) -> int:
@@ -96,13 +96,13 @@ class KnownResults:
     """Results by idempotency key. None expire, as no simulation lasts an hour of cluster time."""
 
     def __init__(self) -> None:
-        self.tokens: list[tuple[str, int, bytes, Any]] = []  # (token, time, fingerprint, result)
+        self.idempotency_keys: list[tuple[str, int, bytes, Any]] = []  # (name, time, fingerprint, result)
         self.clients: dict[str, ClientResults] = {}  # NB: copied before each change, as snapshots share it
 
     def name_of(self, command: Once | OnceForClient, user: str) -> str:
         """Of its key or client. Users don't share any, but one without a user is the same for all."""
         if isinstance(command, Once):
-            names, key = [each[0] for each in self.tokens], command.idempotency_key
+            names, key = [each[0] for each in self.idempotency_keys], command.idempotency_key
         else:
             names, key = list(self.clients), command.client
         own = f"{user}\n{key}" if user else key
@@ -112,7 +112,7 @@ class KnownResults:
     def look_up(self, name: str, command: Once | OnceForClient, time_ms: int) -> Any:
         """(fingerprint, result) of the previous command with the same key, None, or ``RELEASED``."""
         if isinstance(command, Once):
-            return next((known[2:] for known in self.tokens if known[0] == name), None)
+            return next((known[2:] for known in self.idempotency_keys if known[0] == name), None)
         seq, low = command.seq, command.low
         if name not in self.clients:
             return None
@@ -123,7 +123,7 @@ class KnownResults:
 
     def add(self, name: str, command: Once | OnceForClient, time_ms: int, result: Any) -> None:
         if isinstance(command, Once):
-            self.tokens.append((name, time_ms, command.fingerprint, result))
+            self.idempotency_keys.append((name, time_ms, command.fingerprint, result))
             return
         seq, low, fingerprint = command.seq, command.low, command.fingerprint
         client = self.clients.get(name, ClientResults(time_ms, low, {}))

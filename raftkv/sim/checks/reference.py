@@ -117,7 +117,7 @@ class Reference:
             "numbers": summary._replace(leases={}, clients={}),
             "sessions": self._sessions_after(batches),
             "leases": summary.leases,
-            "tokens": self.model.known.tokens[: summary.tokens],
+            "idempotency_keys": self.model.known.idempotency_keys[: summary.idempotency_keys],
             "clients": [
                 (client, used_ms, low, [(seq, *result) for seq, result in sorted(results.items())])
                 for client, (used_ms, low, results) in sorted(summary.clients.items())
@@ -172,16 +172,16 @@ def _decode_snapshot(chunks: Iterable[bytes]) -> StateParts:
     found = iter([msgpack.unpackb(chunk) for chunk in chunks if chunk])
     version, revision, keys, nodes, *more = next(found)
     sessions = {node: (number, low, _numbers(applied)) for node, number, low, applied in islice(found, nodes)}
-    level, time_ms, compacted, checksum, next_lease, leases, tokens, changes, _, clients = more
+    level, time_ms, compacted, checksum, next_lease, leases, idempotency_keys, changes, _, clients = more
     if (version, level) != (PLAIN_VERSION, FEATURE_LEVEL):
         raise InvariantBroken(f"a snapshot of version {version} has feature level {level}")
     rows = {
         lease: (ttl_ms, expires_ms, *(origin if isinstance(origin, list) else (origin, "")))
         for lease, ttl_ms, expires_ms, origin in _rows(found, 4, leases)
     }
-    by_token = [
-        (token, at_ms, fingerprint, unpack_result(result))
-        for token, at_ms, fingerprint, result in _rows(found, 4, tokens)
+    by_name = [
+        (name, at_ms, fingerprint, unpack_result(result))
+        for name, at_ms, fingerprint, result in _rows(found, 4, idempotency_keys)
     ]
     by_client = []
     for client, used_ms, low, packed in _rows(found, 4, clients):
@@ -195,10 +195,12 @@ def _decode_snapshot(chunks: Iterable[bytes]) -> StateParts:
     if len(store) != keys or next(found, None) is not None:
         raise InvariantBroken(f"a snapshot doesn't have the {keys} keys that it announces")
     return {
-        "numbers": ModelSummary(revision, level, time_ms, compacted, checksum, next_lease, {}, tokens),
+        "numbers": ModelSummary(
+            revision, level, time_ms, compacted, checksum, next_lease, {}, idempotency_keys
+        ),
         "sessions": sessions,
         "leases": rows,
-        "tokens": by_token,
+        "idempotency_keys": by_name,
         "clients": sorted(by_client, key=itemgetter(0)),
         "changes": history,
         "keys": store,

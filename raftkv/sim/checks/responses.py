@@ -50,16 +50,16 @@ class Responses:
                 raise InvariantBroken("the client hasn't released the idempotency key")
             self._world.probes["late copy rejected"] += 1
             return result.revision
-        if command.token is not None:
-            known = self._commands.results.setdefault(command.token, result)
+        if command.idempotency_key is not None:
+            known = self._commands.results.setdefault(command.idempotency_key, result)
             if not _agree(known, result):
                 raise InvariantBroken(f"the first result for the same idempotency key was {known}")
         sent = command.data
         if isinstance(sent, Once | OnceForClient):
-            if command.token is None:
-                if not isinstance(result, Rejected) or result.reason is not Reason.TOKEN_REUSED:
+            if command.idempotency_key is None:
+                if not isinstance(result, Rejected) or result.reason is not Reason.KEY_REUSED:
                     raise InvariantBroken("an idempotency key was accepted for another request")
-                self._world.probes["token of another request refused"] += 1
+                self._world.probes["idempotency key of another request refused"] += 1
                 return result.revision
             sent = sent.command
         self._note_lease(command, sent, result)
@@ -114,7 +114,7 @@ class Responses:
         if ended_ms is not None and until_ms is not None and ended_ms < until_ms:
             raise InvariantBroken(f"lease {lease} ended at {ended_ms:.0f} ms, before {until_ms:.0f} ms")
 
-    def read_past(self, machine: KvMachine) -> None:
+    def read_history(self, machine: KvMachine) -> None:
         """Read at a random revision, and compare with the reference."""
         now = machine.store.revision
         if not now:
@@ -130,9 +130,9 @@ class Responses:
         except Compacted as compacted:
             if revision >= compacted.oldest:
                 raise InvariantBroken(f"{revision} is refused, but {compacted.oldest} is kept") from None
-            self._world.probes["past compacted"] += 1
+            self._world.probes["history compacted"] += 1
             return
-        self._world.probes["past read"] += 1
+        self._world.probes["history read"] += 1
         expected = keys.at(key, revision)
         if (item.mod_revision, item.value) != expected[:2] if item else expected.value is not None:
             raise InvariantBroken(f"at revision {revision}, {key!r} is {item}, expected {expected}")

@@ -259,7 +259,7 @@ class SimClients:
         if found != expected[:2]:
             raise InvariantBroken(f"reads {found!r}, but expected is {expected!r}")
         self._known[request.key] = found[0]
-        self._responses.read_past(server.machine)
+        self._responses.read_history(server.machine)
         took_ms = self._world.now_ms - request.began_ms
         if request.by_lease and server.leads and self._plan.size > 1:
             self._world.probes["read under the lease"] += took_ms < IMMEDIATE_MS

@@ -15,7 +15,7 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError
 from raftkv.kv.commands.operations import Increment, Txn
 from raftkv.kv.commands.results import IncrementResult
-from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.kv.store.ring import shard_of
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import World
@@ -42,7 +42,7 @@ class _Key:
 @dataclass(slots=True)
 class _Request:
     key: _Key
-    token: str  # "": a read
+    idempotency_key: str  # "": a read
     floor: tuple[int, int]  # the key's value and revision when it began
     attempts: int = 0
     is_done: bool = False
@@ -101,13 +101,15 @@ class Counters:
         if self._is_over:
             return
         random = self._world.random
-        key, token = random.choice(self._keys), ""
+        key, idempotency_key = random.choice(self._keys), ""
         if random.random() < 0.6:
             key.begun += 1
             self._numbers[client] += 1
             number = self._numbers[client]
-            token = client_token(f"{client:032x}", number, number) if client % 2 else f"{client} {number}"
-        self._begin(_Request(key, token, (key.value, key.revision)), client)
+            idempotency_key = (
+                numbered_key(f"{client:032x}", number, number) if client % 2 else f"{client} {number}"
+            )
+        self._begin(_Request(key, idempotency_key, (key.value, key.revision)), client)
 
     def _begin(self, request: _Request, client: int) -> None:
         self.pending += 1
@@ -131,10 +133,10 @@ class Counters:
 
         async def ask() -> None:
             try:
-                if request.token:
+                if request.idempotency_key:
                     command = Txn([], [Increment(request.key.name, 1)], [])
                     done = await database.transact(
-                        command, deadline=deadline, adds_bytes=10, idempotency_key=request.token
+                        command, deadline=deadline, adds_bytes=10, idempotency_key=request.idempotency_key
                     )
                     (result,) = done.results
                 else:
@@ -160,16 +162,16 @@ class Counters:
             return
         key, (floor, floor_revision) = request.key, request.floor
         value, revision = (result.value, result.revision) if result else (0, 0)
-        kind = "increments" if request.token else "reads"
+        kind = "increments" if request.idempotency_key else "reads"
         self._world.note(f"c{client} {kind} {key.name.decode()} at {server.name}: {value}")
         is_new = (
             value not in key.returned and value > floor and revision > max(floor_revision, key.first_revision)
         )
-        if request.token and not is_new:
+        if request.idempotency_key and not is_new:
             raise InvariantBroken(f"{server.name} increments {key} to {value} at {revision} after {floor}")
         if not floor <= value <= key.begun or revision < floor_revision:
             raise InvariantBroken(f"{server.name} reads {value} at {revision} after {request.floor}: {key}")
-        if request.token:
+        if request.idempotency_key:
             key.returned.add(value)
             key.done += 1
         key.value, key.revision = max(key.value, value), max(key.revision, revision)

@@ -26,7 +26,7 @@ from raftkv.kv.commands.cost import (
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.history import MAX_CHANGES
-from raftkv.kv.store.locks import LOCK, SERVICE, Queue
+from raftkv.kv.store.locks import LOCK, SERVICE, LockId
 from raftkv.kv.store.store import prefix_end
 from tests.support.api.node import LIMITS
 from tests.support.kv.encoded import (
@@ -103,13 +103,13 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
         assert machine.store.lease_size(lease) == LEASE_KEYS
     do(encode_grant(10**9, _LEASE_OF_LOCKS))
     for start in range(0, LEASE_KEYS, 100):
-        keys = [Queue(LOCK, b"many/%d" % number).key(b"1") for number in range(start, start + 100)]
+        keys = [LockId(LOCK, b"many/%d" % number).key(b"1") for number in range(start, start + 100)]
         do(encode_txn([], [encode_put(key, b"", lease=_LEASE_OF_LOCKS) for key in keys], []))
     instance = msgspec.json.encode({"address": "a", "meta": [[]] * 140})
     for prefix, count, value in (
         (b"ttl/", sizes.leases, b""),
-        (Queue(LOCK, b"long").prefix, sizes.waiters, b""),
-        (Queue(SERVICE, b"full").prefix, MAX_INSTANCES, instance),
+        (LockId(LOCK, b"long").prefix, sizes.waiters, b""),
+        (LockId(SERVICE, b"full").prefix, MAX_INSTANCES, instance),
     ):
         for start in range(0, count, 100):
             keys = [b"%b%d" % (prefix, number) for number in range(start, start + 100)]
@@ -117,7 +117,7 @@ def fill(machine: KvMachine, sizes: Sizes) -> None:
     for start in range(0, MAX_DELETED, 100):
         do(encode_puts([(b"longer/%4000d" % number, b"") for number in range(start, start + 100)]))
     for number in range(sizes.services):
-        do(encode_put(Queue(SERVICE, b"s%d" % number).key(b"1"), b'{"address": "a", "meta": null}'))
+        do(encode_put(LockId(SERVICE, b"s%d" % number).key(b"1"), b'{"address": "a", "meta": null}'))
     for number in range(sizes.large_values):
         do(encode_put(b"big/%d" % number, b"\n" * (1 << 20)))  # JSON must escape each byte
     do(encode_delete_range(b"k/00000/", b"k/00000/00000100"))

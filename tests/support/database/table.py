@@ -1,4 +1,4 @@
-"""A node for the tests of queues: a real machine, which may be behind. What happened "elsewhere" is applied
+"""A node for the tests of locks: a real machine, which may be behind. What happened "elsewhere" is applied
 when it is asked to confirm, or to decide, something. Time is virtual, and is the cluster's too.
 """
 
@@ -8,17 +8,17 @@ import asyncio
 from math import inf
 from typing import Any
 
-from raftkv.database import NodeDatabase, QueueRequest
+from raftkv.database import AcquireRequest, NodeDatabase
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.locks import LOCK, Place, Places, Queue
+from raftkv.kv.store.locks import LOCK, LockEntries, LockEntry, LockId
 from raftkv.kv.store.watch import Hub
 from tests.support.kv.encoded import encode_grant, encode_level
 from tests.support.virtual_time import settle
 
-JOB = Queue(LOCK, b"job")
+JOB = LockId(LOCK, b"job")
 TIMEOUT_MS = 1_000.0  # of each write and confirmation
 
 
@@ -29,7 +29,7 @@ class Table:
         self.machine = KvMachine()
         self.hub = Hub(self.machine.store, asyncio.get_running_loop().call_soon)
         service: Any = self
-        self.queues = NodeDatabase(service, self.machine, self.hub).queues
+        self.locks = NodeDatabase(service, self.machine, self.hub).locks
         self.elsewhere: list[bytes] = []
         self.commands: list[bytes] = []
         self.failure: Exception | None = None
@@ -79,23 +79,23 @@ class Table:
 
     # -- what the tests ask ----------------------------------------------------------------------------------
 
-    def acquire(self, *, wait_ms: float = 1e6, queue: Queue = JOB, **fields: Any) -> asyncio.Task[Place]:
-        candidate = QueueRequest(**fields)
-        return asyncio.create_task(self._acquire(queue, candidate, wait_ms))
+    def acquire(self, *, wait_ms: float = 1e6, lock: LockId = JOB, **fields: Any) -> asyncio.Task[LockEntry]:
+        candidate = AcquireRequest(**fields)
+        return asyncio.create_task(self._acquire(lock, candidate, wait_ms))
 
-    async def _acquire(self, queue: Queue, candidate: QueueRequest, wait_ms: float) -> Place:
-        return await self.queues.acquire(queue, candidate, wait_ms=wait_ms, timeout_ms=TIMEOUT_MS)
+    async def _acquire(self, lock: LockId, candidate: AcquireRequest, wait_ms: float) -> LockEntry:
+        return await self.locks.acquire(lock, candidate, wait_ms=wait_ms, timeout_ms=TIMEOUT_MS)
 
-    async def release(self, place: Place, queue: Queue = JOB) -> int:
-        done = await self.queues.release(queue, lease=place.lease, deadline=inf)
+    async def release(self, entry: LockEntry, lock: LockId = JOB) -> int:
+        done = await self.locks.release(lock, lease=entry.lease, deadline=inf)
         await settle()
         return done.deleted
 
-    def queued(self, queue: Queue = JOB) -> list[int]:
-        """The leases in the queue, in order."""
-        return [place.lease for place in list(Places(self.machine.store, queue))]
+    def queued(self, lock: LockId = JOB) -> list[int]:
+        """The leases in the lock, in order."""
+        return [entry.lease for entry in list(LockEntries(self.machine.store, lock))]
 
 
-async def waiting(*tasks: asyncio.Task[Place]) -> None:
+async def waiting(*tasks: asyncio.Task[LockEntry]) -> None:
     await settle()
     assert not any(task.done() for task in tasks)

@@ -19,7 +19,7 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv.cli.coordination import child, watchdog
-from raftkv.kv.store.locks import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, says, started
 from tests.support.kv.encoded import encode_revoke
@@ -136,7 +136,7 @@ def test_the_lock_is_released_when_all_processes_of_the_command_are_gone(
         process.send_signal(number)
         assert ended(process) == b""
         assert process.returncode == 128 + number
-    assert not list(Places(node.store, Queue(LOCK, b"job")))
+    assert not list(LockEntries(node.store, LockId(LOCK, b"job")))
 
 
 def test_what_a_command_leaves_running_when_it_exits_stays(node: RestNode) -> None:

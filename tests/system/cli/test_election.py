@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.database import QueueRequest
+from raftkv.database import AcquireRequest
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.locks import ELECTION, Places, Queue
+from raftkv.kv.store.locks import ELECTION, LockEntries, LockId
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 
-CRON = Queue(ELECTION, b"cron")
+CRON = LockId(ELECTION, b"cron")
 
 
 @pytest.fixture
@@ -31,13 +31,13 @@ def node() -> Iterator[RestNode]:
 
 
 def queued(node: RestNode) -> int:
-    return len(list(Places(node.store, CRON)))
+    return len(list(LockEntries(node.store, CRON)))
 
 
 def lead(node: RestNode, value: bytes) -> int:
     """Somebody leads, and says ``value``. Its lease."""
-    work = node.service.database.queues.acquire(
-        CRON, QueueRequest(value, 0, 10**6), wait_ms=0, timeout_ms=1000
+    work = node.service.database.locks.acquire(
+        CRON, AcquireRequest(value, 0, 10**6), wait_ms=0, timeout_ms=1000
     )
     return node.run(work).lease
 
@@ -120,7 +120,7 @@ def test_leaders_are_followed(node: RestNode) -> None:
         assert says(process) == b"no leader\n"
         lease = lead(node, b"one")
         assert says(process) == b"leads\tone\t1\t1\n"
-        node.run(node.service.database.queues.release(CRON, lease=lease, deadline=float("inf")))
+        node.run(node.service.database.locks.release(CRON, lease=lease, deadline=float("inf")))
         assert process.communicate(timeout=DEADLINE_S) == (b"no leader\n", b"")
         assert process.returncode == 0
     event = json.loads(run(node, "election", "observe", "cron", "--limit", "1", "--output", "json").output)

@@ -19,9 +19,9 @@ from click.testing import CliRunner
 from raftkv import Run
 from raftkv.cli import main
 from raftkv.cli.coordination.queues import CommandPrevented, run_while_valid
-from raftkv.database import QueueRequest
+from raftkv.database import AcquireRequest
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.locks import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, url
 from tests.support.cli.run_commands import started as started_command
@@ -30,7 +30,7 @@ from tests.support.kv.encoded import encode_keep_alive, encode_put, encode_tick
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 
-JOB = Queue(LOCK, b"job")
+JOB = LockId(LOCK, b"job")
 
 
 @pytest.fixture
@@ -51,12 +51,12 @@ def started(
 
 def hold(node: RestNode) -> int:
     """Somebody else has the lock. Its lease."""
-    work = node.service.database.queues.acquire(JOB, QueueRequest(ttl_ms=10**6), wait_ms=0, timeout_ms=1000)
+    work = node.service.database.locks.acquire(JOB, AcquireRequest(ttl_ms=10**6), wait_ms=0, timeout_ms=1000)
     return node.run(work).lease
 
 
 def queued(node: RestNode) -> int:
-    return len(list(Places(node.store, JOB)))
+    return len(list(LockEntries(node.store, JOB)))
 
 
 def test_the_command_runs_with_its_token_and_the_lock_is_released(node: RestNode, tmp_path: Path) -> None:
@@ -131,9 +131,9 @@ def test_it_waits_and_keeps_its_lease_alive_meanwhile(node: RestNode) -> None:
     lease = hold(node)
     with started(node, "true", options=("--ttl", "6s")) as process:
         node.wait(lambda: queued(node) == 2)
-        own = list(Places(node.store, JOB))[1].lease
+        own = list(LockEntries(node.store, JOB))[1].lease
         node.wait(lambda: node.service.commands.count(encode_keep_alive(own)) >= 2)
-        node.run(node.service.database.queues.release(JOB, lease=lease, deadline=float("inf")))
+        node.run(node.service.database.locks.release(JOB, lease=lease, deadline=float("inf")))
         assert process.communicate(timeout=DEADLINE_S) == (b"", b"")
         assert process.returncode == 0
 
@@ -288,9 +288,9 @@ def test_ways_to_give_the_command(node: RestNode, line: str) -> None:
 
 
 def test_a_limit_lets_several_hold_the_lock(node: RestNode) -> None:
-    holder = QueueRequest(ttl_ms=10**6, limit=2)
+    holder = AcquireRequest(ttl_ms=10**6, limit=2)
     for code in (0, 1):
-        node.run(node.service.database.queues.acquire(JOB, holder, wait_ms=0, timeout_ms=1000))
+        node.run(node.service.database.locks.acquire(JOB, holder, wait_ms=0, timeout_ms=1000))
         assert run(node, "lock", "job", "--limit", "2", "--wait", "0s", "--", "true").exit_code == code
     assert "limit of 2, not 3" in run(node, "lock", "job", "--limit", "3", "--", "true").stderr
 
@@ -326,7 +326,7 @@ def test_cron_retries_a_command_that_it_has_stopped(node: RestNode, monkeypatch:
     monkeypatch.setattr("raftkv.cli.coordination.cron.end_on_sigterm", lambda: None)
     assert run(node, "cron", "job", "* * * * * *", "--retry", "--", "true").exit_code == 0
     assert dues[0] == dues[1]
-    assert node.service.machine.client_tokens.rows()  # so its writes can be retried
+    assert node.service.machine.numbered_keys.rows()  # so its writes can be retried
 
 
 @pytest.mark.parametrize(

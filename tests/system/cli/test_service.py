@@ -10,14 +10,14 @@ import pytest
 
 from raftkv.cli import output
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.locks import SERVICE, Places, Queue
+from raftkv.kv.store.locks import SERVICE, LockEntries, LockId
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started
 from tests.support.kv.encoded import encode_revoke
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 
-WEB = Queue(SERVICE, b"web")
+WEB = LockId(SERVICE, b"web")
 LISTED = "ID  ADDRESS  LEASE  META\n"
 
 
@@ -32,7 +32,7 @@ def node() -> Iterator[RestNode]:
 
 
 def instances(node: RestNode) -> int:
-    return len(list(Places(node.store, WEB)))
+    return len(list(LockEntries(node.store, WEB)))
 
 
 def test_an_instance_is_listed_until_it_is_removed(node: RestNode) -> None:
@@ -82,9 +82,9 @@ def test_it_is_listed_while_its_command_runs_and_again_when_it_was_taken_for_dea
     )
     with started(node, "service", "register", "web", "h:80", *command) as process:
         assert says(process) == b"runs\n"
-        assert [place.lease for place in list(Places(node.store, WEB))] == [1]
+        assert [place.lease for place in list(LockEntries(node.store, WEB))] == [1]
         node.run(node.service.propose(encode_revoke(1)))
-        node.wait(lambda: [place.lease for place in list(Places(node.store, WEB))] == [2])
+        node.wait(lambda: [place.lease for place in list(LockEntries(node.store, WEB))] == [2])
         process.send_signal(signal.SIGTERM)
         assert process.communicate(timeout=DEADLINE_S)[0] == b""
         assert process.returncode == 7

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.kv.store.locks import SERVICE, Places, Queue
+from raftkv.kv.store.locks import SERVICE, LockEntries, LockId
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started, url
 from tests.support.logs import capture_logs
@@ -75,7 +75,7 @@ def test_a_registration_that_is_refused_is_an_error_also_with_a_check(node: Rest
 
 
 def listed(node: RestNode) -> int:
-    return len(Places(node.store, Queue(SERVICE, b"web")))
+    return len(LockEntries(node.store, LockId(SERVICE, b"web")))
 
 
 @pytest.mark.parametrize("command", [(), ("--", "sleep", "600")], ids=["alone", "with a command"])

@@ -133,7 +133,7 @@ def test_put_with_a_lease(node: RestNode) -> None:
     )
 
 
-def test_the_past(node: RestNode) -> None:
+def test_old_revisions(node: RestNode) -> None:
     for value in ("1", "2"):
         run(node, "put", "k", value)
     run(node, "put", "l", "")

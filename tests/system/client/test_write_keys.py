@@ -10,15 +10,15 @@ from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys
 from raftkv.client.http import idempotency
 from raftkv.client.http.idempotency import WriteKeys
 from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.idempotency.numbers import ClientToken, parse_token
+from raftkv.kv.idempotency.numbers import NumberedKey, parse_numbered_key
 from tests.support.client.stub import LOST, Answer, Stub, problem
 from tests.support.old_clocks import in_connected_time
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 
 
-def token(key: str) -> ClientToken:
-    found = parse_token(key)
+def parsed(key: str) -> NumberedKey:
+    found = parse_numbered_key(key)
     assert found is not None
     return found
 
@@ -32,9 +32,9 @@ def test_a_key_says_which_writes_are_settled() -> None:
             pass
         with keys.one() as fifth:
             pass
-    said = [(token(each).seq, token(each).low) for each in (first, second, third, fourth, fifth)]
+    said = [(parsed(each).seq, parsed(each).low) for each in (first, second, third, fourth, fifth)]
     assert said == [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)]
-    assert len({token(each).client for each in (first, fifth)}) == 1
+    assert len({parsed(each).client for each in (first, fifth)}) == 1
 
 
 def test_a_write_that_hangs_holds_up_no_others() -> None:
@@ -42,10 +42,10 @@ def test_a_write_that_hangs_holds_up_no_others() -> None:
     with keys.one() as hangs:
         for _ in range(MAX_SPAN + 10):
             with keys.one() as key:
-                assert parse_token(key) is not None
-    assert token(key).client != token(hangs).client
+                assert parse_numbered_key(key) is not None
+    assert parsed(key).client != parsed(hangs).client
     with keys.one() as key:
-        assert token(key).low == token(key).seq
+        assert parsed(key).low == parsed(key).seq
 
 
 def test_a_forked_process_is_another_client() -> None:
@@ -53,7 +53,7 @@ def test_a_forked_process_is_another_client() -> None:
     with keys.one() as parents:
         keys.after_fork()
         with keys.one() as childs:
-            assert token(childs).client != token(parents).client
+            assert parsed(childs).client != parsed(parents).client
 
 
 @in_connected_time
@@ -63,7 +63,7 @@ async def test_what_was_given_up_is_settled_too() -> None:
             await client.put("k", "v", timeout=1)
         node.script = [PUT]
         await client.put("k", "v")
-        last = token(node.requests[-1].headers["Idempotency-Key"])
+        last = parsed(node.requests[-1].headers["Idempotency-Key"])
         assert (last.seq, last.low) == (2, 2)
 
 

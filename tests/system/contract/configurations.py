@@ -30,7 +30,9 @@ class Api(StrEnum):
     EMBEDDED = "embedded"
 
 
-class Past(StrEnum):
+class Origin(StrEnum):
+    """What happened to the store before the test."""
+
     NEW = "new"
     RESTARTED = "restarted"
     RESTORED = "restored"
@@ -41,12 +43,12 @@ class Configuration(NamedTuple):
     topology: Topology
     security: Security
     api: Api
-    past: Past
+    origin: Origin
 
     @classmethod
     def named(cls, name: str) -> Configuration:
-        topology, security, api, past = name.split("-")
-        return cls(Topology(topology), Security(security), Api(api), Past(past))
+        topology, security, api, origin = name.split("-")
+        return cls(Topology(topology), Security(security), Api(api), Origin(origin))
 
     @property
     def name(self) -> str:
@@ -80,7 +82,7 @@ def _named(names: str) -> list[Configuration]:
 
 SUPPORTED = [
     configuration
-    for values in product(Topology, Security, Api, Past)
+    for values in product(Topology, Security, Api, Origin)
     if (configuration := Configuration(*values)).is_supported
 ]
 

@@ -71,7 +71,7 @@ class Node(NodeProcess):
 
 
 class Deployment:
-    """``past.deployed`` builds one."""
+    """``origins.deployed`` builds one."""
 
     def __init__(self, configuration: Configuration, directory: Path) -> None:
         self.configuration, self.directory = configuration, directory

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.launcher import kill_all
 from tests.support.waiting import until
-from tests.system.contract.configurations import Api, Past
+from tests.system.contract.configurations import Api, Origin
 from tests.system.contract.front_ends import (
     DEADLINE_S,
     LONG_TTL_S,
@@ -49,7 +49,7 @@ TESTED_ELSEWHERE = {
     "nodes of different clusters meet": "tests/system/cluster/test_backup.py",
 }
 
-# -- the past ----------------------------------------------------------------------------------------------
+# -- origins -----------------------------------------------------------------------------------------------
 
 
 @promise("durability", "Later writes are lost")
@@ -72,7 +72,7 @@ async def numbers_are_not_used_again(store: Store) -> None:
         assert fencing_token > earlier.last_fencing_token
 
 
-@promise("the cluster is restored from a backup, or recovered", when=lambda c: c.past == Past.RESTORED)
+@promise("the cluster is restored from a backup, or recovered", when=lambda c: c.origin == Origin.RESTORED)
 async def revisions_from_before_a_restore_are_gone(store: Store) -> None:
     with refused("compacted"):
         await store.connect().get(f"{EARLIER}a", revision=store.earlier.last_revision)

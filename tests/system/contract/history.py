@@ -8,7 +8,7 @@ from typing import Any
 
 from tests.support.waiting import until
 from tests.system.contract import front_ends
-from tests.system.contract.configurations import Api, Past, Topology
+from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.deployment import may
 from tests.system.contract.front_ends import LONG_TTL_S, Change, User
 from tests.system.contract.past import EARLIER, Store
@@ -103,12 +103,12 @@ async def every_node_has_each_version(store: Store) -> None:
         assert [each["revision"] for each in page["versions"]] == [each["revision"] for each in versions]
 
 
-@promise("It survives restarts", when=lambda c: c.past in (Past.NEW, Past.RESTARTED))
+@promise("It survives restarts", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
 async def earlier_versions_are_there(store: Store) -> None:
     assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
 
 
-@promise("an import of etcd begins a new history", when=lambda c: c.past == Past.RESTORED)
+@promise("an import of etcd begins a new history", when=lambda c: c.origin == Origin.RESTORED)
 async def the_time_before_a_restore_is_gone(store: Store) -> None:
     with refused("compacted"):
         await History(store).at(EARLIER, "1d")

@@ -1,4 +1,4 @@
-"""Build a deployment, give it its past, and remember what clients saw before."""
+"""Build a deployment, restart, restore or import it, and remember what clients saw before."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 
 from raftkv.launcher import kill_all
 from tests.support.etcd.servers import etcd
-from tests.system.contract.configurations import Configuration, Past, Topology
+from tests.system.contract.configurations import Configuration, Origin, Topology
 from tests.system.contract.deployment import GROUP_SIZES, TAG, Deployment, may, urls
 from tests.system.contract.front_ends import LONG_TTL_S, Endpoint, Entry, Etcd, FrontEnd, User
 
@@ -51,7 +51,7 @@ class Earlier:
 
 
 class Store(Deployment):
-    """A deployment with its past: what a promise gets."""
+    """A deployment with what happened to it before: what a promise gets."""
 
     earlier: Earlier
 
@@ -77,11 +77,11 @@ async def _build(store: Store) -> None:
     first, *others = GROUP_SIZES[configuration.topology]
     store.groups["g1"] = store.plan_group("g1", first)
     await store.start(store.home)
-    if configuration.past == Past.IMPORTED:
+    if configuration.origin == Origin.IMPORTED:
         await _import(store)
     if configuration.is_secured:
         await _create_users(store)
-    if configuration.past == Past.IMPORTED and others:
+    if configuration.origin == Origin.IMPORTED and others:
         await _replace_leases(store)
     for number, size in enumerate(others, 2):
         nodes = store.plan_group(name := f"g{number}", size)
@@ -91,11 +91,11 @@ async def _build(store: Store) -> None:
     if configuration.is_sharded:
         await store.move_to(store.owners[0].group)
     await store.heal()
-    if configuration.past != Past.IMPORTED:
+    if configuration.origin != Origin.IMPORTED:
         await store.earlier.write(store.connect())
-    if configuration.past == Past.RESTARTED:
+    if configuration.origin == Origin.RESTARTED:
         await _restart(store)
-    if configuration.past == Past.RESTORED:
+    if configuration.origin == Origin.RESTORED:
         await _restore(store)
     if configuration.topology == Topology.MOVING:
         store.keep_moving()
@@ -103,7 +103,7 @@ async def _build(store: Store) -> None:
 
 async def _create_users(store: Store) -> None:
     store.admin = await store.add_user("admin", {"actions": ["admin"]})
-    if store.configuration.past == Past.IMPORTED:
+    if store.configuration.origin == Origin.IMPORTED:
         store.app = await store.credentials("app")
     else:
         permissions = (may("read,write,watch", prefix) for prefix in (TAG, LEASED_KEY))

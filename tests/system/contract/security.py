@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from tests.support.waiting import until
-from tests.system.contract.configurations import Api, Past, Security
+from tests.system.contract.configurations import Api, Origin, Security
 from tests.system.contract.deployment import SHARD, TAG, may
 from tests.system.contract.front_ends import (
     LONG_TTL_S,
@@ -228,7 +228,7 @@ async def a_removed_group_admits_no_deleted_user(store: Store) -> None:
 @promise(
     "Backups contain users, roles and tokens",
     "deleted after the backup are valid again",
-    when=lambda c: c.is_secured and c.past == Past.RESTORED,
+    when=lambda c: c.is_secured and c.origin == Origin.RESTORED,
 )
 async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
     for node in store.nodes:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from functools import partial
 
 from tests.support.etcd.servers import etcd
-from tests.system.contract.configurations import Api, Past, Topology
+from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.front_ends import LONG_TTL_S, AsyncClient, Embedded, Etcd
 from tests.system.contract.past import Store
 from tests.system.contract.program import Idle
@@ -30,7 +30,7 @@ async def etcds_api_needs_a_single_group(store: Store) -> None:
 
 @promise(
     "adding a group while there are leases from etcd",
-    when=lambda c: c.past == Past.IMPORTED and not c.is_sharded,
+    when=lambda c: c.origin == Origin.IMPORTED and not c.is_sharded,
 )
 async def leases_from_etcd_need_a_single_group(store: Store) -> None:
     async with store.spare_cluster() as node:
@@ -40,7 +40,9 @@ async def leases_from_etcd_need_a_single_group(store: Store) -> None:
     await store.opened(Etcd, store.app, store.entries).renew(store.earlier.lease)
 
 
-@promise("an import from etcd into a sharded store", when=lambda c: c.past == Past.IMPORTED and c.is_sharded)
+@promise(
+    "an import from etcd into a sharded store", when=lambda c: c.origin == Origin.IMPORTED and c.is_sharded
+)
 async def an_import_needs_a_single_group(store: Store) -> None:
     async with store.spare_cluster() as home, store.spare_cluster() as other:
         command = partial(store.command, user=store.root, at=[home])

@@ -95,7 +95,7 @@ def test_streams_end_so_that_clients_resume(node: RestNode, rpc: Grpc) -> None:
 
 def test_a_stopping_node_ends_streams_and_keeps_places(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     rpc("Lock", name=b"job")
-    without_lease = rpc.stream("Lock", {"name": b"job"})  # it can't find its place again
+    without_lease = rpc.stream("Lock", {"name": b"job"})  # it can't find its entry again
     waiter, events = (
         rpc.stream("Lock", {"name": b"job", "lease": rpc("LeaseGrant").ID}),
         rpc.stream("Watch", {"create_request": {"key": b"k"}}),

@@ -31,7 +31,7 @@ from raftkv.api.http.cursors import Cursor
 from raftkv.cli.backup.parts import read_keys
 from raftkv.client.encoding import key_bytes
 from raftkv.client.requests import Request
-from raftkv.database.history.reading import KeyQuestion, WindowQuestion
+from raftkv.database.history.reading import KeyQuestion, PageQuestion
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.etcd import BeginImport, EtcdImport, ImportChanges
 from raftkv.kv.machine.shards import shard_of_range
@@ -235,7 +235,7 @@ async def test_watches_and_exports_show_only_clients_keys(
 async def test_requests_with_stored_keys_reject_reserved_ones(tmp_path: Path) -> None:
     key = b"\0auth/user/ada"
     async with Node(with_token(tmp_path)[0]) as node, node.client(timeout=DEADLINE_S) as client:
-        for question in (KeyQuestion(key, None, 2), WindowQuestion(key, None, (), 2)):
+        for question in (KeyQuestion(key, None, 2), PageQuestion(key, None, (), 2)):
             with pytest.raises(BadRequest, match="reserved"):
                 await client._caller.call(Request("POST", "/v1/history/part", body=msgpack.encode(question)))
         await client.imports.send(encode(EtcdImport(1, 1, BeginImport())))

@@ -23,7 +23,7 @@ from raftkv.base.certificate_names import NODE_URI, common_name
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
 from raftkv.config import Config
 from raftkv.errors import StartError
-from raftkv.kv.store.locks import LOCK, Queue
+from raftkv.kv.store.locks import LOCK, LockId
 from raftkv.server.secrets import Secrets
 from raftkv.transport.tls.certificates import TlsFiles
 from tests.support.certificates import DAY_S, HOST, Minimal, install
@@ -88,11 +88,11 @@ async def test_a_waiter_keeps_its_place_while_its_token_is_replaced(tmp_path: Pa
     """Else the end of an old request could even delete a place that a newer one was granted."""
     config, file = with_token(tmp_path)
     async with running(config) as node, node.client(learn=False) as client:
-        places = partial(node._started.database.queues.places, Queue(LOCK, b"job"))
+        places = partial(node._started.database.locks.entries, LockId(LOCK, b"job"))
         first, second = client.lock("job", ttl=3600), client.lock("job", ttl=3600)
         await first.acquire()
         waiting = asyncio.create_task(second.acquire())
-        await until(lambda: len(places()) == 2 and node._started.database._hub.for_queues > 0)
+        await until(lambda: len(places()) == 2 and node._started.database._hub.for_locks > 0)
         _, place = places()
         await rotate(node, file, NEW)
         await first.release()

@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands.cost import MAX_DELETED, SHORT_WORK
-from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.idempotency.numbers import numbered_key
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.encoded import encode_puts
@@ -127,12 +127,12 @@ def test_the_parts_of_a_clients_batch_are_forgotten_with_its_next_one(
 ) -> None:
     operations = [{"increment": {"key": "n"}}] * 1_000
     for number in (1, 2, 3):
-        key = client_token("0123456789abcdef" * 2, number, number)
+        key = numbered_key("0123456789abcdef" * 2, number, number)
         for _ in range(2):
             assert post(client, "/v1/batch", {"ops": operations}, key=key).status == 200
     assert client.request("GET", "/v1/kv/n").body == b"3000"
-    assert len(node.service.machine.tokens) == 0
-    assert all(len(row.outcomes) == 1 for row in node.service.machine.client_tokens.rows())
+    assert len(node.service.machine.idempotency_keys) == 0
+    assert all(len(row.outcomes) == 1 for row in node.service.machine.numbered_keys.rows())
 
 
 def test_a_batch_that_fails_in_the_middle_says_how_far_it_came(

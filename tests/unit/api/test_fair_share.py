@@ -14,7 +14,7 @@ from raftkv.database import locks
 from raftkv.kv.idempotency import keys as idempotency_keys
 from raftkv.kv.idempotency import numbers as idempotency_numbers
 from raftkv.kv.machine import txn
-from raftkv.kv.store.locks import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.node import LIMITS, RestNode
@@ -63,7 +63,7 @@ def start(loop: MemoryLoop) -> Iterator[Start]:
 def test_nothing_of_a_user_without_permissions_enters_the_log(start: Start, path: str, body: Any) -> None:
     secured = start()
     assert secured.ask("state", "POST", path, body, "key").status == 403
-    assert not len(secured.node.service.machine.tokens)
+    assert not len(secured.node.service.machine.idempotency_keys)
     assert secured.ask("reader", "POST", path, body, "key").status == 200
 
 
@@ -126,7 +126,7 @@ def test_requests_that_wait_for_locks(start: Start, monkeypatch: pytest.MonkeyPa
         secured.begin("writer", "POST", "/v1/locks/k?wait=1m", TTL)
     secured.node.wait(lambda: len(secured.node.service.hub) == 4)
     assert secured.ask("writer", "POST", "/v1/locks/k?wait=1ms", TTL).json["code"] == "user_limit"
-    assert len(Places(secured.node.store, Queue(LOCK, b"k"))) == 3
+    assert len(LockEntries(secured.node.store, LockId(LOCK, b"k"))) == 3
     assert secured.ask("root", "POST", "/v1/locks/free?wait=1s", TTL).status == 200
     assert secured.ask("root", "GET", "/v1/kv/k?wait=1ms").status != 429, "they don't count as watches"
 

@@ -94,7 +94,7 @@ sharded = pytest.mark.parametrize("store", ["sharded"], indirect=True)
 single = pytest.mark.parametrize("store", ["single"], indirect=True)
 
 
-def test_the_past_matches_a_model(store: Store) -> None:
+def test_old_revisions_matches_a_model(store: Store) -> None:
     random, keys = Random(1), ["{k}/a/1", "{k}/a/2", "{k}/b", "x/1", "x/2", "x/3/1", "y"]
     states: dict[str, dict[str, str]] = {}
     changes: dict[str, list[tuple[str, str | None]]] = {key: [] for key in keys}
@@ -292,7 +292,7 @@ def test_a_made_up_cursor_reveals_no_other_keys(store: Store) -> None:
 
 
 @sharded
-@pytest.mark.parametrize("method", ["window", "key_changes"])
+@pytest.mark.parametrize("method", ["history_page", "key_changes"])
 def test_a_shard_that_comes_and_goes_during_a_read_is_noticed(
     store: Store, monkeypatch: pytest.MonkeyPatch, method: str
 ) -> None:
@@ -311,10 +311,10 @@ def test_a_shard_that_comes_and_goes_during_a_read_is_noticed(
         return part
 
     monkeypatch.setattr(database, method, read_slowly)
-    path = f"/v1/kv?prefix=k&at={time}" if method == "window" else "/v1/history?key=k"
+    path = f"/v1/kv?prefix=k&at={time}" if method == "history_page" else "/v1/history?key=k"
     with Connection(store.nodes[1]) as client:
         page = client.request("GET", path, bearer(ROOT_TOKEN), None).json
-    if method == "window":
+    if method == "history_page":
         assert [each["value"] for each in page["items"]] == ["1"]
     else:
         assert [each["item"]["value"] for each in page["versions"]] == ["2", "1"]

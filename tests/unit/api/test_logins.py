@@ -16,7 +16,7 @@ from raftkv.database.auth import passwords
 from raftkv.database.auth.accounts import Accounts as Stored
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.errors import NoQuorum, TooManyLogins
-from raftkv.kv.store.locks import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, Headers, request_bytes
 from tests.support.api.node import RestNode
@@ -108,17 +108,17 @@ def test_a_watch_ends_with_the_permission(secured: RestNode, accounts: Accounts)
 def test_a_wait_for_a_lock_ends_with_the_permission(
     secured: RestNode, client: Connection, accounts: Accounts
 ) -> None:
-    writer, body, queue = accounts.headers["writer"], b'{"ttl": "10s", "value": "me"}', Queue(LOCK, b"k")
+    writer, body, queue = accounts.headers["writer"], b'{"ttl": "10s", "value": "me"}', LockId(LOCK, b"k")
     assert client.request("POST", "/v1/locks/k", accounts.headers["everywhere"], body).status == 200
     refused = client.request("POST", "/v1/locks/k", writer, body)
     assert (refused.status, refused.json["holder"]) == (409, None), "only readers may see it"
     assert "me" not in refused.json["detail"]
     retried = [*writer, ("Idempotency-Key", "x")]  # its place would stay if the node stopped
     client.send(request_bytes("POST", "/v1/locks/k?wait=60s", retried, body))
-    secured.wait(lambda: len(list(Places(secured.store, queue))) == 2)
+    secured.wait(lambda: len(list(LockEntries(secured.store, queue))) == 2)
     secured.run(stored(secured).put_role("writer", [], deadline=inf))
     assert client.reply("POST").status == 403
-    secured.wait(lambda: len(list(Places(secured.store, queue))) == 1)
+    secured.wait(lambda: len(list(LockEntries(secured.store, queue))) == 1)
 
 
 def test_passwords(

@@ -14,7 +14,7 @@ from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.fixture(autouse=True)
-def _with_a_past(node: RestNode, loop: MemoryLoop) -> None:
+def _with_history(node: RestNode, loop: MemoryLoop) -> None:
     loop.run(node.service.propose(encode_level(FEATURE_LEVEL)))
     node.service.commands.clear()
 

@@ -14,7 +14,7 @@ from raftkv.database import listing
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import steps
-from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
+from raftkv.kv.store.locks import ELECTION, LOCK, LockEntries, LockId
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import pack_row
 from tests.support.api.client import Connection, Reply, request_bytes
@@ -26,12 +26,12 @@ from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import JSON, KEY, SHARD, Groups
 from tests.unit.api.test_groups import groups as groups  # noqa: PLC0414 - a fixture
 
-QUEUES = {"locks": Queue(LOCK, KEY.encode()), "elections": Queue(ELECTION, KEY.encode())}
+QUEUES = {"locks": LockId(LOCK, KEY.encode()), "elections": LockId(ELECTION, KEY.encode())}
 DOWN = NoQuorum("no leader")
 
 
 def places(node: RestNode, kind: str) -> int:
-    return len(Places(node.store, QUEUES[kind]))
+    return len(LockEntries(node.store, QUEUES[kind]))
 
 
 def batch(groups: Groups, node: RestNode, *operations: Any) -> Reply:
@@ -116,12 +116,12 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(groups.ask, home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
         home.wait(lambda: len(home.service.hub) == 2)
-        token = list(Places(home.store, QUEUES[kind]))[1].token
+        token = list(LockEntries(home.store, QUEUES[kind]))[1].token
         loop.skip(10)
         groups.move("g2")
         groups.ask(home, "DELETE", f"{path}?lease={holder}")
         assert waiting.result().json["fencing_token"] == token
-    assert not len(groups.other.service.machine.tokens), "nodes use up no idempotency keys"
+    assert not len(groups.other.service.machine.idempotency_keys), "nodes use up no idempotency keys"
 
 
 @pytest.mark.parametrize("entry", ["home", "other"])

@@ -10,14 +10,14 @@ import pytest
 
 from raftkv.database import large_requests
 from raftkv.database.fingerprint import fingerprint_of
-from raftkv.database.locks import QueueRequest
+from raftkv.database.locks import AcquireRequest
 from raftkv.kv.commands.commands import Batch
 from raftkv.kv.commands.operations import Increment
 from raftkv.kv.idempotency import keys as idempotency_keys
 from raftkv.kv.idempotency import numbers as idempotency_numbers
-from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.kv.machine import txn
-from raftkv.kv.store.locks import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.driven import restored
@@ -26,7 +26,7 @@ from tests.support.scale import spread
 from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_groups import KEY, Groups
 
-KEYS = ["payment", client_token("0" * 32, 1, 1), client_token("0" * 32, 5_000, 1)]
+KEYS = ["payment", numbered_key("0" * 32, 1, 1), numbered_key("0" * 32, 5_000, 1)]
 
 
 @pytest.fixture
@@ -55,7 +55,7 @@ def test_a_batch_costs_as_much_as_in_a_single_group(
     costs = []
     for node in (single, groups.home):
         assert groups.ask(node, "POST", "/v1/batch", batch).status == 200
-        rows = node.service.machine.tokens.rows()
+        rows = node.service.machine.idempotency_keys.rows()
         costs.append((len(rows), sum(stored.size_bytes for _, stored in rows)))
     single.close()
     assert costs[1][0] == costs[0][0]
@@ -75,7 +75,7 @@ def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: s
             again = groups.ask(node, "POST", "/v1/batch", counting(others)).json["results"]
             assert again == first or (again is None and others > 100)
             machine = node.service.machine
-            assert restored(machine).tokens.rows() == machine.tokens.rows()
+            assert restored(machine).idempotency_keys.rows() == machine.idempotency_keys.rows()
     assert [value_of(groups, each) for each in (KEY, "0", str(others - 1))] == [b"2", b"1", b"1"]
     assert groups.ask(groups.home, "POST", "/v1/batch", counting(1)).json["code"] == "token_reused"
 
@@ -116,12 +116,12 @@ def test_waiting_for_a_lock_needs_no_room_for_keys(groups: Groups, monkeypatch: 
 
 
 def test_a_request_that_a_node_repeats_keeps_its_place_and_lease(groups: Groups) -> None:
-    node, queue = groups.home, Queue(LOCK, KEY.encode())
-    candidate = QueueRequest(ttl_ms=10**6, request_id="the same")
-    acquire = node.service.database.queues.acquire
+    node, queue = groups.home, LockId(LOCK, KEY.encode())
+    candidate = AcquireRequest(ttl_ms=10**6, request_id="the same")
+    acquire = node.service.database.locks.acquire
     first, again = (node.run(acquire(queue, candidate, wait_ms=5000, timeout_ms=5000)) for _ in range(2))
     assert (again.lease, again.token) == (first.lease, first.token)
-    assert (len(Places(node.store, queue)), len(node.service.machine.leases)) == (1, 1)
+    assert (len(LockEntries(node.store, queue)), len(node.service.machine.leases)) == (1, 1)
 
 
 def test_shares_and_keys_stay_their_users_in_a_move(
@@ -159,7 +159,7 @@ def test_a_batch_is_its_users_in_every_group(loop: MemoryLoop) -> None:
             assert groups.ask(groups.home, "POST", "/v1/batch", {"ops": ops}).status == 200
         assert [value_of(groups, each) for each in (KEY, "0")] == [b"2", b"2"]
         for node in (groups.home, groups.other):
-            names = [name for name, _ in node.service.machine.tokens.rows()]
+            names = [name for name, _ in node.service.machine.idempotency_keys.rows()]
             assert list(map(idempotency_keys.user_of, names)) == ["everywhere", "root"]
         assert groups.other.service.machine.leases.shares.users() == ["root"]
     finally:

@@ -5,7 +5,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftkv.archive.clock import REPORTED, Timeline, WallClock
+from raftkv.archive.clock import REPORTED, ChangeClock, WallClock
 from raftkv.base.moments import as_text, parse_moment
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
@@ -41,7 +41,7 @@ def test_a_clock_that_agrees_is_used_as_it_is() -> None:
 
 
 def test_times_go_back_only_if_the_stamps_stay_behind() -> None:
-    timeline = Timeline()
+    change_clock = ChangeClock()
     steps = [
         (NOW, 0),
         (NOW - 50, 1),
@@ -51,7 +51,7 @@ def test_times_go_back_only_if_the_stamps_stay_behind() -> None:
         (PAST, 20_001),
         (PAST + 9, 30_001),
     ]
-    assert [timeline.advance(*each) for each in steps] == [NOW, NOW, NOW, NOW, NOW + 7, NOW + 7, PAST + 9]
+    assert [change_clock.advance(*each) for each in steps] == [NOW, NOW, NOW, NOW, NOW + 7, NOW + 7, PAST + 9]
 
 
 def test_moments_are_times_or_ages() -> None:

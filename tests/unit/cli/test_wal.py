@@ -28,7 +28,7 @@ from raftkv.consensus.types import (
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import BatchId, Command, Purge, Trim, encode, encode_batch
 from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
-from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.start import open_storage
 from raftkv.storage.wal import Wal
@@ -157,7 +157,7 @@ def test_every_command_is_shown() -> None:
         ),
         encode_once("token", b"f", encode_delete(b"a")): "once: delete a",
         encode_as_user("shop", encode_delete(b"a")): "as shop: delete a",
-        encode_once(client_token("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
+        encode_once(numbered_key("0" * 32, 2, 1), b"f", encode_get(b"a")): "once: get a",
         encode_delete(b"a"): "delete a",
         encode_get(b"a"): "get a",
         encode_grant(5000): "grant ttl_ms=5000",

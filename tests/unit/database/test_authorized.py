@@ -10,23 +10,23 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.types import NodeId, Remove
-from raftkv.database import Consistency, Database, NodeInterface, QueueRequest
+from raftkv.database import AcquireRequest, Consistency, Database, NodeInterface
 from raftkv.database.auth.permissions import Access, Action, Permission
 from raftkv.database.auth.sessions import Session
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
-from raftkv.database.history.reading import KeyQuestion, WindowQuestion
+from raftkv.database.history.reading import KeyQuestion, PageQuestion
 from raftkv.database.locks import Locks
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.kv.commands.commands import AsUser, Batch, encode
 from raftkv.kv.commands.operations import Put
-from raftkv.kv.store.locks import LOCK, Queue
+from raftkv.kv.store.locks import LOCK, LockId
 from tests.support.api.node import FakeService
 from tests.support.kv.encoded import encode_delete, encode_put
 
 TOKEN = "0123456789abcdef0123"
 PUT = Put(b"k", b"v")
-JOB = Queue(LOCK, b"job")
+JOB = LockId(LOCK, b"job")
 SOON = {"deadline": inf}
 # The arguments of each operation. None: it is open to all users, as it shows and changes nothing.
 DATABASE: dict[str, Any] = {
@@ -51,7 +51,7 @@ DATABASE: dict[str, Any] = {
     "leases": (0, 9),
     "other_groups": (),
     "put": (b"k", b"v", SOON),
-    "queues": None,
+    "locks": None,
     "quota_bytes": (),
     "refresh": None,
     "renew_lease": (1, SOON),
@@ -71,11 +71,11 @@ DATABASE: dict[str, Any] = {
     "wait_for_change": (b"k", 0, {"until": inf}),
     "watch": (b"k", b"l"),
     "watch_shares": (),
-    "window": (WindowQuestion(b"a", None, (), 1), inf),
+    "history_page": (PageQuestion(b"a", None, (), 1), inf),
 }
 LOCKS: dict[str, Any] = {
-    "acquire": (JOB, QueueRequest(ttl_ms=1000), {"wait_ms": 0, "timeout_ms": 1000}),
-    "places": (JOB,),
+    "acquire": (JOB, AcquireRequest(ttl_ms=1000), {"wait_ms": 0, "timeout_ms": 1000}),
+    "entries": (JOB,),
     "proclaim": (JOB, 1, b"", SOON),
     "release": (JOB, {"lease": 1, **SOON}),
     "require_room": (JOB, b"", b""),
@@ -123,7 +123,7 @@ def test_every_operation_is_listed() -> None:
     ("part", "name"),
     [
         (part, name)
-        for part, operations in (("", DATABASE), ("queues", LOCKS), ("service", SERVICE))
+        for part, operations in (("", DATABASE), ("locks", LOCKS), ("service", SERVICE))
         for name, arguments in operations.items()
         if arguments is not None
     ],
@@ -206,7 +206,7 @@ async def test_all_other_attributes_are_missing() -> None:
     service = FakeService()
     database = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True))
     assert public(database) == set(DATABASE)
-    assert public(database.queues) == set(LOCKS)
+    assert public(database.locks) == set(LOCKS)
     assert (
         await database.refresh(Consistency(), asyncio.get_running_loop().time() + 1)
     ).level == "linearizable"

@@ -106,10 +106,10 @@ async def test_long_keys_are_copied_deleted_and_swept() -> None:
     "pattern", ["user's %d", f"{CLIENT}:%d:1", "client:%032x:1:1"], ids=["users", "one client", "clients"]
 )
 async def test_many_idempotency_keys(pattern: str) -> None:
-    store, tokens = await begun(), [pattern % number for number in range(1, 400)]
-    results = [await store.call("put", KEY, b"", idempotency_key=token) for token in tokens]
+    store, keys = await begun(), [pattern % number for number in range(1, 400)]
+    results = [await store.call("put", KEY, b"", idempotency_key=key) for key in keys]
     await move_in_pieces(store)
-    assert [await store.call("put", KEY, b"", idempotency_key=token) for token in tokens] == results
+    assert [await store.call("put", KEY, b"", idempotency_key=key) for key in keys] == results
 
 
 @pytest.mark.usefixtures("small_pieces")

@@ -1,4 +1,4 @@
-"""A list of the past skips the keys that are newer, in small steps."""
+"""A list of the history skips the keys that are newer, in small steps."""
 
 from __future__ import annotations
 

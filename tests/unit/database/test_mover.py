@@ -14,7 +14,7 @@ from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.machine.sharding.owners import Group
-from raftkv.kv.store.locks import LOCK, Queue
+from raftkv.kv.store.locks import LOCK, LockId
 from raftkv.kv.store.ring import shard_of
 from tests.support.database.sharded import ShardedStore
 from tests.support.kv.encoded import encode_step
@@ -67,7 +67,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     added = await store.call("put", b"job", b"2", idempotency_key="once", lease=lease)
     by_client = f"client:{'0' * 32}:5:5"
     counted = await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease)
-    queue = Queue(LOCK, b"job")
+    queue = LockId(LOCK, b"job")
     await store.call("put", queue.key(b"1"), b"holder", ttl_ms=20_000)
     home.time_ms = 9_000  # 2 s are left
     await store.admins[HOME].move(shard, "g2", store.deadline)
@@ -76,7 +76,7 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
 
     target = store.services["g2"]
     assert target.database.item(b"job").mod_revision > token
-    assert [place.value for place in target.database.queues.places(queue)] == [b"holder"]
+    assert [place.value for place in target.database.locks.entries(queue)] == [b"holder"]
     assert await store.call("put", b"job", b"2", idempotency_key="once", lease=lease) == added
     assert await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease) == counted
     assert target.database.item(b"job").value == b"3"

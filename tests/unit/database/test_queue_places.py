@@ -1,4 +1,4 @@
-"""Queues of locks: who leaves them, who keeps a place, and whose lease is kept alive."""
+"""Locks: which entries are removed, which stay, and whose lease is kept alive."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ async def test_so_many_wait_on_a_node_and_whoever_is_done_makes_room(monkeypatch
     await waiter
 
 
-async def test_a_place_that_cannot_be_given_up_is_told_of() -> None:
+async def test_an_entry_that_cannot_be_given_up_is_told_of() -> None:
     table = Table()
     await table.acquire(ttl_ms=10**6)
     waiter = table.acquire(lease=table.grant(10**6), wait_ms=700)
@@ -72,7 +72,7 @@ async def test_a_place_that_cannot_be_given_up_is_told_of() -> None:
     [({"ttl_ms": 1000}, True), ({"lease": 1}, True), ({"ttl_ms": 1000, "idempotency_key": "t"}, False)],
 )
 def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> None:
-    """Who has an idempotency key may ask again, anywhere: until its lease ends its place is kept."""
+    """Who has an idempotency key may ask again, anywhere: until its lease ends its entry is kept."""
 
     async def run() -> None:
         table = Table()
@@ -87,7 +87,7 @@ def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> None:
     run()
 
 
-async def test_a_place_that_was_asked_for_again_is_not_taken_away_by_who_asked_before() -> None:
+async def test_an_entry_that_was_asked_for_again_is_not_taken_away_by_who_asked_before() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     lease = table.grant(10**6)
@@ -101,10 +101,10 @@ async def test_a_place_that_was_asked_for_again_is_not_taken_away_by_who_asked_b
     await settle()
     await table.release(held)
     assert again.done()
-    assert not behind.done(), "it has kept its place in the queue"
+    assert not behind.done(), "it has kept its entry in the queue"
 
 
-async def test_a_request_repeated_with_its_token_finds_its_place() -> None:
+async def test_a_request_repeated_with_its_token_finds_its_entry() -> None:
     table = Table()
     held = await table.acquire(ttl_ms=10**6)
     first = table.acquire(ttl_ms=1000, idempotency_key="t")
@@ -117,9 +117,9 @@ async def test_a_request_repeated_with_its_token_finds_its_place() -> None:
     await waiting(again, behind)
     assert len(table.queued()) == 3
     await table.release(held)
-    place = await again
-    assert place == await table.acquire(ttl_ms=1000, idempotency_key="t"), "and again once it is had"
-    await table.release(place)
+    entry = await again
+    assert entry == await table.acquire(ttl_ms=1000, idempotency_key="t"), "and again once it is had"
+    await table.release(entry)
     await behind
     with pytest.raises(NoSuchLease):
         await table.acquire(ttl_ms=1000, idempotency_key="t")
@@ -138,8 +138,10 @@ async def test_a_wait_that_ends_on_a_node_that_is_behind_takes_no_lock_away() ->
     assert (await first).lease == lease
 
 
-@pytest.mark.parametrize("fields", [{"idempotency_key": "t"}, {"keeps_place": True}, {}])
-async def test_revoked_credentials_only_end_a_place_that_no_other_request_has(fields: dict[str, Any]) -> None:
+@pytest.mark.parametrize("fields", [{"idempotency_key": "t"}, {"keeps_entry": True}, {}])
+async def test_revoked_credentials_only_end_an_entry_that_no_other_request_has(
+    fields: dict[str, Any],
+) -> None:
     def check() -> None:
         raise Unauthenticated("the token was replaced")
 
@@ -161,8 +163,8 @@ async def test_a_lease_made_for_a_waiter_is_kept_alive_while_it_waits_and_whole_
     table.failure = None
     await advance(400)
     await table.release(held)
-    place = await waiter
-    lease = table.machine.leases.get(place.lease)
+    entry = await waiter
+    lease = table.machine.leases.get(entry.lease)
     assert lease is not None
     assert lease.expires_ms == round(asyncio.get_running_loop().time() * 1000) + 900
     await advance(900)
@@ -188,7 +190,7 @@ async def test_releases() -> None:
 
     async def release(**of: int) -> int:
         of = {"lease": 0, "token": 0} | of
-        return (await table.queues.release(JOB, deadline=inf, **of)).deleted
+        return (await table.locks.release(JOB, deadline=inf, **of)).deleted
 
     assert await release(lease=99) == await release(token=99) == 0
     assert await release(token=first.token) == 1
@@ -200,8 +202,8 @@ async def test_releases() -> None:
     assert await release(lease=second.lease) == 0
 
 
-async def test_a_release_that_is_behind_does_not_take_a_later_place() -> None:
-    """Between this node's look and the write the place went, and one was made again under the same key."""
+async def test_a_release_that_is_behind_does_not_take_a_later_entry() -> None:
+    """Between this node's look and the write the entry went, and one was made again under the same key."""
     table = Table()
     lease = table.grant(10**6)
     had = await table.acquire(lease=lease)
@@ -229,5 +231,5 @@ async def test_a_node_that_stops_lets_its_waiters_go() -> None:
     for task in tasks:
         with pytest.raises(ShuttingDown):
             await task
-    assert table.queued()[:2] == [held.lease, lease], "who can find its place elsewhere keeps it"
+    assert table.queued()[:2] == [held.lease, lease], "who can find its entry elsewhere keeps it"
     assert len(table.queued()) == 3

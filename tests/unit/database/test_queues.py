@@ -1,4 +1,4 @@
-"""Queues of locks: whose turn it is, and who must never be told that it is theirs."""
+"""Locks: whose turn it is, and who must never be told that it is theirs."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, NotHolder
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.locks import ELECTION, LOCK, Places, Queue
+from raftkv.kv.store.locks import ELECTION, LOCK, LockEntries, LockId
 from tests.support.database.table import JOB, Table, waiting
 from tests.support.kv.encoded import encode_delete, encode_revoke, encode_tick
 from tests.support.virtual_time import advance, settle
@@ -26,9 +26,9 @@ async def test_whoever_came_first_is_next() -> None:
     for task in tasks:
         await settle()
         assert [each.done() for each in tasks].count(True) == len(tokens) + 1
-        place = await task
-        tokens.append(place.token)
-        assert await table.release(place) == 1
+        entry = await task
+        tokens.append(entry.token)
+        assert await table.release(entry) == 1
     assert tokens == sorted(set(tokens))
     assert table.queued() == []
 
@@ -36,8 +36,8 @@ async def test_whoever_came_first_is_next() -> None:
 async def test_a_free_lock_is_had_with_one_write() -> None:
     for wait_ms in (0, 1000):
         table = Table()
-        place = await table.acquire(ttl_ms=1000, wait_ms=wait_ms)
-        assert (place.token, place.lease, len(table.commands), table.barriers) == (1, 1, 1, 0)
+        entry = await table.acquire(ttl_ms=1000, wait_ms=wait_ms)
+        assert (entry.token, entry.lease, len(table.commands), table.barriers) == (1, 1, 1, 0)
 
 
 async def test_who_does_not_wait_leaves_no_trace() -> None:
@@ -65,8 +65,8 @@ async def test_who_has_it_does_not_wait_for_itself() -> None:
 async def test_a_lock_can_be_had_again_with_the_same_lease() -> None:
     table = Table()
     lease = table.grant(1000)
-    places_had = [await table.acquire(lease=lease, wait_ms=wait_ms) for wait_ms in (0, 0, 500)]
-    assert {place.token for place in places_had} == {1}
+    entries_had = [await table.acquire(lease=lease, wait_ms=wait_ms) for wait_ms in (0, 0, 500)]
+    assert {entry.token for entry in entries_had} == {1}
     assert table.queued() == [lease]
 
 
@@ -160,21 +160,21 @@ async def test_nothing_is_granted_without_a_majority() -> None:
 
 async def test_a_leader_proclaims_and_nobody_else() -> None:
     table = Table()
-    queue = Queue(ELECTION, b"chief")
-    leader = await table.acquire(queue=queue, ttl_ms=10**6, value=b"one")
+    lock = LockId(ELECTION, b"chief")
+    leader = await table.acquire(lock=lock, ttl_ms=10**6, value=b"one")
     other = table.grant(10**6)
-    waiter = table.acquire(queue=queue, lease=other, value=b"two")
+    waiter = table.acquire(lock=lock, lease=other, value=b"two")
     await waiting(waiter)
-    proclaimed = await table.queues.proclaim(queue, leader.lease, b"uno", deadline=inf)
+    proclaimed = await table.locks.proclaim(lock, leader.lease, b"uno", deadline=inf)
     assert (proclaimed.token, proclaimed.value) == (leader.token, b"uno")
-    assert [place.value for place in list(Places(table.machine.store, queue))] == [b"uno", b"two"]
+    assert [entry.value for entry in list(LockEntries(table.machine.store, lock))] == [b"uno", b"two"]
     for lease in (other, 99):
         with pytest.raises(NotHolder):
-            await table.queues.proclaim(queue, lease, b"x", deadline=inf)
-    await table.release(leader, queue)
+            await table.locks.proclaim(lock, lease, b"x", deadline=inf)
+    await table.release(leader, lock)
     assert (await waiter).value == b"two"
     with pytest.raises(NotHolder):
-        await table.queues.proclaim(queue, leader.lease, b"x", deadline=inf)
+        await table.locks.proclaim(lock, leader.lease, b"x", deadline=inf)
 
 
 async def test_a_proclamation_that_comes_too_late_changes_nothing() -> None:
@@ -186,7 +186,7 @@ async def test_a_proclamation_that_comes_too_late_changes_nothing() -> None:
 
     table.barrier = barrier  # type: ignore[method-assign]
     with pytest.raises(NotHolder):
-        await table.queues.proclaim(JOB, leader.lease, b"uno", deadline=inf)
+        await table.locks.proclaim(JOB, leader.lease, b"uno", deadline=inf)
     assert table.queued() == []
 
 
@@ -216,7 +216,7 @@ async def test_a_snapshot_that_replaces_the_machine_wakes_who_waits() -> None:
         assert (await waiter).token == 2
 
 
-async def test_a_lease_that_is_none_has_no_place() -> None:
+async def test_a_lease_that_is_none_has_no_entry() -> None:
     table = Table()
     for wait_ms in (0, 100):
         with pytest.raises(NoSuchLease):
@@ -226,6 +226,6 @@ async def test_a_lease_that_is_none_has_no_place() -> None:
 
 async def test_names_are_apart() -> None:
     table = Table()
-    queues = [Queue(LOCK, name) for name in (b"a", b"a/b", b"a\x01", b"", b"\xff")]
-    assert len({(await table.acquire(queue=each, ttl_ms=10**6, wait_ms=0)).token for each in queues}) == 5
-    assert [len(table.queued(each)) for each in queues] == [1] * 5
+    locks = [LockId(LOCK, name) for name in (b"a", b"a/b", b"a\x01", b"", b"\xff")]
+    assert len({(await table.acquire(lock=each, ttl_ms=10**6, wait_ms=0)).token for each in locks}) == 5
+    assert [len(table.queued(each)) for each in locks] == [1] * 5

@@ -1,4 +1,4 @@
-"""What one command, or one read of the past, may cost: there are bounds, and what they bound is right."""
+"""What one command, or one read of the history, may cost: there are bounds, and what they bound is right."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ from raftkv.kv.commands.commands import Etcd, encode
 from raftkv.kv.commands.results import BatchResult, Malformed, Rejected
 from raftkv.kv.idempotency import keys as idempotency_keys
 from raftkv.kv.idempotency import numbers as idempotency_numbers
-from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.kv.machine import txn
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import initial_chunks
@@ -38,14 +38,14 @@ COUNT = encode_increment(b"n", 1)
 ROOM = 40
 WAYS: dict[str, Callable[[int], bytes]] = {
     "keys": lambda number: encode_once(f"{number:05}", b"print", COUNT),
-    "clients": lambda number: encode_once(client_token(f"{number:032x}", 1, 1), b"print", COUNT),
-    "writes of a client": lambda number: encode_once(client_token("0" * 32, number, 1), b"print", COUNT),
+    "clients": lambda number: encode_once(numbered_key(f"{number:032x}", 1, 1), b"print", COUNT),
+    "writes of a client": lambda number: encode_once(numbered_key("0" * 32, number, 1), b"print", COUNT),
     "leases": lambda number: encode_grant(1000),
     "leases of etcd": lambda number: encode(Etcd(etcd.EtcdGrant(-number, 1000))),
     "TTLs": lambda number: encode_put(b"%d" % number, b"", ttl_ms=1000),
     "TTLs in batches": lambda number: encode_batch_of([encode_put(b"%d" % number, b"", ttl_ms=1000)]),
     "TTLs with keys": lambda number: encode_once(
-        client_token("0" * 32, number, number),
+        numbered_key("0" * 32, number, number),
         b"",
         encode_txn([], [encode_put(b"%d" % number, b"", ttl_ms=1000)], []),
     ),
@@ -102,7 +102,7 @@ def test_without_credentials_the_whole_table_is_used(way: str) -> None:
 def test_settled_writes_are_given_back_to_their_user() -> None:
     driven = Driven()
     for seq in range(1, 2 * ROOM):
-        assert do(driven, "ada", encode_once(client_token("0" * 32, seq, seq), b"print", COUNT)).value == seq
+        assert do(driven, "ada", encode_once(numbered_key("0" * 32, seq, seq), b"print", COUNT)).value == seq
     assert taken(driven, "bob", "writes of a client") == pytest.approx(ROOM / 2, abs=1)
 
 
@@ -133,7 +133,7 @@ def test_a_lease_counts_for_its_user_until_it_ends() -> None:
     assert (shares.users(), shares.total) == ([], 0)
 
 
-@pytest.mark.parametrize("key", ["payment", client_token("0" * 32, 1, 1)])
+@pytest.mark.parametrize("key", ["payment", numbered_key("0" * 32, 1, 1)])
 def test_users_have_keys_of_their_own(key: str) -> None:
     driven = Driven()
     for _ in range(2):
@@ -146,11 +146,11 @@ def test_users_have_keys_of_their_own(key: str) -> None:
 
 def test_a_user_can_not_release_the_writes_of_another() -> None:
     driven = Driven()
-    do(driven, "eve", encode_once(client_token("0" * 32, 9, 9), b"print", COUNT))
-    assert do(driven, "ada", encode_once(client_token("0" * 32, 1, 1), b"print", COUNT)).value == 2
+    do(driven, "eve", encode_once(numbered_key("0" * 32, 9, 9), b"print", COUNT))
+    assert do(driven, "ada", encode_once(numbered_key("0" * 32, 1, 1), b"print", COUNT)).value == 2
 
 
-@pytest.mark.parametrize("key", ["payment", client_token("0" * 32, 1, 1)])
+@pytest.mark.parametrize("key", ["payment", numbered_key("0" * 32, 1, 1)])
 @pytest.mark.parametrize("users", [(NO_USER, "ada"), ("ada", NO_USER)])
 def test_a_retry_is_known_after_credentials_were_turned_on_or_off(key: str, users: tuple[str, str]) -> None:
     driven = Driven()

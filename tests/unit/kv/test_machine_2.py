@@ -96,9 +96,9 @@ def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915
         case 8:
             name = f"token{random.randrange(20)}"
             driven.do(encode_once(name, b"print", encode_increment(b"n", 2)))
-            if name not in model.tokens:
-                model.tokens.add(name)
-                counted = b"%d" % (2 * len(model.tokens))
+            if name not in model.idempotency_keys:
+                model.idempotency_keys.add(name)
+                counted = b"%d" % (2 * len(model.idempotency_keys))
                 model.step({b"n": model.put(model.now, b"n", counted, None, 0)})
         case _:
             lease = random.choice(list(model.leases) or [99])
@@ -150,8 +150,8 @@ def derived(machine: KvMachine) -> Any:
             len(store),
             store.size_bytes,
             store.emptied_leases,
-            len(machine.tokens),
-            machine.tokens._bytes.total,
+            len(machine.idempotency_keys),
+            machine.idempotency_keys._bytes.total,
         ),
         {lease: store.leased(lease) for lease in dict(machine.leases.rows())},
         (len(history), history.size_bytes, history.last_revision, history.checksum, history.time_ms),
@@ -221,7 +221,7 @@ def test_once_is_once() -> None:
     assert driven.do(encode_once("token", b"print", command)) == first
     other = driven.do(encode_once("token", b"other", command))
     assert isinstance(other, Rejected)
-    assert other.reason is Reason.TOKEN_REUSED
+    assert other.reason is Reason.KEY_REUSED
     driven.time_ms += 3_600_000
     assert driven.do(encode_once("token", b"other", command)).results[0] == IncrementResult(4, 3, 2)
 

@@ -1,16 +1,16 @@
-"""The order of places that the store keeps is the one that sorting its rows would give."""
+"""The order of entries that the store keeps is the one that sorting its rows would give."""
 
 from __future__ import annotations
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.kv.store.locks import LOCK, Places, Queue
+from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from raftkv.kv.store.row import item_of, pack_row
 from raftkv.kv.store.store import Store
 
-_QUEUES = [Queue(LOCK, name) for name in (b"a", b"a\xff", b"b")]
-_KEYS = st.builds(Queue.key, st.sampled_from(_QUEUES), st.sampled_from([b"1", b"2", b"3", b"\xff"]))
+_LOCKS = [LockId(LOCK, name) for name in (b"a", b"a\xff", b"b")]
+_KEYS = st.builds(LockId.key, st.sampled_from(_LOCKS), st.sampled_from([b"1", b"2", b"3", b"\xff"]))
 _STEPS = st.sampled_from(["put", "put", "delete", "move in", "restart"])
 
 
@@ -24,7 +24,7 @@ def _restarted(store: Store) -> Store:
 
 
 @given(st.lists(st.tuples(_STEPS, _KEYS, st.integers(1, 3), st.binary(max_size=3))))
-def test_places_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes, int, bytes]]) -> None:
+def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes, int, bytes]]) -> None:
     store = Store()
     for step, key, lease, value in steps:
         revision, former = store.revision + 1, store.get(key)
@@ -38,16 +38,18 @@ def test_places_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes,
             store.delete(key)
         else:
             store = _restarted(store)
-        for queue in _QUEUES:
-            rows = sorted(store.rows(queue.prefix, queue.end), key=lambda each: item_of(each[1])[1])
-            places = Places(store, queue)
-            found = list(places)
+        for lock in _LOCKS:
+            rows = sorted(store.rows(lock.prefix, lock.end), key=lambda each: item_of(each[1])[1])
+            entries = LockEntries(store, lock)
+            found = list(entries)
             assert [each.key for each in found] == [key for key, _ in rows]
-            assert (len(places), places.first) == (len(rows), next(iter(found), None))
-            assert places.size_bytes == sum(len(key) + len(row) for key, row in rows)
-            assert [list(places.before(each)) for each in found] == [
+            assert (len(entries), entries.first) == (len(rows), next(iter(found), None))
+            assert entries.size_bytes == sum(len(key) + len(row) for key, row in rows)
+            assert [list(entries.before(each)) for each in found] == [
                 found[:at][::-1] for at in range(len(found))
             ]
-            assert places.find(lease=lease) == next((each for each in found if each.lease == lease), None)
+            assert entries.find(lease=lease) == next((each for each in found if each.lease == lease), None)
             for token in (*range(revision + 1), 1 << 64):
-                assert places.find(token=token) == next((each for each in found if each.token == token), None)
+                assert entries.find(token=token) == next(
+                    (each for each in found if each.token == token), None
+                )

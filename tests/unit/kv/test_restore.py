@@ -61,7 +61,7 @@ def test_what_the_old_cluster_granted_and_wrote_is_never_taken_for_something_els
     assert dict(founded.leases.rows()) == dict(old.leases.rows()), "keys go on with their leases"
     assert founded.store.leased(lease) == [b"leased"]
     assert founded.leases.next_id == old.leases.next_id + 1_000
-    assert founded.tokens.rows() == old.tokens.rows(), "a retry is still done once"
+    assert founded.idempotency_keys.rows() == old.idempotency_keys.rows(), "a retry is still done once"
     assert restored(chunks_of(founded)).store.restored_revision == begins_at, "snapshots keep it"
 
 

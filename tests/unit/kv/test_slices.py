@@ -16,12 +16,12 @@ from raftkv.kv.commands.operations import Compare, DeleteRange, GetRange, Put, R
 from raftkv.kv.commands.results import EtcdResult, Rejected, TxnResult
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store import history
-from raftkv.kv.store.locks import LOCK, Queue
+from raftkv.kv.store.locks import LOCK, LockId
 from raftkv.kv.store.range_reader import RangeReader
 from raftkv.kv.store.slices import SLICE_ROWS, batched
 from tests.support.kv.driven import Driven, chunks_of, restored
 
-LEASE, TTL_MS, QUEUE = 1_000_000, 1_000, Queue(LOCK, b"lock")
+LEASE, TTL_MS, QUEUE = 1_000_000, 1_000, LockId(LOCK, b"lock")
 UNCHANGED = Compare(b"k", Target.VERSION, Relation.EQUAL, 1, b"l")
 COMMANDS: dict[str, Command] = {
     "deletion": DeleteRange(b"k", b"l"),
@@ -90,7 +90,13 @@ def content(result: Any) -> Any:
 def visible(machine: KvMachine) -> Any:
     store = machine.store
     return (
-        (store.revision, store.size_bytes, len(store), machine.checksum, store.places.count(QUEUE.prefix)),
+        (
+            store.revision,
+            store.size_bytes,
+            len(store),
+            machine.checksum,
+            store.lock_order.count(QUEUE.prefix),
+        ),
         list(store.rows(b"", None)),
         list(store.changes_since(0)),
         [store.get_at(b"k%06d" % number, 2) for number in range(9)],

@@ -10,7 +10,7 @@ from raftkv.kv.commands import results
 from raftkv.kv.commands.results import Done, GetResult, RangeResult, Reason, Rejected, TxnResult
 from raftkv.kv.idempotency import keys as idempotency_keys
 from raftkv.kv.idempotency import numbers as idempotency_numbers
-from raftkv.kv.idempotency.numbers import client_token, parse_token
+from raftkv.kv.idempotency.numbers import numbered_key, parse_numbered_key
 from raftkv.kv.store.row import Item
 from tests.support.kv.driven import Driven, chunks_of, restored
 from tests.support.kv.encoded import encode_get, encode_increment, encode_once, encode_put, encode_txn
@@ -66,22 +66,22 @@ def test_a_large_result_is_kept_as_done() -> None:
 
 def test_a_clients_keys_are_released_by_its_next_write() -> None:
     driven = Driven()
-    first = once(driven, client_token(ONE, 1, 1))
-    assert once(driven, client_token(ONE, 1, 1)) == first
-    assert reason_of(once(driven, client_token(ONE, 2, 1))) is None  # both are on their way
-    assert once(driven, client_token(ONE, 1, 1)) == first
+    first = once(driven, numbered_key(ONE, 1, 1))
+    assert once(driven, numbered_key(ONE, 1, 1)) == first
+    assert reason_of(once(driven, numbered_key(ONE, 2, 1))) is None  # both are on their way
+    assert once(driven, numbered_key(ONE, 1, 1)) == first
     driven.machine = restored(driven.machine)
-    assert reason_of(once(driven, client_token(ONE, 3, 3))) is None
-    assert [len(row.outcomes) for row in driven.machine.client_tokens.rows()] == [1]
+    assert reason_of(once(driven, numbered_key(ONE, 3, 3))) is None
+    assert [len(row.outcomes) for row in driven.machine.numbered_keys.rows()] == [1]
     for late in (1, 2):  # a copy that was held up, or a write that the client has given up
-        assert reason_of(once(driven, client_token(ONE, late, 1))) is Reason.KEY_RELEASED
+        assert reason_of(once(driven, numbered_key(ONE, late, 1))) is Reason.KEY_RELEASED
     assert counted(driven) == 3
 
 
 def test_a_write_that_was_given_up_before_it_arrived_is_never_applied() -> None:
     driven = Driven()
-    once(driven, client_token(ONE, 6, 6))
-    assert reason_of(once(driven, client_token(ONE, 5, 5))) is Reason.KEY_RELEASED
+    once(driven, numbered_key(ONE, 6, 6))
+    assert reason_of(once(driven, numbered_key(ONE, 5, 5))) is Reason.KEY_RELEASED
     assert counted(driven) == 1
 
 
@@ -92,19 +92,19 @@ def test_clients_and_users_have_room_of_their_own(monkeypatch: pytest.MonkeyPatc
     assert reason_of(once(driven, "a user's")) is None
     assert reason_of(once(driven, "another user's")) is Reason.TOO_MANY_KEYS
     for number in range(1, 1_000):  # however many one client writes
-        assert reason_of(once(driven, client_token(ONE, number, number))) is None
-    assert reason_of(once(driven, client_token(OTHER, 1, 1))) is Reason.TOO_MANY_CLIENTS
+        assert reason_of(once(driven, numbered_key(ONE, number, number))) is None
+    assert reason_of(once(driven, numbered_key(OTHER, 1, 1))) is Reason.TOO_MANY_CLIENTS
     driven.time_ms = idempotency_numbers.KEPT_MS  # it died without a word
-    assert reason_of(once(driven, client_token(OTHER, 1, 1))) is None
+    assert reason_of(once(driven, numbered_key(OTHER, 1, 1))) is None
 
 
 def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(idempotency_numbers, "MAX_BYTES", 2_000)
     driven = Driven()
-    results = [reason_of(once(driven, client_token(ONE, number, 1))) for number in range(1, 50)]
+    results = [reason_of(once(driven, numbered_key(ONE, number, 1))) for number in range(1, 50)]
     assert results[0] is None
     assert results[-1] is Reason.TOO_MANY_CLIENTS
-    assert reason_of(once(driven, client_token(ONE, 50, 50))) is None, "it has released them"
+    assert reason_of(once(driven, numbered_key(ONE, 50, 50))) is None, "it has released them"
 
 
 @pytest.mark.parametrize(
@@ -122,12 +122,12 @@ def test_results_that_a_client_may_still_ask_for_are_bounded(monkeypatch: pytest
     ],
 )
 def test_what_only_looks_like_a_clients_key_is_a_users(key: str) -> None:
-    assert parse_token(key) is None
+    assert parse_numbered_key(key) is None
     driven = Driven()
     once(driven, key)
     once(driven, key)
     assert counted(driven) == 1
-    assert len(driven.machine.tokens) == 1
+    assert len(driven.machine.idempotency_keys) == 1
 
 
 def test_a_result_is_stored_in_full_if_it_fits() -> None:

@@ -188,7 +188,7 @@ async def _unfenced(self: schedule.Schedule, _: object, *operations: Put) -> int
 
 PLANTED_BUGS: dict[Program, tuple[Any, ...]] = {
     semaphore: ("raftkv.database.locks.blocking", lambda limit, earlier: list(earlier)[limit:]),
-    read_write_lock: (claims.Place, "limit", property(lambda _: claims.SHARED)),
+    read_write_lock: (claims.LockEntry, "limit", property(lambda _: claims.SHARED)),
     rounds_of_a_barrier: (
         barrier._State,
         "with_arrival",

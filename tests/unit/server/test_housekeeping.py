@@ -127,7 +127,7 @@ def test_while_there_are_leases_the_log_is_told_the_time(ttl_ms: int | None, due
 
 
 @pytest.mark.parametrize(("others_disk", "forgotten_after_ms"), [("there", 0), ("away", 30_000)])
-def test_the_past_goes_where_disks_are_full_but_not_for_a_restart(
+def test_old_revisions_goes_where_disks_are_full_but_not_for_a_restart(
     others_disk: str, forgotten_after_ms: int
 ) -> None:
     async def run() -> None:

@@ -9,7 +9,7 @@ from raftkv.kv.commands import cost
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.operations import Compare, Relation, Target
-from raftkv.kv.idempotency.numbers import client_token
+from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.sim.checks.reference import Reference
 from tests.support.kv.encoded import (
@@ -67,16 +67,16 @@ STEPS = (  # (cluster time, command): each changes something
     (220, encode_put(b"h", b"8", ttl_ms=500)),
     (230, encode_put(b"h", b"9")),  # and with its key, that of its own
     (240, encode_revoke(9)),
-    (250, encode_once(client_token(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
-    (260, encode_once(client_token(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
-    (270, encode_once(client_token(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
+    (250, encode_once(numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),
+    (260, encode_once(numbered_key(CLIENT, 3, 3), b"print", encode_increment(b"n", 1))),
+    (270, encode_once(numbered_key(CLIENT, 1, 1), b"print", encode_increment(b"n", 1))),  # late
     (280, encode_delete_range(b"", None, 2)),
     (290, encode_delete_range(b"", None)),
     (300, encode_as_user("ada", encode_once("hers", b"print", encode_grant(500)))),
     (310, encode_as_user("bob", encode_once("hers", b"other", encode_put(b"i", b"z", ttl_ms=500)))),
     (320, encode_once("hers", b"print", encode_grant(500))),  # credentials have become optional
     (330, encode_as_user("ada", COUNT)),  # and required
-    (340, encode_as_user("ada", encode_once(client_token("0" * 32, 1, 1), b"print", encode_grant(500)))),
+    (340, encode_as_user("ada", encode_once(numbered_key("0" * 32, 1, 1), b"print", encode_grant(500)))),
 )  # fmt: skip
 
 
@@ -105,7 +105,7 @@ def test_it_says_what_the_machine_says(steps: int) -> None:
     ("steps", "instead", "what"),
     [
         (2, encode_put(b"a", b"1", ttl_ms=201), "leases"),
-        (5, encode_once("token", b"other", encode_increment(b"n", 2)), "tokens"),
+        (5, encode_once("token", b"other", encode_increment(b"n", 2)), "idempotency_keys"),
         (13, encode_compact(3), "numbers"),
         (13, encode_compact(5), "numbers"),
     ],

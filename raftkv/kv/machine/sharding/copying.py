@@ -28,7 +28,7 @@ _VISITED = 2_000  # rows or changes per piece: about a millisecond
 _SWEPT_BYTES = 16 << 20  # of rows: freeing them takes a millisecond or two
 _PAGE_BYTES = 4 << 20  # of the rest. NB: each page sorts all idempotency keys, so there should be few
 _ITEM_BYTES = 200  # what a lease or an idempotency key counts as, besides its result: it takes time, too
-_LEASES, _TOKENS, _CLIENTS = range(3)
+_LEASES, _IDEMPOTENCY_KEYS, _CLIENTS = range(3)
 
 
 class Piece(NamedTuple):
@@ -160,15 +160,20 @@ def _rest(
                 is_renewed = expires_ms - ttl_ms >= copied_ms  # NB: a renewal changes no row
                 if is_renewed or not state.store.lease_size(lease):
                     yield place, shard, values, 0
-    tokens = [
+    results = [
         (name, first, stored)
-        for name, stored in state.tokens.rows()
-        if (first := stored.first_of(wanted)) is not None and (_TOKENS, name) >= start
+        for name, stored in state.idempotency_keys.rows()
+        if (first := stored.first_of(wanted)) is not None and (_IDEMPOTENCY_KEYS, name) >= start
     ]
-    for name, shard, (time_ms, fingerprint, result) in sorted(tokens):
+    for name, shard, (time_ms, fingerprint, result) in sorted(results):
         if (age_ms := state.time_ms - time_ms) < KEPT_MS:
-            yield (_TOKENS, name), shard, (name, age_ms, fingerprint, result), len(name) + len(result)
-    for row in sorted(row for row in state.client_tokens.rows() if (_CLIENTS, row.client) >= start[:2]):
+            yield (
+                (_IDEMPOTENCY_KEYS, name),
+                shard,
+                (name, age_ms, fingerprint, result),
+                len(name) + len(result),
+            )
+    for row in sorted(row for row in state.numbered_keys.rows() if (_CLIENTS, row.client) >= start[:2]):
         # A client isn't of one shard. Also without results, it tells which of its writes are settled.
         kept = sorted(each for each in row.outcomes if each[1].first_of(wanted) is not None)
         for at, seq in enumerate([seq for seq, _ in kept] or [0]):

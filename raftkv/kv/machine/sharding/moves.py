@@ -111,9 +111,9 @@ def _import(state: State, shards: Shards, piece: steps.Import) -> Result:
         state.leases.add(lease, Lease.of(ttl_ms, HELD_MS + expires_ms, origin))
     state.store.adopt(piece.rows or ())
     for name, result in stored:
-        state.tokens.merge(name, result)
+        state.idempotency_keys.merge(name, result)
     for client in renewed:
-        state.client_tokens.merge(client)
+        state.numbered_keys.merge(client)
     shards.put(shard, held._replace(pieces=number))
     return Done(state.store.revision)
 
