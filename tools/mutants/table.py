@@ -51,7 +51,7 @@ from tools.mutants import members as members_mutants
 from tools.mutants import paxos as paxos_mutants
 from tools.mutants import reads as reads_mutants
 from tools.mutants import scripted as scripted_mutants
-from tools.mutants import shards as shards_mutants
+from tools.mutants import sharding as shards_mutants
 from tools.mutants import snapshots as snapshots_mutants
 from tools.mutants import time as time_mutants
 from tools.mutants import transfers as transfer_mutants

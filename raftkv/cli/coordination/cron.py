@@ -13,7 +13,7 @@ import click
 
 from raftkv import Client, Run
 from raftkv.base.platforms import require_unix
-from raftkv.cli.coordination.queues import MIN_TTL_S, CommandPrevented, run_while_valid
+from raftkv.cli.coordination.holding import MIN_TTL_S, CommandPrevented, run_while_valid
 from raftkv.cli.options import ParentCommand, connect, nonempty_name, ttl_option, write_options
 from raftkv.cli.output import print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm

@@ -9,7 +9,7 @@ from itertools import islice
 import click
 
 from raftkv import Client
-from raftkv.cli.coordination.queues import (
+from raftkv.cli.coordination.holding import (
     LockTarget,
     holder_cells,
     holding_options,

@@ -7,7 +7,7 @@ import sys
 import click
 
 from raftkv import Client
-from raftkv.cli.coordination.queues import LockTarget, holding_options, run_while_held, show_holder
+from raftkv.cli.coordination.holding import LockTarget, holding_options, run_while_held, show_holder
 from raftkv.cli.options import ParentCommand, nonempty_name, write_options
 from raftkv.cli.output import reported
 from raftkv.client.recipes.locks import this_process

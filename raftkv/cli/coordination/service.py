@@ -16,7 +16,7 @@ import click
 from raftkv import Client, Instance, RaftkvError
 from raftkv.base.platforms import require_unix
 from raftkv.cli.coordination.health_check import HealthCheck, Probe, command_probe, http_probe, tcp_probe
-from raftkv.cli.coordination.queues import MIN_TTL_S
+from raftkv.cli.coordination.holding import MIN_TTL_S
 from raftkv.cli.data.watch import FOLLOWING
 from raftkv.cli.options import (
     ParentCommand,

@@ -7,7 +7,7 @@ commands may arrive late, repeatedly, and in any order::
     source                        Freeze, (copied)                       Drop, or Thaw after a refusal
 
 Two groups never serve the same shard: the source has stopped before the target is activated, and continues
-only when the target has refused. ``tests/unit/kv/test_moves.py`` tries every order of steps.
+only when the target has refused. ``tests/unit/kv/test_sharding.py`` tries every order of steps.
 
 Only a group that the home cluster has confirmed serves anything (``GroupStatus``). Each step names the
 incarnation of the home cluster that sends it, and a group obeys only the one that it follows (decision 48).

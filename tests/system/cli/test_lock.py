@@ -18,7 +18,7 @@ from click.testing import CliRunner
 
 from raftkv import Run
 from raftkv.cli import main
-from raftkv.cli.coordination.queues import CommandPrevented, run_while_valid
+from raftkv.cli.coordination.holding import CommandPrevented, run_while_valid
 from raftkv.database import AcquireRequest
 from raftkv.errors import NoQuorum
 from raftkv.kv.store.locks import LOCK, LockEntries, LockId

@@ -21,7 +21,7 @@ from tests.system.contract.front_ends import (
     Failure,
     FrontEnd,
 )
-from tests.system.contract.past import EARLIER, EARLIER_LOCK, LEASED_KEY, Store
+from tests.system.contract.origins import EARLIER, EARLIER_LOCK, LEASED_KEY, Store
 from tests.system.contract.promises import Page, refused
 from tests.system.contract.workloads import Register, Writers
 

@@ -11,7 +11,7 @@ from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.deployment import may
 from tests.system.contract.front_ends import LONG_TTL_S, Change, User
-from tests.system.contract.past import EARLIER, Store
+from tests.system.contract.origins import EARLIER, Store
 from tests.system.contract.promises import Page, refused
 
 PAGE = Page("history.md")

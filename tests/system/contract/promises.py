@@ -10,7 +10,7 @@ import pytest
 
 from tests.system.contract.configurations import Configuration
 from tests.system.contract.front_ends import NOT_APPLIED, Failure
-from tests.system.contract.past import Store
+from tests.system.contract.origins import Store
 
 Check = Callable[[Store], Awaitable[None]]
 

@@ -12,7 +12,7 @@ from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Configuration
 from tests.system.contract.deployment import TAG
 from tests.system.contract.front_ends import DEADLINE_S, LONG_TTL_S
-from tests.system.contract.past import Store
+from tests.system.contract.origins import Store
 from tests.system.contract.promises import Page, refused
 
 PAGE = Page("coordination.md")

@@ -23,7 +23,7 @@ from tests.system.contract.front_ends import (
     Rest,
     User,
 )
-from tests.system.contract.past import EARLIER, PASSWORD, Store
+from tests.system.contract.origins import EARLIER, PASSWORD, Store
 from tests.system.contract.promises import Page, refused
 
 PAGE = Page("security.md")

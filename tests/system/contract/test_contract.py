@@ -17,7 +17,7 @@ from tests.system.contract import guarantees, history, recipes, security, unsupp
 from tests.system.contract.configurations import BEFORE_EACH_COMMIT, IN_DEPTH, SUPPORTED, Configuration
 from tests.system.contract.deployment import TAG
 from tests.system.contract.front_ends import DEADLINE_S
-from tests.system.contract.past import deployed
+from tests.system.contract.origins import deployed
 
 ROOT = Path(__file__).parents[3]
 PROMISES = [

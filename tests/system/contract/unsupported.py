@@ -9,7 +9,7 @@ from functools import partial
 from tests.support.etcd.servers import etcd
 from tests.system.contract.configurations import Api, Origin, Topology
 from tests.system.contract.front_ends import LONG_TTL_S, AsyncClient, Embedded, Etcd
-from tests.system.contract.past import Store
+from tests.system.contract.origins import Store
 from tests.system.contract.program import Idle
 from tests.system.contract.promises import Page, refused
 

@@ -22,7 +22,7 @@ from raftkv.storage.disk import OsFiles
 from tests.support.server.embedded import configs, propose
 from tests.support.virtual_time import after
 from tests.support.waiting import DEADLINE_S
-from tests.unit.kv.test_hosted import Words
+from tests.unit.kv.test_custom_machine import Words
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "embedding.md"
 

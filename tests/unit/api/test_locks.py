@@ -1,5 +1,5 @@
 """``/v1/locks`` and ``/v1/elections``: what is asked and answered. What there is to a queue is tested in
-``tests/unit/database/test_queues.py``.
+``tests/unit/database/test_locks.py``.
 """
 
 from __future__ import annotations

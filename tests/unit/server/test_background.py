@@ -18,7 +18,7 @@ from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
-from tests.unit.kv.test_hosted import Words
+from tests.unit.kv.test_custom_machine import Words
 
 
 class Work:

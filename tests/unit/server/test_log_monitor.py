@@ -20,7 +20,7 @@ from raftkv.transport.network import PeerNetwork
 from tests.support.replica.harness import Cluster, Server
 from tests.support.server.embedded import configs, propose
 from tests.support.waiting import until
-from tests.unit.kv.test_hosted import Words
+from tests.unit.kv.test_custom_machine import Words
 
 INTERVAL_S = 0.25
 
