@@ -51,7 +51,7 @@ from tools.mutants import members as members_mutants
 from tools.mutants import paxos as paxos_mutants
 from tools.mutants import reads as reads_mutants
 from tools.mutants import scripted as scripted_mutants
-from tools.mutants import sharding as shards_mutants
+from tools.mutants import sharding as sharding_mutants
 from tools.mutants import snapshots as snapshots_mutants
 from tools.mutants import time as time_mutants
 from tools.mutants import transfers as transfer_mutants
@@ -355,7 +355,7 @@ MUTANTS: tuple[Mutant, ...] = (
     *(Mutant(name, patches, "paxos") for name, patches in paxos_mutants.ALL.items()),
     *(Mutant(name, (patch,)) for name, patch in _ONE_PATCH.items()),
     *(Mutant(name, patches) for name, patches in _SEVERAL_PATCHES.items()),
-    *(Mutant(name, (patch,), groups=3) for name, patch in shards_mutants.ALL.items()),
+    *(Mutant(name, (patch,), groups=3) for name, patch in sharding_mutants.ALL.items()),
     *scripted_mutants.ALL,
     *damage_mutants.ALL,
 )

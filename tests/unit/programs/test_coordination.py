@@ -28,7 +28,7 @@ from raftkv import (
     absent,
 )
 from raftkv.client.recipes import barrier, locks, queue, rate_limiter, schedule
-from raftkv.kv.store import locks as claims
+from raftkv.kv.store import locks as stored_locks
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tests.support.scale import scaled
 
@@ -188,7 +188,7 @@ async def _unfenced(self: schedule.Schedule, _: object, *operations: Put) -> int
 
 PLANTED_BUGS: dict[Program, tuple[Any, ...]] = {
     semaphore: ("raftkv.database.locks.blocking", lambda limit, earlier: list(earlier)[limit:]),
-    read_write_lock: (claims.LockEntry, "limit", property(lambda _: claims.SHARED)),
+    read_write_lock: (stored_locks.LockEntry, "limit", property(lambda _: stored_locks.SHARED)),
     rounds_of_a_barrier: (
         barrier._State,
         "with_arrival",
