@@ -3,7 +3,7 @@ randomness.
 
 The protocol in short
 ---------------------
-A *group* of nodes keeps identical logs. Each *term* has at most one *leader*. The leader appends entries to
+A *cluster* of nodes keeps identical logs. Each *term* has at most one *leader*. The leader appends entries to
 its log and sends them to the other nodes. An entry of the leader's term is *committed* once a majority has it
 on disk. Every later leader has all committed entries, because nodes don't vote for a candidate whose log
 lacks entries that they have. So every node can apply committed entries in log order.

@@ -21,7 +21,6 @@ from raftkv.consensus.types import (
     NO_MEMBERS,
     NOTHING_LOST,
     Entry,
-    GroupId,
     HardState,
     Index,
     Limits,
@@ -40,7 +39,6 @@ from raftkv.consensus.types import (
 class Core:
     node_id: NodeId
     directory: str  # the id of its data directory
-    group: GroupId
     configurations: Configurations
     timing: Timing
     limits: Limits
@@ -141,11 +139,11 @@ class Core:
 
     def send(self, receiver: NodeId, message: Message, *, bulk: bool = False) -> None:
         """Send ``message`` at the end of this turn."""
-        self.messages.append(Envelope(self.group, self.node_id, receiver, self.current_term, message, bulk))
+        self.messages.append(Envelope(self.node_id, receiver, self.current_term, message, bulk))
 
     def promise(self, receiver: NodeId, message: Message, *, bulk: bool = False) -> None:
         """Send ``message`` when everything that this node has decided so far is durable."""
-        self.promises.append(Envelope(self.group, self.node_id, receiver, self.current_term, message, bulk))
+        self.promises.append(Envelope(self.node_id, receiver, self.current_term, message, bulk))
 
     def splice(self, entries: Sequence[Entry]) -> None:
         """Add another node's entries, whose predecessor matches, and replace those that conflict."""
@@ -180,7 +178,7 @@ class Core:
         first = self.log.first_unwritten
         entries = () if first is None else self.log.slice(first, max_bytes=1 << 62)
         changed = hard_state if hard_state != self._written else None
-        write = Write(self.group, changed, entries, self.installed)
+        write = Write(changed, entries, self.installed)
         self.vote_pending = self.vote_pending or changed is not None
         self._written, self.log.first_unwritten = hard_state, None
         self.fitness.pending_writes.append(self.now_ms)

@@ -1,4 +1,4 @@
-"""The membership of a group: its encoding, its history in the log, and the effect of each change. Pure
+"""The membership of a cluster: its encoding, its history in the log, and the effect of each change. Pure
 values; ``changes.py`` has the leader's part.
 
 A membership is in force on a node as soon as its entry is in that node's log, committed or not (section 6).

@@ -21,7 +21,6 @@ from raftkv.consensus.types import (
     Change,
     ChangeStatus,
     Entry,
-    GroupId,
     Index,
     Membership,
     NodeId,
@@ -281,7 +280,6 @@ class Envelope:
     separate connection, so that heartbeats never wait behind it. Not encoded.
     """
 
-    group: GroupId
     sender: NodeId
     receiver: NodeId
     term: Term

@@ -56,7 +56,6 @@ from raftkv.consensus.types import (
     Change,
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     InvariantBroken,
@@ -74,7 +73,7 @@ FROM_ANY_SENDER = AppendEntries | Heartbeat | InstallSnapshot | TimeoutNow | Pre
 
 
 class ConsensusNode:
-    """One node of one group.
+    """One node of a cluster.
 
     - ``hard_state`` and ``log`` are what was durable when the node last stopped.
     - ``applied`` is the last entry that the state machine holds: an entry of ``log``, or its boundary, which
@@ -98,7 +97,6 @@ class ConsensusNode:
         hard_state: HardState = HardState(Term(0), None),
         log: Log | None = None,
         applied: Index | None = None,
-        group: GroupId = GroupId(0),
         timing: Timing = Timing(),
         limits: Limits = Limits(),
         election: Callable[[Core], Election] = RaftElection,
@@ -112,7 +110,6 @@ class ConsensusNode:
         self._core = Core(
             node_id=node_id,
             directory=directory,
-            group=group,
             configurations=Configurations(membership, applied, log.slice(Index(applied + 1), 1 << 62)),
             timing=timing,
             limits=limits,
@@ -140,10 +137,6 @@ class ConsensusNode:
     @property
     def node_id(self) -> NodeId:
         return self._core.node_id
-
-    @property
-    def group(self) -> GroupId:
-        return self._core.group
 
     @property
     def membership(self) -> Membership:
@@ -542,7 +535,7 @@ class ConsensusNode:
         """Handle a message, unless it is from an unknown sender. Applies the term rule of section 5.1."""
         core = self._core
         sender, term, message = envelope.sender, envelope.term, envelope.message
-        if envelope.group != core.group or envelope.receiver != core.node_id:
+        if envelope.receiver != core.node_id:
             return
         if sender == core.node_id or not (isinstance(message, FROM_ANY_SENDER) or self._knows(sender)):
             return

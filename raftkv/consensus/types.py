@@ -13,7 +13,6 @@ from typing import Annotated, NamedTuple, NewType
 from msgspec import Meta, Struct
 
 MAX_NUMBER = (1 << 63) - 1
-MAX_GROUP = (1 << 32) - 1
 
 # The constraints in ``Meta`` are checked when a message from a peer is decoded, and never otherwise.
 Number = Annotated[int, Meta(ge=0, le=MAX_NUMBER)]
@@ -22,9 +21,6 @@ Address = Annotated[str, Meta(pattern=r"^[!-~]{1,262}\Z")]  # as ``membership.ch
 
 NodeId = NewType("NodeId", Name)
 """The name of a node, unique in its cluster: 1-64 of ``A-Z a-z 0-9 . _ -``."""
-
-GroupId = NewType("GroupId", Annotated[int, Meta(ge=0, le=MAX_GROUP)])
-"""One replicated log; 0 <= group < 2**32."""
 
 Term = NewType("Term", Number)
 """The paper's logical clock (section 5.1); 0 before the first election, never decreases."""
@@ -135,7 +131,7 @@ class Run(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
 
 @dataclass(frozen=True, slots=True)
 class Membership:
-    """The members of a group. All ids are sorted, so that the order of iteration is the same on every node.
+    """The members of a cluster. All ids are sorted, so that the order of iteration is the same on every node.
 
     While ``outgoing`` isn't empty the membership is *joint* (section 6): decisions need a majority of
     ``voters``, the new voters, and one of ``outgoing``, the old ones. A node that is still joining has an
@@ -268,7 +264,6 @@ class Write:
     5.3).
     """
 
-    group: GroupId
     hard_state: HardState | None
     entries: tuple[Entry, ...]
     boundary: SnapshotMeta | None = None

@@ -200,7 +200,7 @@ class Replica:
         """Install a durable snapshot that ``restoring`` has read completely, if the log needs it."""
         self._restoring.setdefault(meta, restoring)
         node = self.node
-        node.step(Envelope(node.group, sender, node.node_id, term, InstallSnapshot(meta, membership)))
+        node.step(Envelope(sender, node.node_id, term, InstallSnapshot(meta, membership)))
 
     def restorer(self) -> Restoring:
         """Returns an object that takes the chunks of a snapshot, for ``install``."""

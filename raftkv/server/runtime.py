@@ -14,7 +14,7 @@ from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import GroupId, InvariantBroken, Limits, NodeId
+from raftkv.consensus.types import InvariantBroken, Limits, NodeId
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.group_status import REPORT_S
 from raftkv.database.sharding.mover import Mover
@@ -122,7 +122,6 @@ class NodeRuntime:
                 node_id=config.node_id,
                 receiver=NodeId(""),
                 incarnation=identity.run.number,
-                groups=(GroupId(0),),
                 client_url=config.client_url,
                 peer_address=config.peer_address,
                 directory=identity.directory,

@@ -22,7 +22,6 @@ from raftkv.consensus.types import (
     NO_SNAPSHOT,
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     NodeId,
@@ -58,7 +57,6 @@ from raftkv.storage.wal import Wal
 STARTING_DATA_NAME = "restored"
 
 _IGNORED = frozenset({LOCK_NAME, "lost+found"})  # these don't count when checking for an empty directory
-_GROUP = GroupId(0)
 _NO_CLUSTER = "0" * 16
 
 
@@ -205,7 +203,7 @@ def _first_write(last: SnapshotMeta, beginning: NewCluster) -> Write:
         Entry(Index(last.index + number), term, kind, last.time_ms, data)
         for number, (kind, data) in enumerate(beginning.entries, start=1)
     )
-    return Write(_GROUP, HardState(term, None), entries, last if last.index else None)
+    return Write(HardState(term, None), entries, last if last.index else None)
 
 
 def _write_snapshot(snapshots: SnapshotFiles, last: SnapshotMeta, chunks: Iterable[bytes]) -> None:

@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 from typing import Any
 
-from raftkv.consensus.types import NO_SNAPSHOT, GroupId, SnapshotMeta
+from raftkv.consensus.types import NO_SNAPSHOT, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import Files
@@ -46,7 +46,6 @@ class RecordLine:
     offset: int  # position of the record's header
     size_bytes: int  # including header and padding
     batch: int
-    group: int
     type: RecordType
     detail: Mapping[str, int | str | bytes | None]
     """BOOT: incarnation. HARD_STATE: term, voted_for. ENTRY: index, term, kind, time_ms, data.
@@ -71,7 +70,7 @@ def _line(path: Path, batch: int, record: Record) -> RecordLine:
     except UnknownFormatError as unknown:
         raise newer(path, record.offset, str(unknown)) from None
     size_bytes = record.end - record.offset
-    return RecordLine(path.name, record.offset, size_bytes, batch, record.group, kind, detail)
+    return RecordLine(path.name, record.offset, size_bytes, batch, kind, detail)
 
 
 def _detail(kind: RecordType, record: Record) -> Mapping[str, int | str | bytes | None]:
@@ -135,7 +134,7 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
         "batches": recovery.batches,
         "records": recovery.records,
         "total_bytes": recovery.total_bytes,
-        "groups": [_group(group, log) for group, log in sorted(recovery.groups.items())],
+        "log": _log(recovery.log),
         "snapshots": [_snapshot(snapshots, path, used) for path in paths],
         "torn_tail_bytes": recovery.torn_tail_bytes,
         "torn_tail": recovery.torn_tail or None,
@@ -156,10 +155,9 @@ def _can_be_repaired(files: Files, directory: Path) -> bool:
     return True
 
 
-def _group(group: GroupId, log: RecoveredLog) -> dict[str, Any]:
+def _log(log: RecoveredLog) -> dict[str, Any]:
     first, last = (log.entries[0], log.entries[-1]) if log.entries else (NO_SNAPSHOT, NO_SNAPSHOT)
     return {
-        "group": group,
         "term": log.hard_state.current_term,
         "voted_for": log.hard_state.voted_for,
         "begins_after_index": log.boundary.index,

@@ -4,10 +4,10 @@ A record is a header of 20 bytes, a payload, and zeros up to a multiple of 32 by
 
     0  length       u32  of the payload, without padding
     4  payload_crc  u32  CRC-32C of payload and padding
-    8  group        u32
+    8               four zero bytes, reserved
     12 type         u8
     13 mask         u8   every byte of the payload is XORed with it
-    14              two zero bytes
+    14              two zero bytes, reserved
     16 header_crc   u32  CRC-32C of the 16 bytes before it, continued from the segment's salt
 
 - Every record starts at a multiple of 32 bytes, so no header and no COMMIT record crosses the boundary of a
@@ -31,7 +31,6 @@ import google_crc32c
 from raftkv.consensus.types import (
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     LogEnd,
@@ -46,7 +45,7 @@ SECTOR_BYTES = 512
 COMMIT_RECORD_BYTES = 32
 MAX_PAYLOAD_BYTES = 1 << 30
 
-_HEADER = struct.Struct("<IIIBB2x")
+_HEADER = struct.Struct("<II4xBB2x")
 _CHECKED_HEADER = struct.Struct("<IIIBBHI")
 _U32 = struct.Struct("<I")
 _U64 = struct.Struct("<Q")
@@ -64,7 +63,7 @@ class RecordType(IntEnum):
     HARD_STATE = 2  # term u64, then voted_for as UTF-8; empty without a vote
     ENTRY = 3  # index u64, term u64, kind u8, time_ms u64, then the data
     COMMIT = 4  # ends a batch: batch u48, records u24, sparse_sectors u24
-    POSITION = 5  # the last entry of the group's log before this segment: index u64, term u64, time_ms u64
+    POSITION = 5  # the last entry of the log before this segment: index u64, term u64, time_ms u64
     BOUNDARY = 6  # a snapshot was installed and the log begins after it: index u64, term u64, time_ms u64
     LOST = 7  # follows each HARD_STATE during a repair: where the log ended before: term u64, index u64
 
@@ -97,7 +96,6 @@ class Record(NamedTuple):
     """A complete record. ``body`` is the unmasked payload with padding; ``length`` is that of the payload."""
 
     type: int  # may be unknown to ``RecordType``
-    group: int
     length: int
     body: bytes
     offset: int
@@ -119,14 +117,14 @@ class Commit(NamedTuple):
     """
 
 
-def encode(salt: int, record_type: int, group: int, fixed: bytes, data: bytes = b"") -> bytes:
+def encode(salt: int, record_type: int, fixed: bytes, data: bytes = b"") -> bytes:
     """Encode a record of a ``RecordType``. The payload, ``fixed`` and ``data``, must have 1 to
     ``MAX_PAYLOAD_BYTES`` bytes.
     """
-    return b"".join(_pieces(salt, record_type, group, fixed, data))
+    return b"".join(_pieces(salt, record_type, fixed, data))
 
 
-def _pieces(salt: int, record_type: int, group: int, fixed: bytes, data: bytes) -> tuple[bytes, ...]:
+def _pieces(salt: int, record_type: int, fixed: bytes, data: bytes) -> tuple[bytes, ...]:
     length = len(fixed) + len(data)
     if not 0 < length <= MAX_PAYLOAD_BYTES:
         raise ValueError(f"a record's payload must be 1-{MAX_PAYLOAD_BYTES} bytes, got {length}")
@@ -135,7 +133,7 @@ def _pieces(salt: int, record_type: int, group: int, fixed: bytes, data: bytes) 
     if length >= _LONG_RUN_BYTES and (_LONG_ZEROS in data or _LONG_ZEROS in fixed + data[:_LONG_RUN_BYTES]):
         mask = _mask_for(fixed + data)
         fixed, data = fixed.translate(_mask_table(mask)), data.translate(_mask_table(mask))
-    header = _HEADER.pack(length, _extend(_extend(_crc(fixed), data), padding), group, record_type, mask)
+    header = _HEADER.pack(length, _extend(_extend(_crc(fixed), data), padding), record_type, mask)
     return header, _U32.pack(_extend(salt, header)), fixed, data, padding
 
 
@@ -155,33 +153,33 @@ def _mask_table(mask: int) -> bytes:
     return bytes([byte ^ mask for byte in range(256)])
 
 
-def encode_entry(salt: int, group: GroupId, entry: Entry) -> tuple[bytes, ...]:
+def encode_entry(salt: int, entry: Entry) -> tuple[bytes, ...]:
     """The record in pieces: its data may have megabytes, and is copied only once, into its batch."""
     fixed = _ENTRY.pack(entry.index, entry.term, entry.kind, entry.time_ms)
-    return _pieces(salt, RecordType.ENTRY, group, fixed, entry.data)
+    return _pieces(salt, RecordType.ENTRY, fixed, entry.data)
 
 
-def encode_hard_state(salt: int, group: GroupId, hard_state: HardState) -> bytes:
+def encode_hard_state(salt: int, hard_state: HardState) -> bytes:
     fixed = _U64.pack(hard_state.current_term)
-    return encode(salt, RecordType.HARD_STATE, group, fixed, (hard_state.voted_for or "").encode())
+    return encode(salt, RecordType.HARD_STATE, fixed, (hard_state.voted_for or "").encode())
 
 
 def encode_boot(salt: int, incarnation: int) -> bytes:
-    return encode(salt, RecordType.BOOT, 0, _U64.pack(incarnation))
+    return encode(salt, RecordType.BOOT, _U64.pack(incarnation))
 
 
-def encode_position(salt: int, group: GroupId, position: SnapshotMeta) -> bytes:
+def encode_position(salt: int, position: SnapshotMeta) -> bytes:
     fixed = _POSITION.pack(position.index, position.term, position.time_ms)
-    return encode(salt, RecordType.POSITION, group, fixed)
+    return encode(salt, RecordType.POSITION, fixed)
 
 
-def encode_boundary(salt: int, group: GroupId, boundary: SnapshotMeta) -> bytes:
+def encode_boundary(salt: int, boundary: SnapshotMeta) -> bytes:
     fixed = _POSITION.pack(boundary.index, boundary.term, boundary.time_ms)
-    return encode(salt, RecordType.BOUNDARY, group, fixed)
+    return encode(salt, RecordType.BOUNDARY, fixed)
 
 
-def encode_lost(salt: int, group: GroupId, end: LogEnd) -> bytes:
-    return encode(salt, RecordType.LOST, group, _LOG_END.pack(*end))
+def encode_lost(salt: int, end: LogEnd) -> bytes:
+    return encode(salt, RecordType.LOST, _LOG_END.pack(*end))
 
 
 def encode_commit(salt: int, commit: Commit) -> bytes:
@@ -190,7 +188,7 @@ def encode_commit(salt: int, commit: Commit) -> bytes:
         + commit.records.to_bytes(3, "little")
         + commit.sparse_sectors.to_bytes(3, "little")
     )
-    return encode(salt, RecordType.COMMIT, 0, payload)
+    return encode(salt, RecordType.COMMIT, payload)
 
 
 def read_record(data: bytes, offset: int, salt: int) -> Record:
@@ -200,7 +198,7 @@ def read_record(data: bytes, offset: int, salt: int) -> Record:
         if offset >= len(data):
             raise BadRecordError(Problem.NO_COMMIT, offset)
         raise BadRecordError(Problem.HEADER_CUT, offset)
-    length, payload_crc, group, kind, mask, reserved, header_crc = _CHECKED_HEADER.unpack_from(data, offset)
+    length, payload_crc, spare, kind, mask, reserved, header_crc = _CHECKED_HEADER.unpack_from(data, offset)
     if _extend(salt, data[offset : offset + 16]) != header_crc:
         raise BadRecordError(Problem.HEADER_DAMAGED, offset)
     end = (body_at + length + ALIGNMENT_BYTES - 1) & -ALIGNMENT_BYTES
@@ -212,7 +210,7 @@ def read_record(data: bytes, offset: int, salt: int) -> Record:
     if mask:
         body = body.translate(_mask_table(mask))
     # If the reserved bytes are used, a newer version wrote the record, so its type is unknown, too.
-    return Record(kind | reserved << 8, group, length, body, offset, end)
+    return Record(kind | reserved << 8 | spare << 24, length, body, offset, end)
 
 
 _KINDS = {int(kind): kind for kind in EntryKind}  # four times faster than EntryKind(number)
@@ -266,8 +264,8 @@ def decode_commit(record: Record) -> Commit:
     return Commit(number & 0xFFFF_FFFF_FFFF, number >> 48 & 0xFF_FFFF, number >> 72)
 
 
-# The beginning of a COMMIT record at offset 8: group (0), type, and three zero bytes.
-_COMMIT_MARK = bytes(4) + bytes((RecordType.COMMIT, 0, 0, 0))
+# The beginning of a COMMIT record at offset 8: four zero bytes, type, and three zero bytes.
+_COMMIT_MARK = bytes(4) + bytes((RecordType.COMMIT, 0, 0))
 
 
 def find_commits(data: bytes, start: int, salt: int) -> Iterator[tuple[Record, Commit]]:

@@ -1,9 +1,9 @@
 """Recovery: reads the state from the log files. Read-only; the WAL decides what to do with the result.
 
-Segments and batches have consecutive numbers. Every entry follows the previous one of its group, or replaces
-it and all later ones (section 5.3), and terms never decrease. The oldest segments may have been removed: the
-first remaining one has the position of each log. Any violation raises ``StartError`` (65) with file and
-offset; nothing is guessed.
+Segments and batches have consecutive numbers. Every entry follows the previous one, or replaces it and all
+later ones (section 5.3), and terms never decrease. The oldest segments may have been removed: the first
+remaining one has the position of the log. Any violation raises ``StartError`` (65) with file and offset;
+nothing is guessed.
 """
 
 from __future__ import annotations
@@ -18,7 +18,6 @@ from raftkv.consensus.types import (
     NO_SNAPSHOT,
     NOTHING_LOST,
     Entry,
-    GroupId,
     HardState,
     Index,
     LogEnd,
@@ -52,7 +51,7 @@ MAX_INCARNATION = (1 << 31) - 1  # read ids have 32 more bits, in a signed 64-bi
 
 
 class LogSummary:
-    """The last entry of a group's log, and the terms of all entries: what may follow, also for ``Wal``."""
+    """The last entry of the log, and the terms of all entries: what may follow, also for ``Wal``."""
 
     __slots__ = ("_runs", "floor", "tail")
 
@@ -116,7 +115,7 @@ class LogSummary:
 
 @dataclass(slots=True)
 class RecoveredLog:
-    """The state of a group according to the records read so far."""
+    """The hard state and the entries according to the records read so far."""
 
     hard_state: HardState = NO_HARD_STATE
     boundary: SnapshotMeta = NO_SNAPSHOT  # the entry before ``entries``
@@ -163,9 +162,8 @@ class SegmentInfo:
     """What must be known of a segment to decide when it can be removed."""
 
     path: Path
-    # of group 0's log at its beginning; None if unknown, so it can't be the first one
+    # The position of the log at the segment's beginning. If it is unknown, the segment can't be the first.
     position: SnapshotMeta | None
-    has_others: bool = False  # whether it has entries of other groups
 
 
 @dataclass(slots=True)
@@ -173,24 +171,13 @@ class Recovery:
     """What the log contains according to the records read so far."""
 
     incarnation: int = 0  # number of starts of this node so far
-    groups: dict[GroupId, RecoveredLog] = field(default_factory=dict)
+    log: RecoveredLog = field(default_factory=RecoveredLog)
     segments: list[SegmentInfo] = field(default_factory=list)  # of all segments, in order
     last: SegmentScan | None = None  # the last segment
     batches: int = 0
     records: int = 0  # without COMMIT records
     total_bytes: int = 0  # all segments, without a torn tail
     begins: bool = False  # in the first batch of a log whose oldest segments were removed
-
-    def group(self, number: int) -> RecoveredLog:
-        group = self.groups.get(GroupId(number))
-        if group is None:
-            group = self.groups[GroupId(number)] = RecoveredLog()
-        return group
-
-    @property
-    def log(self) -> RecoveredLog:
-        """The state of group 0. It isn't added to ``groups`` if it has no records."""
-        return self.groups.get(GroupId(0)) or RecoveredLog()
 
     @property
     def torn_tail(self) -> str:
@@ -235,10 +222,9 @@ class Recovery:
             if record.type == RecordType.ENTRY:
                 self._put(path, record, decode_entry(record))
             elif record.type == RecordType.HARD_STATE:
-                group = self.group(record.group)
-                group.hard_state, group.lost_end = decode_hard_state(record), NOTHING_LOST
+                self.log.hard_state, self.log.lost_end = decode_hard_state(record), NOTHING_LOST
             elif record.type == RecordType.LOST:
-                self.group(record.group).lost_end = decode_lost(record)
+                self.log.lost_end = decode_lost(record)
             elif record.type == RecordType.BOOT:
                 incarnation = decode_boot(record)
                 if incarnation < self.incarnation:
@@ -251,44 +237,37 @@ class Recovery:
             elif record.type == RecordType.POSITION:
                 self._position(path, record, decode_position(record))
             elif record.type == RecordType.BOUNDARY:
-                boundary, group = decode_position(record), self.group(record.group)
-                floor = group.summary.floor
-                if not group.begin_after(boundary):
-                    what = f"a boundary at {boundary.index}@{boundary.term} of group {record.group} follows "
-                    raise damaged(path, record.offset, what + f"one at {floor}")
-                self.segments[-1].has_others |= record.group != 0
+                boundary, floor = decode_position(record), self.log.summary.floor
+                if not self.log.begin_after(boundary):
+                    what = f"a boundary at {boundary.index}@{boundary.term} follows one at {floor}"
+                    raise damaged(path, record.offset, what)
             else:
                 raise UnknownFormatError(f"a record of type {record.type}")
         except UnknownFormatError as unknown:
             raise newer(path, record.offset, str(unknown)) from None
 
     def _put(self, path: Path, record: Record, entry: Entry) -> None:
-        group = self.group(record.group)
-        last = group.summary.tail
-        if not group.put(entry):
-            what = f"entry {entry.index} of group {record.group} comes after entry {last.index}"
+        last = self.log.summary.tail
+        if not self.log.put(entry):
+            what = f"entry {entry.index} comes after entry {last.index}"
             raise damaged(path, record.offset, what)
-        entries = group.entries
-        before = entries[-2].term if len(entries) > 1 else group.boundary.term
+        entries = self.log.entries
+        before = entries[-2].term if len(entries) > 1 else self.log.boundary.term
         if entry.term < before:
-            what = f"entry {entry.index} of group {record.group} has term {entry.term}, and the one "
-            raise damaged(path, record.offset, f"{what}before it {before}")
-        if record.group:
-            self.segments[-1].has_others = True
+            what = f"entry {entry.index} has term {entry.term}, and the one before it {before}"
+            raise damaged(path, record.offset, what)
 
     def _position(self, path: Path, record: Record, position: SnapshotMeta) -> None:
-        group = self.group(record.group)
-        last = group.summary.last
+        last = self.log.summary.last
         if self.begins:
-            group.begin_at(position)
+            self.log.begin_at(position)
         elif last != position:
             what = (
-                f"the log of group {record.group} is at {position.index}@{position.term} here, but the "
-                f"previous segment ends at {last.index}@{last.term}"
+                f"the log is at {position.index}@{position.term} here, but the previous segment ends at "
+                f"{last.index}@{last.term}"
             )
             raise damaged(path, record.offset, what)
-        if not record.group:
-            self.segments[-1].position = position
+        self.segments[-1].position = position
 
 
 def scans(files: Files, directory: Path, owner: FileOwner | None) -> Iterator[SegmentScan]:

@@ -27,7 +27,6 @@ from raftkv.consensus.types import (
     NO_SNAPSHOT,
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     LogEnd,
@@ -127,7 +126,7 @@ def carry_out(
     with disk_errors(directory, "repairing the log"):
         old = numbered_segments(files.names(directory))
         recovery = Recovery(repair.incarnation - 1)  # this doesn't count as a start
-        log = recovery.group(0)
+        log = recovery.log
         log.hard_state, log.lost_end = HardState(repair.term, None), repair.lost_end
         log.begin_at(repair.snapshot)
         first = old[-1][0] + 2
@@ -137,7 +136,7 @@ def carry_out(
         wal.wait_for_space = Reserve(files, directory).release
         try:
             for entries in _in_batches(repair.entries):
-                wal.commit([Write(GroupId(0), None, entries)])
+                wal.commit([Write(None, entries)])
         finally:
             wal.close()
         for _, name in old:  # NB: whichever of them a crash brings back, a gap follows

@@ -66,8 +66,6 @@ class Piece:
 
     def apply(self, record: Record) -> None:
         """Raises ``NotRepairable`` if it contradicts the previous ones, and ``UnknownFormatError``."""
-        if record.group:
-            raise UnknownFormatError(f"a record of group {record.group}")
         match record.type:
             case RecordType.ENTRY:
                 self._put(decode_entry(record))

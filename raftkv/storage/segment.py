@@ -2,7 +2,7 @@
 
 - A segment gets its name, ``wal-<segment>-<first index>.log``, only when its header and first batch are
   durable (write a temporary file, fsync, rename, fsync the directory). So neither can be torn.
-- The first batch repeats the incarnation and the hard state of every group, and has the position of each log.
+- The first batch repeats the incarnation and the hard state, and has the position of the log.
   So older segments can be removed once a snapshot covers their entries.
 - The header has 512 bytes with its checksum in the last four. This must never change, so that old versions
   can distinguish a newer format from damage.
@@ -53,7 +53,7 @@ class FileOwner:
 class SegmentHeader:
     owner: FileOwner
     number: int  # consecutive, from 1
-    first_index: int  # the index of group 0's next entry when the segment was created
+    first_index: int  # the index of the next entry when the segment was created
     first_batch: int  # the number of the batch after the header
     salt: int  # secret u32; the checksums of record headers continue from it (record.py)
 

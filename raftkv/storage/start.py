@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from raftkv.consensus.types import GroupId, HardState, NodeId, SnapshotMeta, Write
+from raftkv.consensus.types import HardState, NodeId, SnapshotMeta, Write
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, is_out_of_space
@@ -40,7 +40,7 @@ class OpenedStorage:
 
     wal: Wal
     recovery: Recovery
-    """The log of group 0 continues ``snapshot``: the snapshot's last entry is in the log or is its
+    """The log continues ``snapshot``: the snapshot's last entry is in the log or is its
     boundary. Entries up to there are kept for slow followers, and needn't be applied.
     """
     snapshots: SnapshotFiles
@@ -125,12 +125,12 @@ def _gap(bad: Sequence[DamagedSnapshotError], recovery: Recovery, why: str) -> E
 
 def _join(wal: Wal, recovery: Recovery, snapshot: SnapshotMeta) -> None:
     """Ensure that the log has ``snapshot``'s last entry, or begins after it, and has at least its term."""
-    log, hard_state = recovery.group(0), None
+    log, hard_state = recovery.log, None
     if log.hard_state.current_term < snapshot.term:
         # The state machine was ahead of this disk. There was no vote in that term: it would be durable.
         log.hard_state = hard_state = HardState(snapshot.term, None)
     boundary = None if log.summary.term_at(snapshot.index) == snapshot.term else snapshot
     if hard_state is not None or boundary is not None:
-        wal.commit([Write(GroupId(0), hard_state, (), boundary)])
+        wal.commit([Write(hard_state, (), boundary)])
     if boundary is not None:
         log.boundary, log.entries = boundary, []

@@ -19,7 +19,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.consensus.types import NOTHING_LOST, GroupId, Index, LogEnd, NodeId, Write
+from raftkv.consensus.types import NOTHING_LOST, Index, LogEnd, NodeId, Write
 from raftkv.errors import StartError
 from raftkv.storage.files import AppendFile, Files, is_out_of_space
 from raftkv.storage.record import (
@@ -33,7 +33,7 @@ from raftkv.storage.record import (
     encode_position,
     sparse_sectors,
 )
-from raftkv.storage.recovery import LogSummary, Recovery, SegmentInfo, recover
+from raftkv.storage.recovery import NO_HARD_STATE, Recovery, SegmentInfo, recover
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     EXIT_INVARIANT,
@@ -64,9 +64,9 @@ class Wal:
         self._owner = owner
         self._segment_bytes = segment_bytes
         self.incarnation = recovery.incarnation + 1  # the number of starts of this node, including this one
-        self._hard_states = {group: state.hard_state for group, state in recovery.groups.items()}
-        self._summaries = {group: state.summary for group, state in recovery.groups.items()}
-        self._lost_end = recovery.log.lost_end  # of group 0
+        self._hard_state = recovery.log.hard_state
+        self._summary = recovery.log.summary
+        self._lost_end = recovery.log.lost_end
         self._repeats_state = False
         self._older = recovery.segments.copy()  # all segments but the last
         self._current = self._older.pop() if self._older else None
@@ -177,7 +177,7 @@ class Wal:
         self.durable = self._path, self._size_bytes
 
     def drop_before(self, index: Index) -> int:
-        """Remove the oldest segments that only have entries of group 0 up to ``index``. Returns how many.
+        """Remove the oldest segments that only have entries up to ``index``. Returns how many.
 
         Entries up to ``index`` are final from now on. NB: a snapshot that covers them must be durable, and so
         must an older one in case the newest is damaged. So pass the position of the *older* kept snapshot,
@@ -186,15 +186,15 @@ class Wal:
         self._open_file()
         if self._is_dirty:
             self.sync()  # else entries that replace some in a removed segment could get lost
-        self._summary(GroupId(0)).settle(index)
+        self._summary.settle(index)
         return self.remove_before(index)
 
     def remove_before(self, index: Index) -> int:
         """Like ``drop_before``, for ``wait_for_space``: the batch that is being appended isn't written yet,
-        and may replace entries up to ``index``. Recovery handles that case (``GroupState.put``).
+        and may replace entries up to ``index``. Recovery handles that case (``RecoveredLog.put``).
         """
         dropped = 0
-        while self._older and self._may_go(self._older[0], index):
+        while self._older and self._may_oldest_go(index):
             path = self._older.pop(0).path
             try:
                 # One by one: a missing segment in the middle would be damage.
@@ -206,11 +206,11 @@ class Wal:
             dropped += 1
         return dropped
 
-    def _may_go(self, segment: SegmentInfo, index: Index) -> bool:
+    def _may_oldest_go(self, index: Index) -> bool:
         following = self._older[1] if len(self._older) > 1 else self._current
         assert following is not None
         position = following.position
-        return position is not None and position.index <= index and not segment.has_others
+        return position is not None and position.index <= index
 
     def close(self) -> None:
         """Can be called repeatedly. Data that wasn't synced may or may not be there afterwards."""
@@ -231,31 +231,25 @@ class Wal:
         removed, recovery couldn't distinguish it from one that starts a new log.
         """
         checked: list[Write] = []
+        summary = self._summary
         for write in writes:
-            summary = self._summary(write.group)
             boundary, was_there = write.boundary, False
             if boundary is not None:
                 was_there = summary.term_at(boundary.index) == boundary.term
                 if not summary.begin_after(boundary):
-                    raise self._broken(f"a boundary at {boundary.index}@{boundary.term}", write.group)
+                    raise self._broken(f"a boundary at {boundary.index}@{boundary.term}")
             for entry in write.entries:
                 if entry.index == summary.tail.index + 1 and entry.term == summary.tail.term:  # nearly always
                     summary.tail = entry
                 elif not summary.put(entry):
-                    raise self._broken(f"entry {entry.index}", write.group)
+                    raise self._broken(f"entry {entry.index}")
             checked.append(replace(write, boundary=None) if was_there else write)
         return checked
 
-    def _summary(self, group: GroupId) -> LogSummary:
-        summary = self._summaries.get(group)
-        if summary is None:
-            summary = self._summaries[group] = LogSummary()
-        return summary
-
-    def _broken(self, what: str, group: GroupId) -> StartError:
+    def _broken(self, what: str) -> StartError:
         return StartError(
-            f"{self._path}: broken invariant: {what} of group {group} would follow entry "
-            f"{self._summary(group).last.index}; nothing of its batch was written",
+            f"{self._path}: broken invariant: {what} would follow entry {self._summary.last.index}; "
+            "nothing of its batch was written",
             EXIT_INVARIANT,
         )
 
@@ -264,33 +258,25 @@ class Wal:
         records: list[bytes | tuple[bytes, ...]] = []
         for write in writes:
             if write.hard_state is not None:
-                self._hard_states[write.group] = write.hard_state
-                records += self._encode_state(write.group)
+                self._hard_state = write.hard_state
+                records += self._encode_state()
             if write.boundary is not None:
-                records.append(encode_boundary(salt, write.group, write.boundary))
-            if write.group and (write.boundary is not None or write.entries):
-                self._segment.has_others = True
-            records += [encode_entry(salt, write.group, entry) for entry in write.entries]
+                records.append(encode_boundary(salt, write.boundary))
+            records += [encode_entry(salt, entry) for entry in write.entries]
         return self._batch([*records, *self._repeated_state()], self._size_bytes) if records else b""
 
-    def _encode_state(self, group: GroupId) -> list[bytes]:
+    def _encode_state(self) -> list[bytes]:
         """The hard state. NB: whoever reads it must also learn of a repair that this batch doesn't end."""
-        records = [encode_hard_state(self._salt, group, self._hard_states[group])]
-        if not group and self._lost_end is not NOTHING_LOST:
-            if LogEnd.at(self._summary(group).tail) < self._lost_end:
-                records.append(encode_lost(self._salt, group, self._lost_end))
+        records = [encode_hard_state(self._salt, self._hard_state)]
+        if self._lost_end is not NOTHING_LOST:
+            if LogEnd.at(self._summary.tail) < self._lost_end:
+                records.append(encode_lost(self._salt, self._lost_end))
             else:
                 self._lost_end = NOTHING_LOST
         return records
 
     def _repeated_state(self) -> list[bytes]:
-        group = GroupId(0)
-        return self._encode_state(group) if self._repeats_state and group in self._hard_states else []
-
-    @property
-    def _segment(self) -> SegmentInfo:
-        assert self._current is not None
-        return self._current
+        return self._encode_state() if self._repeats_state and self._hard_state is not NO_HARD_STATE else []
 
     @property
     def _salt(self) -> int:
@@ -326,20 +312,20 @@ class Wal:
 
     def _begin_segment(self, number: int) -> None:
         """Create a segment with its first batch, which has what recovery needs if older ones are removed."""
-        log = self._summary(GroupId(0))
-        first_index = log.last.index + 1
+        last = self._summary.last
         salt = int.from_bytes(self._files.random_bytes(4), "little")
-        self._header = SegmentHeader(self._owner, number, first_index, self._next_batch, salt)
+        self._header = SegmentHeader(self._owner, number, last.index + 1, self._next_batch, salt)
         self._path = self._directory / self._header.name
         records = [encode_boot(salt, self.incarnation)]
-        records += [record for group in sorted(self._hard_states) for record in self._encode_state(group)]
-        lasts = {group: summary.last for group, summary in sorted(self._summaries.items())}
-        records += [encode_position(salt, group, last) for group, last in lasts.items() if last.index]
+        if self._hard_state is not NO_HARD_STATE:
+            records += self._encode_state()
+        if last.index:
+            records.append(encode_position(salt, last))
         self._replace(encode_header(self._header) + self._batch(records, HEADER_BYTES))
         # NB: only now, as the last segment must not be removed before the new one exists.
         if self._current is not None:
             self._older.append(self._current)
-        self._current = SegmentInfo(self._path, log.last)
+        self._current = SegmentInfo(self._path, last)
 
     def _rewrite(self, last: SegmentScan) -> None:
         """Write the last segment to a new file, without its torn tail, and add this start's incarnation."""

@@ -18,7 +18,7 @@ _MAX_SHOWN_BYTES = 200  # of a command that can't be read
 def record_as_json(line: Any) -> dict[str, Any]:
     detail = {key: value for key, value in line.detail.items() if key != "data"}
     place = {"file": line.file, "offset": line.offset, "size_bytes": line.size_bytes, "batch": line.batch}
-    shown = {**place, "group": line.group, "type": line.type.name, **detail}
+    shown = {**place, "type": line.type.name, **detail}
     data = line.detail.get("data")
     if isinstance(data, bytes):
         shown["data_bytes"] = len(data)

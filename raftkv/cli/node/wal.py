@@ -47,8 +47,7 @@ def dump(directory: Path, output: str) -> None:
                 file = line.file
                 click.secho(file, bold=True)
             place = f"{line.offset:>10}  {line.size_bytes:>7}  batch {line.batch:<6}"
-            group = f" group={line.group}" if line.group else ""
-            click.echo(f"{place}  {line.type.name:<10}{group} {record_in_words(line.detail)}")
+            click.echo(f"{place}  {line.type.name:<10} {record_in_words(line.detail)}")
     if empty:
         raise _no_log(directory)
 
@@ -85,17 +84,14 @@ def _print_report(document: Mapping[str, Any]) -> None:
         f"{document['total_bytes']:,} bytes"
     )
     click.echo(f"{counted(document['segments'], 'segment')}, {sizes}")
-    for group in document["groups"]:
-        entries = counted(group["entries"], "entry", "entries")
-        if group["entries"]:
-            entries += (
-                f", {group['first_index']} to {group['last_index']}, the last of term {group['last_term']}"
-            )
-        if group["begins_after_index"]:
-            entries += f", after {group['begins_after_index']} of term {group['begins_after_term']}"
-        vote = f"voted for {group['voted_for']}" if group["voted_for"] else "no vote"
-        name = f"log of group {group['group']}" if group["group"] else "log"
-        click.echo(f"{name}: {entries}; in term {group['term']}, {vote}")
+    log = document["log"]
+    entries = counted(log["entries"], "entry", "entries")
+    if log["entries"]:
+        entries += f", {log['first_index']} to {log['last_index']}, the last of term {log['last_term']}"
+    if log["begins_after_index"]:
+        entries += f", after {log['begins_after_index']} of term {log['begins_after_term']}"
+    vote = f"voted for {log['voted_for']}" if log["voted_for"] else "no vote"
+    click.echo(f"log: {entries}; in term {log['term']}, {vote}")
     for snapshot in document["snapshots"]:
         if snapshot["damage"] is not None:
             click.secho(f"a snapshot that can't be used: {snapshot['damage']}", fg="yellow")

@@ -77,8 +77,8 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
     applied = opened.snapshot or NO_SNAPSHOT
-    entries = sum(len(group.entries) for group in opened.recovery.groups.values())
     durable = opened.recovery.log
+    entries = len(durable.entries)
     log = Log(durable.entries, durable.boundary)
     begin = min(applied.index, log.tail_within(config.snapshot_margin_bytes))
     if begin > log.boundary.index:

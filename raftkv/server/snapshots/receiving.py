@@ -43,8 +43,6 @@ class SnapshotReceiver:
         node = self._replica.node
         if self._stopped:
             raise SnapshotRejected(_STOPPING, f"{node.node_id} is stopping")
-        if offer.group != node.group:
-            raise SnapshotRejected(_BAD, f"{node.node_id} has no group {offer.group}")
         self.check_term(offer)
         try:
             membership = decode_membership(offer.extra)  # in force at the snapshot's end

@@ -154,7 +154,7 @@ class SnapshotSender:
         files, opened = self._snapshots.files, ExitStack()  # the thread opens it even if this is cancelled
         try:
             reader = await self._reader.do(lambda: opened.enter_context(closing(files.open(taken.meta))))
-            offer = SnapshotOffer(self._replica.node.group, term, taken.meta, reader.extra)
+            offer = SnapshotOffer(term, taken.meta, reader.extra)
             return await self._core.network.send_snapshot(peer, offer, self._chunks(reader, transfer, term))
         finally:
             self._reader.later(opened.close)

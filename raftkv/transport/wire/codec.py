@@ -24,7 +24,7 @@ from raftkv.consensus.messages import (
     Promise,
     Propose,
 )
-from raftkv.consensus.types import EntryKind, GroupId, NodeId, RegisterRun, Term, WireStruct
+from raftkv.consensus.types import EntryKind, NodeId, RegisterRun, Term, WireStruct
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 from raftkv.transport.wire.reports import StatusFrame
 
@@ -34,7 +34,6 @@ MAX_FRAME_ENTRIES = 1 << 17  # valid frames have far fewer; checking millions wo
 class _SentEnvelope(WireStruct, frozen=True):
     """An ``Envelope`` without what only its sender needs."""
 
-    group: GroupId
     sender: NodeId
     receiver: NodeId
     term: Term
@@ -65,7 +64,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
         _check_count(len(message.entries), "entries")
     elif isinstance(message, Propose):
         _check_count(len(message.batches), "batches")
-    sent = _SentEnvelope(envelope.group, envelope.sender, envelope.receiver, envelope.term, message)
+    sent = _SentEnvelope(envelope.sender, envelope.receiver, envelope.term, message)
     return encode(sent, "message", MAX_FRAME_BYTES)
 
 
@@ -111,7 +110,7 @@ def _checked(frame: _EnvelopeFrame) -> list[Envelope]:
                 check_name(message.change.run.id)
     except ValueError as error:
         raise WireError(str(error)) from None
-    return [Envelope(s.group, s.sender, s.receiver, s.term, s.message) for s in frame.envelopes]
+    return [Envelope(s.sender, s.receiver, s.term, s.message) for s in frame.envelopes]
 
 
 def _check_entries(message: AppendEntries | Promise, sender_term: Term) -> None:

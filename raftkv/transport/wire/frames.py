@@ -15,8 +15,8 @@ from msgspec.msgpack import Decoder, Encoder
 
 from raftkv.errors import one_line
 
-PROTOCOL_VERSION = 6  # the newest supported version
-OLDEST_VERSION = 6  # the oldest supported version
+PROTOCOL_VERSION = 7  # the newest supported version
+OLDEST_VERSION = 7  # the oldest supported version
 
 MAX_FRAME_BYTES = 64 << 20
 

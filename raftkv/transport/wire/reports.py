@@ -13,7 +13,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Raw, Struct
 from msgspec.msgpack import Decoder
 
-from raftkv.consensus.types import GroupId, Name, NodeId, Number, Run, WireStruct
+from raftkv.consensus.types import Name, NodeId, Number, Run, WireStruct
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 
 MAX_HELLO_BYTES = 64 << 10  # including keys of later versions
@@ -41,7 +41,6 @@ class Hello(Struct, frozen=True, rename={"cluster_id": "cluster", "node_id": "no
     node_id: NodeId
     receiver: NodeId
     incarnation: Number
-    groups: Annotated[tuple[GroupId, ...], Meta(max_length=1024)]
     client_url: Annotated[str, Meta(max_length=2048)]
     max_version: Number = 0  # 0: as ``version``
     peer_address: Annotated[str, Meta(max_length=300)] = ""  # a host name has at most 253 characters

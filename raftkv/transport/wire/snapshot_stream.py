@@ -15,7 +15,7 @@ from enum import IntEnum
 import google_crc32c
 from msgspec.msgpack import Decoder
 
-from raftkv.consensus.types import GroupId, SnapshotMeta, Term, WireStruct
+from raftkv.consensus.types import SnapshotMeta, Term, WireStruct
 from raftkv.transport.wire.frames import WireError, decode, encode
 from raftkv.transport.wire.reports import MAX_HELLO_BYTES, Hello, decode_hello, encode_hello
 
@@ -48,9 +48,8 @@ _MAX_BYTES = {
 
 
 class SnapshotOffer(WireStruct, frozen=True):
-    """The snapshot of ``group`` that ends at ``meta``, offered by a leader of ``term``."""
+    """The snapshot that ends at ``meta``, offered by a leader of ``term``."""
 
-    group: GroupId
     term: Term
     meta: SnapshotMeta
     extra: bytes

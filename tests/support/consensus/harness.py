@@ -20,7 +20,6 @@ from raftkv.consensus.types import (
     Change,
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     Limits,
@@ -216,7 +215,7 @@ class Cluster:
         meta, node = server.disk.boundary, self.node(server.node_id)
         assert meta.index >= node.log.boundary.index, "the log begins after what the snapshot covers"
         message = InstallSnapshot(meta, server.membership)
-        envelope = Envelope(GroupId(0), server.node_id, receiver, node.current_term, message)
+        envelope = Envelope(server.node_id, receiver, node.current_term, message)
         stream = Stream(envelope, list(server.disk.snapshot))
         self.streams.append(stream)
         self.on_stream(stream)

@@ -16,7 +16,6 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.roles import Candidate, Leader, PreCandidate
 from raftkv.consensus.types import (
     Entry,
-    GroupId,
     HardState,
     Index,
     Limits,
@@ -90,7 +89,7 @@ class Single:
 
     def receive(self, sender: str, message: Message, term: int | None = None) -> list[Envelope]:
         at = self.node.current_term if term is None else Term(term)
-        self.node.step(Envelope(GroupId(0), NodeId(sender), ME, at, message))
+        self.node.step(Envelope(NodeId(sender), ME, at, message))
         return self.end_turn()
 
     def wait(self, ms: float) -> list[Envelope]:

@@ -14,7 +14,6 @@ from raftkv.consensus.types import (
     Change,
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     Membership,
@@ -70,7 +69,7 @@ class Player:
         """``message`` from a peer, of ``term`` or else our own, and the turn that follows."""
         at = self.node.current_term if term is None else Term(term)
         self.replica.clock(self.now_ms)
-        self.replica.step(m.Envelope(GroupId(0), NodeId(sender), ME, at, message))
+        self.replica.step(m.Envelope(NodeId(sender), ME, at, message))
         self.turn()
 
     def turn(self) -> None:

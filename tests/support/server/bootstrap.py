@@ -23,7 +23,7 @@ from raftkv.sim.world.files import SimFiles
 from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.identity import NodeIdentity, random_id
 from raftkv.storage.start import open_storage
-from tests.support.storage.samples import DIRECTORY, G0
+from tests.support.storage.samples import DIRECTORY
 
 NAMES = ("n1", "n2", "n3")
 
@@ -110,7 +110,7 @@ class Machine:
     def log(self) -> tuple[Entry, ...]:
         opened = open_storage(self.files, DIRECTORY, self.identity.cluster_id, self.name)
         opened.wal.close()
-        return tuple(opened.recovery.groups[G0].entries)
+        return tuple(opened.recovery.log.entries)
 
     @property
     def failure(self) -> StartError | None:

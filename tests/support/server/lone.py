@@ -21,7 +21,7 @@ from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.messages import Envelope, Message
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import GroupId, Membership, NodeId, Term
+from raftkv.consensus.types import Membership, NodeId, Term
 from raftkv.kv.commands.results import PutResult
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap import start
@@ -120,7 +120,7 @@ class Lone:
 
     def hear(self, sender: str, *messages: Message, term: int = 1) -> None:
         self.driver.on_envelopes(
-            [Envelope(GroupId(0), NodeId(sender), NodeId("n1"), Term(term), message) for message in messages]
+            [Envelope(NodeId(sender), NodeId("n1"), Term(term), message) for message in messages]
         )
 
     async def put(self, key: str, value: bytes = b"v") -> None:

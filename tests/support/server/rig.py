@@ -22,7 +22,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.messages import Heartbeat as HeartbeatMessage
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Entry, EntryKind, GroupId, Index, Membership, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Term, Write
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
@@ -79,7 +79,7 @@ class Rig:
         await settle()
 
     async def hear(self, sender: str, *messages: Message, term: int = 1) -> None:
-        envelopes = [Envelope(GroupId(0), NodeId(sender), N1, Term(term), message) for message in messages]
+        envelopes = [Envelope(NodeId(sender), N1, Term(term), message) for message in messages]
         self.driver.on_envelopes(envelopes)
         await settle()
 

@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from raftkv.consensus.types import (
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     NodeId,
@@ -23,9 +22,6 @@ from raftkv.storage.wal import Wal
 DIRECTORY = Path("/data")
 CLUSTER = "0123456789abcdef"
 NODE = NodeId("n1")
-G0 = GroupId(0)
-
-Groups = Mapping[GroupId, RecoveredLog]
 
 
 def entry(index: int, data: bytes = b"value", term: int = 1) -> Entry:
@@ -41,32 +37,29 @@ def write(
     *entries: Entry,
     term: int | None = None,
     vote: str | None = None,
-    group: GroupId = G0,
     boundary: SnapshotMeta | None = None,
 ) -> Write:
     hard_state = None if term is None else HardState(Term(term), NodeId(vote) if vote else None)
-    return Write(group, hard_state, entries, boundary)
+    return Write(hard_state, entries, boundary)
 
 
 def open_wal(files: Files, directory: Path = DIRECTORY, segment_bytes: int = 1 << 20) -> tuple[Wal, Recovery]:
     return Wal.open(files, directory, CLUSTER, NODE, segment_bytes=segment_bytes)
 
 
-def apply(groups: Groups, writes: Sequence[Write]) -> dict[GroupId, RecoveredLog]:
-    """The model: what ``groups`` become by ``writes``, said in the plainest way."""
-    result = dict(groups)
+def apply(log: RecoveredLog, writes: Sequence[Write]) -> RecoveredLog:
+    """The model: what ``log`` becomes by ``writes``, said in the plainest way."""
+    hard_state, boundary, entries = log.hard_state, log.boundary, log.entries
     for one in writes:
-        before = result.get(one.group, RecoveredLog())
-        boundary, entries = before.boundary, before.entries
+        hard_state = one.hard_state or hard_state
         if one.boundary is not None:
             ends = [boundary, *(SnapshotMeta(e.index, e.term, e.time_ms) for e in entries)]
             if all((e.index, e.term) != (one.boundary.index, one.boundary.term) for e in ends):
                 boundary, entries = one.boundary, []
         for new in one.entries:
             entries = [*(old for old in entries if old.index < new.index), new]
-        result[one.group] = RecoveredLog(one.hard_state or before.hard_state, boundary, entries)
-    return {group: kept for group, kept in result.items() if kept != RecoveredLog()}
+    return RecoveredLog(hard_state, boundary, entries)
 
 
-def indexes(recovered: Recovery, group: GroupId = G0) -> list[int]:
-    return [e.index for e in recovered.groups.get(group, RecoveredLog()).entries]
+def indexes(recovered: Recovery) -> list[int]:
+    return [e.index for e in recovered.log.entries]

@@ -10,7 +10,7 @@ from typing import Any
 import aiohttp
 
 from raftkv.consensus.messages import Envelope, HeartbeatReply, Message
-from raftkv.consensus.types import GroupId, NodeId, Term
+from raftkv.consensus.types import NodeId, Term
 from raftkv.launcher import free_ports
 from raftkv.transport.events import PeerEvents
 from raftkv.transport.hello import LINK_PATH
@@ -38,16 +38,13 @@ def hello(node: str = "n2", **fields: Any) -> Hello:
         "node_id": node,
         "receiver": "n1",
         "incarnation": 1,
-        "groups": (GroupId(0),),
         "client_url": f"http://{node}:8001",
     }
     return Hello(**{**sound, **fields, "runs": tuple(fields.get("runs", {}).items())})
 
 
 def envelope(sender: str, receiver: str, number: int = 0, message: Message | None = None) -> Envelope:
-    return Envelope(
-        GroupId(0), NodeId(sender), NodeId(receiver), Term(1), message or HeartbeatReply(round=number)
-    )
+    return Envelope(NodeId(sender), NodeId(receiver), Term(1), message or HeartbeatReply(round=number))
 
 
 class Node:

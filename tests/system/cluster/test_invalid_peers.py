@@ -8,7 +8,7 @@ from pathlib import Path
 
 import aiohttp
 
-from raftkv.consensus.types import GroupId, NodeId
+from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from raftkv.transport.wire.reports import Hello, encode_hello
@@ -65,9 +65,7 @@ async def test_invalid_hellos(tmp_path: Path) -> None:
             (PROTOCOL_VERSION, right, leader.name, 4003),
             (PROTOCOL_VERSION + 1, right, peer, 4001),
         ):
-            hello = Hello(
-                version, cluster_id, NodeId(name), NodeId(leader.name), 1, (GroupId(0),), "http://x"
-            )
+            hello = Hello(version, cluster_id, NodeId(name), NodeId(leader.name), 1, "http://x")
             assert await send_hello(cluster, leader, encode_hello(hello)) == code
         assert await send_hello(cluster, leader, b"hello") == 4000
         await check_cluster(cluster, term)

@@ -16,7 +16,7 @@ from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from raftkv.consensus.messages import Envelope, HeartbeatReply
-from raftkv.consensus.types import GroupId, NodeId, Term
+from raftkv.consensus.types import NodeId, Term
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import decode_frame, encode_envelopes
@@ -35,7 +35,7 @@ UPGRADE = (
     f"GET {LINK_PATH} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
     "Sec-WebSocket-Version: 13\r\nSec-WebSocket-Key: AAAAAAAAAAAAAAAAAAAAAA==\r\n"
 ).encode()
-SAYS_NOTHING = Envelope(GroupId(0), NodeId("n3"), NodeId("n1"), Term(0), HeartbeatReply(0))
+SAYS_NOTHING = Envelope(NodeId("n3"), NodeId("n1"), Term(0), HeartbeatReply(0))
 
 
 def is_read(frame: bytes) -> bool:

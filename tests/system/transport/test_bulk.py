@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from raftkv.consensus.messages import Envelope, Propose
-from raftkv.consensus.types import GroupId, NodeId, Term
+from raftkv.consensus.types import NodeId, Term
 from raftkv.transport.hello import BULK_PATH
 from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running
 from tests.support.waiting import until
@@ -17,7 +17,7 @@ N1, N2 = NodeId("n1"), NodeId("n2")
 
 
 def large(size: int) -> Envelope:
-    return Envelope(GroupId(0), N1, N2, Term(1), Propose((b"x" * size,)), bulk=True)
+    return Envelope(N1, N2, Term(1), Propose((b"x" * size,)), bulk=True)
 
 
 def received(node: Node) -> list[int]:

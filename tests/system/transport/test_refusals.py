@@ -36,9 +36,9 @@ from tests.support.waiting import DEADLINE_S, until
 
 REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
     (
-        {"version": 7, "max_version": 8},
+        {"version": 8, "max_version": 9},
         CloseCode.VERSION,
-        "n1 supports protocol 6, n2 7-8: upgrade n1, one release at a time",
+        "n1 supports protocol 7, n2 8-9: upgrade n1, one release at a time",
     ),
     ({"cluster_id": "c2"}, CloseCode.WRONG_CLUSTER, "n1 belongs to cluster c1, not c2"),
     (
@@ -67,13 +67,13 @@ async def test_refused_hello(fields: dict[str, Any], code: CloseCode, reason: st
 
 
 async def test_a_node_of_an_older_build_is_told_to_upgrade() -> None:
-    """With the bytes that version 4 sent, whose messages had another format."""
+    """With the bytes that version 6 sent, whose messages began with a group id."""
     older = (
-        b"\x92\x00\x8d\xa7version\x04\xa7cluster\xa2c1\xa4node\xa2n2\xa8receiver\xa2n1\xabincarnation\x07"
-        b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x04\xacpeer_address\xa6a:9001"
+        b"\x92\x00\x8d\xa7version\x06\xa7cluster\xa2c1\xa4node\xa2n2\xa8receiver\xa2n1\xabincarnation\x07"
+        b"\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001\xabmax_version\x06\xacpeer_address\xa6a:9001"
         b"\xa5moved\xc2\xa9directory\xa2d1\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
     )
-    reason = "n1 supports protocol 6, n2 4: upgrade n2, one release at a time"
+    reason = "n1 supports protocol 7, n2 6: upgrade n2, one release at a time"
     one = Node("n1", {"n2": NOWHERE})
     with capture_logs() as lines:
         async with running(one), raw_link(one) as socket:
@@ -189,7 +189,7 @@ BAD_FRAMES = {
     "garbage": (b"\xc1garbage", CloseCode.MALFORMED),
     "empty": (b"", CloseCode.MALFORMED),
     "second hello": (encode_hello(hello()), CloseCode.MALFORMED),
-    "malformed envelope": (msgpack.packb([1, [[0, "n2", "n1", -1, [8, 1]]]]), CloseCode.MALFORMED),
+    "malformed envelope": (msgpack.packb([1, [["n2", "n1", -1, [8, 1]]]]), CloseCode.MALFORMED),
     "malformed status": (msgpack.packb([2, 5]), CloseCode.MALFORMED),
     "foreign sender": (encode_envelopes([envelope("n3", "n1")]), CloseCode.FOREIGN_ENVELOPE),
     "foreign receiver": (encode_envelopes([envelope("n2", "n3")]), CloseCode.FOREIGN_ENVELOPE),

@@ -11,7 +11,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from raftkv.consensus.types import GroupId, Index, NodeId, SnapshotMeta, Term
+from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.transport.snapshot_transfer import (
     SNAPSHOT_PATH,
     IncomingSnapshot,
@@ -25,7 +25,7 @@ from tests.support.transport.nodes import hello, moved
 from tests.support.transport.snapshots import N1, N2, Receiver, pair
 from tests.support.waiting import DEADLINE_S, until
 
-OFFER = SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")
+OFFER = SnapshotOffer(Term(7), SnapshotMeta(Index(10), Term(6), 5), b"extra")
 CHUNKS = [b"one", b"two" * 50_000, b"three"]
 
 

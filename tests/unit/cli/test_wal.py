@@ -16,7 +16,6 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     Membership,
@@ -78,7 +77,7 @@ def directory(tmp_path: Path) -> Path:
     wal, _ = Wal.open(OsFiles(), path, "0123456789abcdef", NodeId("n1"), segment_bytes=1 << 20)
     hard_state = HardState(Term(2), NodeId("n2"))
     entries = (entry(1, b"", EntryKind.NOOP), entry(2, batch), entry(3, b"?"))
-    wal.commit([Write(GroupId(0), hard_state, entries)])
+    wal.commit([Write(hard_state, entries)])
     wal.close()
     return path
 
@@ -90,7 +89,7 @@ def test_dump_of_memberships(tmp_path: Path) -> None:
         entry(1, encode_membership(joint), EntryKind.CONFIG),
         entry(2, b"membership 7", EntryKind.CONFIG),
     )
-    wal.commit([Write(GroupId(0), None, entries)])
+    wal.commit([Write(None, entries)])
     wal.close()
     lines = [" ".join(line.split()[4:]) for line in run("dump", tmp_path).stdout.splitlines()]
     assert lines[3:5] == [
@@ -187,13 +186,13 @@ def test_verify_a_sound_log(directory: Path) -> None:
     result = run("verify", directory)
     assert result.exit_code == 0
     assert "node n1, cluster 0123456789abcdef, started 1 time\n" in result.stdout
-    group = "log: 3 entries, 1 to 3, the last of term 2; in term 2, voted for n2"
-    assert f"{group}\nintact\n" in result.stdout
+    log = "log: 3 entries, 1 to 3, the last of term 2; in term 2, voted for n2"
+    assert f"{log}\nintact\n" in result.stdout
 
 
 def test_verify_for_machines(directory: Path) -> None:
     report = json.loads(run("verify", directory, "--output", "json").stdout)
-    assert (report["node"], report["groups"][0]["entries"], report["damage"]) == ("n1", 3, None)
+    assert (report["node"], report["log"]["entries"], report["damage"]) == ("n1", 3, None)
 
 
 def test_damage_is_1_and_says_where(directory: Path) -> None:
@@ -229,7 +228,7 @@ def shortened(directory: Path) -> Path:
         writer.append(b"machine")
         writer.finish()
     boundary = SnapshotMeta(Index(5), Term(2), 50)
-    opened.wal.commit([Write(GroupId(0), None, (entry(6, b""),), boundary)])
+    opened.wal.commit([Write(None, (entry(6, b""),), boundary)])
     opened.wal.close()
     return directory
 
@@ -251,7 +250,7 @@ def test_verify_shows_the_snapshots_and_where_the_log_begins(shortened: Path) ->
     assert [(one["index"], one["used"], one["damage"]) for one in report["snapshots"]] == [
         (5, True, None), (2, False, None),
     ]  # fmt: skip
-    assert report["groups"][0]["begins_after_index"] == 5
+    assert report["log"]["begins_after_index"] == 5
 
 
 def test_verify_names_a_damaged_snapshot(shortened: Path) -> None:

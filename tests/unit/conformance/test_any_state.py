@@ -25,7 +25,7 @@ from raftkv.consensus.messages import (
     RequestVoteReply,
 )
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import GroupId, HardState, Index, Membership, NodeId, Term
+from raftkv.consensus.types import HardState, Index, Membership, NodeId, Term
 from tests.support.consensus.single import Single, append, messages
 
 ROLES = {"follower": Follower, "pre-candidate": PreCandidate, "candidate": Candidate, "leader": Leader}
@@ -161,7 +161,7 @@ def outsider() -> ConsensusNode:
 
 
 def hear(node: ConsensusNode, message: Message, term: int) -> list[Message]:
-    node.step(Envelope(GroupId(0), NodeId("n1"), node.node_id, Term(term), message))
+    node.step(Envelope(NodeId("n1"), node.node_id, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
         node.persisted(ready.mark)
@@ -193,12 +193,12 @@ def test_a_bundle_is_taken_once() -> None:
     single.stand()
     single.write_done()
     node = single.node
-    node.step(Envelope(GroupId(0), NodeId("n2"), NodeId("n1"), Term(1), RequestVoteReply(granted=True)))
+    node.step(Envelope(NodeId("n2"), NodeId("n1"), Term(1), RequestVoteReply(granted=True)))
     first = node.take_ready()
     assert first.messages
     assert first.write is not None
     node.persisted(first.mark)
-    node.step(Envelope(GroupId(0), NodeId("n2"), NodeId("n1"), Term(1), AppendEntriesReply(Index(1))))
+    node.step(Envelope(NodeId("n2"), NodeId("n1"), Term(1), AppendEntriesReply(Index(1))))
     second = node.take_ready()
     assert [each.index for each in second.committed] == [1]
     third = node.take_ready()

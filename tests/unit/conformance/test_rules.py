@@ -11,7 +11,7 @@ import pytest
 from raftkv.consensus import Envelope, InvariantBroken
 from raftkv.consensus.messages import AppendEntries, Heartbeat
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.types import NO_MEMBERS, GroupId, Index, NodeId, Term
+from raftkv.consensus.types import NO_MEMBERS, Index, NodeId, Term
 from tests.support.conformance.lab import Lab
 from tests.support.consensus.single import Single
 
@@ -30,7 +30,7 @@ def test_a_new_node_under_the_id_of_a_removed_member_goes_on() -> None:
     """The leader says goodbye to that member, and still knows what it had acknowledged."""
     me = NodeId("n1")
     node = ConsensusNode(me, NO_MEMBERS, uniform=lambda low, high: low, now_ms=0.0)
-    node.step(Envelope(GroupId(0), NodeId("n2"), me, Term(1), Heartbeat(Index(3), Index(2), 1)))
+    node.step(Envelope(NodeId("n2"), me, Term(1), Heartbeat(Index(3), Index(2), 1)))
     assert node.commit_index == 0
 
 

@@ -14,7 +14,6 @@ from raftkv.consensus.messages import AppendEntries, AppendEntriesReply, Install
 from raftkv.consensus.roles import Follower
 from raftkv.consensus.types import (
     NO_SNAPSHOT,
-    GroupId,
     HardState,
     Index,
     Learner,
@@ -45,7 +44,7 @@ def follower(
 
 def hear(node: ConsensusNode, message: Message, term: int = 2) -> list[Message]:
     """What leaves because n2 said that, once the disk has written what it led to."""
-    node.step(Envelope(GroupId(0), N2, ME, Term(term), message))
+    node.step(Envelope(N2, ME, Term(term), message))
     ready = node.take_ready()
     if ready.write is not None:
         node.persisted(ready.mark)

@@ -9,7 +9,6 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import (
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     Learner,
@@ -35,7 +34,7 @@ def test_it_does_not_count_its_own_rounds_as_a_learner() -> None:
 
     def hear(term: int, message: Message) -> None:
         for peer in LEARNING.voters:
-            node.step(Envelope(GroupId(0), peer, ME, Term(term), message))
+            node.step(Envelope(peer, ME, Term(term), message))
         ready = node.take_ready()
         if ready.write is not None:
             node.persisted(ready.mark)

@@ -16,7 +16,7 @@ from raftkv.consensus.messages import (
     RequestVoteReply,
 )
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import GroupId, Index, NodeId, Term
+from raftkv.consensus.types import Index, NodeId, Term
 from tests.support.consensus.harness import entries
 from tests.support.consensus.single import Single, append, messages
 
@@ -127,18 +127,16 @@ def test_the_vote_is_forgotten_only_with_a_new_term() -> None:
 
 
 def test_strangers_are_not_heard() -> None:
-    """Of those who are no members, only who leads or would lead (thesis 4.1); nobody of another group, nor
-    what is addressed to another node.
+    """Of those who are no members, only who leads or would lead (thesis 4.1); and nothing that is
+    addressed to another node.
     """
     single = Single()
     assert single.receive("n9", HeartbeatReply(1), term=9) == []
     assert single.receive("n9", RequestVoteReply(granted=True), term=9) == []
     assert single.receive("n9", Propose((b"x",)), term=9) == []
     assert single.node.current_term == 0
-    for group, receiver in ((1, "n1"), (0, "n2")):
-        heartbeat = Heartbeat(Index(0), Index(0), 1)
-        single.node.step(Envelope(GroupId(group), NodeId("n2"), NodeId(receiver), Term(9), heartbeat))
-        assert single.end_turn() == []
+    single.node.step(Envelope(NodeId("n2"), NodeId("n3"), Term(9), Heartbeat(Index(0), Index(0), 1)))
+    assert single.end_turn() == []
     assert single.node.current_term == 0
 
 

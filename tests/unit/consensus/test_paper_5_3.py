@@ -15,7 +15,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.progress import Mode
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import GroupId, HardState, Index, Limits, Mark, NodeId, Term
+from raftkv.consensus.types import HardState, Index, Limits, Mark, NodeId, Term
 from tests.support.consensus.harness import Cluster, entries, entry
 from tests.support.consensus.single import Single, append, messages
 
@@ -203,8 +203,8 @@ def test_a_promise_of_a_term_that_ended_within_the_turn_is_void() -> None:
     """A leader of term 2 cuts, within the turn, what was to be acknowledged to the leader of term 1."""
     single = Single()
     me = NodeId("n1")
-    single.node.step(Envelope(GroupId(0), N2, me, Term(1), append(0, 0, entries(1, 1))))
-    single.node.step(Envelope(GroupId(0), N3, me, Term(2), append(0, 0, entries(2))))
+    single.node.step(Envelope(N2, me, Term(1), append(0, 0, entries(1, 1))))
+    single.node.step(Envelope(N3, me, Term(2), append(0, 0, entries(2))))
     sent = single.end_turn()
     replies = [each for each in sent if isinstance(each.message, AppendEntriesReply)]
     assert [(each.receiver, each.term, each.message) for each in replies] == [

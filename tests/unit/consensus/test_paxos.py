@@ -8,7 +8,7 @@ import pytest
 
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import Heartbeat, Promise, RequestVote
-from raftkv.consensus.types import GroupId, HardState, Index, Limits, NodeId, Term
+from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term
 from tests.support.consensus.chaos import Chaos
 from tests.support.consensus.chaos_leases import LeasesChaos
 from tests.support.consensus.chaos_members import MAX_SERVERS, MembersChaos
@@ -45,7 +45,7 @@ def test_a_late_log_replaces_nothing_that_others_count_on() -> None:
     limits = Limits(max_append_entries=1)
     cluster = Cluster(names, logs=logs, hard_states=states, limits=limits, paxos=names)
     promise = Promise(True, prev_log_index=Index(1), prev_log_term=Term(1), entries=tuple(entries(1, 3)[1:]))
-    late = Envelope(GroupId(0), NodeId("n2"), NodeId("n3"), Term(4), promise)
+    late = Envelope(NodeId("n2"), NodeId("n3"), Term(4), promise)
     node = cluster.node("n3")
     cluster.isolate("n2")
     cluster.campaign("n1")
@@ -65,7 +65,7 @@ def test_a_late_log_replaces_nothing_that_others_count_on() -> None:
     assert leader.commit_index == 3
     for message, term in ((Heartbeat(Index(3), Index(2), 2), 5), (RequestVote(Index(0), Term(0), True), 6)):
         cluster.heal()
-        cluster.receive(Envelope(GroupId(0), NodeId("n1"), NodeId("n3"), Term(term), message))
+        cluster.receive(Envelope(NodeId("n1"), NodeId("n3"), Term(term), message))
     assert (node.commit_index, node.current_term) == (2, 6)
     cluster.receive(late)
     assert node.log.last_term == 2

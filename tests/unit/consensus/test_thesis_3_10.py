@@ -19,7 +19,7 @@ from raftkv.consensus.messages import (
     TransferLeadership,
 )
 from raftkv.consensus.roles import Candidate, Follower, Leader, PreCandidate
-from raftkv.consensus.types import GroupId, Index, Membership, NodeId, Term, Timing
+from raftkv.consensus.types import Index, Membership, NodeId, Term, Timing
 from tests.support.consensus.harness import Cluster
 from tests.support.consensus.single import Single, append, messages, votes
 
@@ -300,7 +300,7 @@ def test_who_is_no_voter_does_not_stand() -> None:
     node = ConsensusNode(
         NodeId("n9"), Membership.of("n1", "n2", "n3"), uniform=lambda low, high: low, now_ms=0.0
     )
-    node.step(Envelope(GroupId(0), N2, NodeId("n9"), Term(0), TimeoutNow()))
+    node.step(Envelope(N2, NodeId("n9"), Term(0), TimeoutNow()))
     assert isinstance(node.role, Follower)
     assert node.current_term == 0
     assert node.take_ready().promises == ()

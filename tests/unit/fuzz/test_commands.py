@@ -15,7 +15,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.cli import main
-from raftkv.consensus.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
 from raftkv.kv.commands.commands import BATCH_VERSION
 from raftkv.kv.commands.cost import MAX_WORK
 from raftkv.kv.machine.machine import KvMachine
@@ -83,7 +83,7 @@ def a_log(tmp_path: Path, datas: Sequence[bytes]) -> Path:
     entries = tuple(
         Entry(Index(index), Term(1), EntryKind.BATCH, 0, data) for index, data in enumerate(datas, 1)
     )
-    wal.commit([Write(GroupId(0), HardState(Term(1), NodeId("n1")), entries)])
+    wal.commit([Write(HardState(Term(1), NodeId("n1")), entries)])
     wal.close()
     return path
 

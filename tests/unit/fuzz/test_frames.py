@@ -12,7 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.consensus.messages import AppendEntries, Envelope
-from raftkv.consensus.types import MAX_GROUP, NodeId
+from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import check_hello
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelopes
 from raftkv.transport.wire.frames import PROTOCOL_VERSION, WireError
@@ -29,7 +29,6 @@ hellos = st.builds(
     st.just("n2") | names,
     st.just("n1") | names,
     numbers,
-    st.lists(st.integers(0, MAX_GROUP), max_size=3).map(tuple),
     st.text(st.characters(min_codepoint=33, max_codepoint=126), max_size=40),
 )
 statuses = st.dictionaries(st.text(max_size=10), json_values, max_size=6)
@@ -94,6 +93,6 @@ def test_mutated_frames(frame: bytes) -> None:
 def test_entries_that_make_no_sense_are_refused(drawn: Any) -> None:
     prev, prev_term, entries, term = drawn
     items = [[index, entry_term, 1, 0, b""] for index, entry_term in entries]
-    frame = msgpack.packb([1, [[0, "n1", "n2", term, [4, prev, prev_term, items, 0]]]])
+    frame = msgpack.packb([1, [["n1", "n2", term, [4, prev, prev_term, items, 0]]]])
     for envelope in read(decode_envelopes, frame) or ():
         makes_sense(envelope)

@@ -27,7 +27,6 @@ from raftkv.consensus.types import (
     ChangeStatus,
     Entry,
     EntryKind,
-    GroupId,
     Index,
     InvariantBroken,
     Move,
@@ -190,7 +189,6 @@ TIMEOUTS = st.sampled_from([0.0, 100.0, 5000.0])
 LOST = st.sampled_from(["n2", "n3", "n9"])
 SENDERS = st.sampled_from(["n2", "n2", "n3", "n1", "n9"])
 RECEIVERS = st.sampled_from([ME] * 9 + [NodeId("n2")])
-GROUPS = st.sampled_from([0] * 9 + [1])
 OTHER_TERMS = st.sampled_from(["ours", "ours", "ours", "next", "any"])
 
 
@@ -202,8 +200,8 @@ def an_envelope(player: Player, data: st.DataObject) -> m.Envelope:
         case "any":
             term = data.draw(terms)
     message = data.draw(messages(term))
-    group, sender, receiver = data.draw(GROUPS), data.draw(SENDERS), data.draw(RECEIVERS)
-    return m.Envelope(GroupId(group), NodeId(sender), receiver, Term(term), message)
+    sender, receiver = data.draw(SENDERS), data.draw(RECEIVERS)
+    return m.Envelope(NodeId(sender), receiver, Term(term), message)
 
 
 def one_step(player: Player, data: st.DataObject) -> None:

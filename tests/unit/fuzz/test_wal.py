@@ -65,11 +65,10 @@ def check(files: FaultyFiles) -> bool:
     else:
         assert report["damage"] is None
         assert dumped is not None
-        for state in recovered.groups.values():
-            Log(state.entries, state.boundary)  # the core takes it as it is
-            assert state.hard_state.current_term >= 0
+        Log(recovered.log.entries, recovered.log.boundary)  # the core takes it as it is
+        assert recovered.log.hard_state.current_term >= 0
         _, again = open_wal(files)
-        assert again.groups == recovered.groups
+        assert again.log == recovered.log
         assert again.incarnation == recovered.incarnation + 1
         return True
     assert told.exit_code in EXITS
@@ -104,7 +103,6 @@ payloads = (
     )
     | st.builds(lambda term, vote: struct.pack("<Q", term) + vote, numbers, st.binary(max_size=5))
 )
-groups = st.integers(0, 2) | st.just(2**32 - 1)
 KINDS = [*RecordType, RecordType.ENTRY, RecordType.ENTRY, 9]
 
 
@@ -112,15 +110,12 @@ KINDS = [*RecordType, RecordType.ENTRY, RecordType.ENTRY, 9]
 def follows(draw: st.DrawFn) -> bytes:
     """An entry that is likely to follow the ones before it."""
     fixed = struct.pack("<QQBQ", draw(st.integers(1, 4)), draw(st.integers(0, 3)), draw(st.integers(0, 1)), 0)
-    return encode(
-        SALT, RecordType.ENTRY, draw(st.sampled_from([0, 0, 0, 1])), fixed, draw(st.binary(max_size=9))
-    )
+    return encode(SALT, RecordType.ENTRY, fixed, draw(st.binary(max_size=9)))
 
 
 records = follows() | st.builds(
-    lambda kind, group, payload: encode(SALT, kind, group, payload or b"\0"),
+    lambda kind, payload: encode(SALT, kind, payload or b"\0"),
     st.sampled_from(KINDS),
-    groups,
     payloads,
 )
 
@@ -213,8 +208,8 @@ def small_log() -> tuple[FaultyFiles, bytes, int]:
     ("record", "words"),
     [
         (
-            lambda salt: encode(salt, RecordType.ENTRY, 0, struct.pack("<QQBQ", 2, 2, 1, 0)),
-            "entry 2 of group 0 has term 2, and the one before it 3",
+            lambda salt: encode(salt, RecordType.ENTRY, struct.pack("<QQBQ", 2, 2, 1, 0)),
+            "entry 2 has term 2, and the one before it 3",
         ),
         (lambda salt: encode_boot(salt, 2**31), "incarnation 2147483648 exceeds the limit"),
     ],

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.config import MAX_BODY_BYTES
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose
-from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, GroupId, Index, InvariantBroken, Term
+from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, Index, InvariantBroken, Term
 from raftkv.errors import Outcome, TooLarge
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.machine.sharding.copying import PIECE_BYTES
@@ -36,7 +36,7 @@ def test_the_leader_ignores_a_batch_that_is_too_large() -> None:
     leader, follower = cluster.elect(), cluster.followers[0]
     node = leader.replica.node
     last_index, proposal = node.log.last_index, Propose((bytes(MAX_ENTRY_BYTES + 1),))
-    cluster.send(Envelope(node.group, follower.name, leader.name, node.current_term, proposal))
+    cluster.send(Envelope(follower.name, leader.name, node.current_term, proposal))
     cluster.settle()
     assert node.log.last_index == last_index
 
@@ -55,7 +55,7 @@ def test_the_largest_command_fits_into_a_link_behind_all_others() -> None:
     cluster.advance(100)
     assert isinstance(follower.answer(b"k"), PutResult)
     message = AppendEntries(Index(1), Term(1), (leader.entries[-1],), Index(1))
-    size_bytes = len(encode_envelope(Envelope(GroupId(0), leader.name, follower.name, Term(1), message)))
+    size_bytes = len(encode_envelope(Envelope(leader.name, follower.name, Term(1), message)))
     assert MAX_COMMAND_BYTES < size_bytes < LinkLimits().max_frame_bytes
     assert size_bytes + ReplicaLimits().max_inflight_bytes < LinkLimits().max_queue_bytes
 

@@ -6,7 +6,7 @@ import pytest
 
 from raftkv.consensus import ConsensusNode, Log
 from raftkv.consensus.messages import Envelope, InstallSnapshot
-from raftkv.consensus.types import GroupId, Index, InvariantBroken, Membership, NodeId, SnapshotMeta
+from raftkv.consensus.types import Index, InvariantBroken, Membership, NodeId, SnapshotMeta
 from raftkv.errors import Outcome, RaftkvError
 from tests.support.replica.harness import Cluster, Server, feed
 
@@ -32,7 +32,7 @@ def test_a_snapshot_that_comes_without_its_bytes_is_not_installed() -> None:
     follower = next(server for server in cluster.living if server is not leader)
     term, before = leader.replica.node.current_term, follower.replica.node.log.last_index
     message = InstallSnapshot(SnapshotMeta(Index(100), term, 5), cluster.membership)
-    follower.replica.step(Envelope(GroupId(0), leader.name, follower.name, term, message))
+    follower.replica.step(Envelope(leader.name, follower.name, term, message))
     assert follower.replica.take_ready().installed is None
     assert follower.replica.node.log.last_index == before
 

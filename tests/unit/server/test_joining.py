@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from raftkv.config import Address, Config, parse_cluster
-from raftkv.consensus.types import GroupId, HardState, NodeId, Term, Write
+from raftkv.consensus.types import HardState, NodeId, Term, Write
 from raftkv.errors import StartError
 from raftkv.launcher import free_ports
 from raftkv.server.bootstrap import joining
@@ -160,7 +160,7 @@ async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Pa
         assert (other.cluster_id, other.contacts) == ("f" * 16, {"n1": "a:1"})
         assert other.directory != first.directory
         wal, _ = Wal.open(files, tmp_path, other.cluster_id, other.node_id)
-        wal.commit([Write(GroupId(0), HardState(Term(1), None), ())])
+        wal.commit([Write(HardState(Term(1), None), ())])
         wal.close()
     async with member(ANSWER) as (url, asked):
         assert await enter(joiner(tmp_path, url)) == other

@@ -14,7 +14,7 @@ from msgspec.structs import replace
 from raftkv.config import parse_cluster
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.messages import AppendEntriesReply, Heartbeat
-from raftkv.consensus.types import GroupId, Index, Membership, NodeId, SnapshotMeta, Term
+from raftkv.consensus.types import Index, Membership, NodeId, SnapshotMeta, Term
 from raftkv.errors import SnapshotFailed
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.machine.machine import KvMachine
@@ -42,7 +42,7 @@ EXTRA = encode_membership(MEMBERS)
 
 def offer(index: int = 100, term: int = 2, **fields: Any) -> SnapshotOffer:
     meta = SnapshotMeta(Index(index), Term(term), 5)
-    return SnapshotOffer(**({"group": GroupId(0), "term": Term(term), "meta": meta, "extra": EXTRA} | fields))
+    return SnapshotOffer(**({"term": Term(term), "meta": meta, "extra": EXTRA} | fields))
 
 
 def machine(keys: int = 500) -> list[bytes]:
@@ -142,11 +142,6 @@ async def test_a_term_that_ends_while_the_file_is_made_durable(tmp_path: Path) -
         with pytest.raises(SnapshotRejected, match="term 2 is over"):
             await finishing
         assert node.replica.last_applied == 0
-
-
-async def test_of_another_group(tmp_path: Path) -> None:
-    async with follower(tmp_path) as (_, receiver):
-        assert refusal(receiver, offer(group=GroupId(1))) == (400, "n1 has no group 1")
 
 
 async def test_what_the_log_holds_already_is_acknowledged_without_it(tmp_path: Path) -> None:

@@ -8,7 +8,6 @@ from raftkv.consensus.messages import Envelope, TimeoutNow
 from raftkv.consensus.types import (
     Entry,
     EntryKind,
-    GroupId,
     HardState,
     Index,
     InvariantBroken,
@@ -20,7 +19,7 @@ from raftkv.consensus.types import (
 from raftkv.sim.checks.checks import check_transfer_target
 from raftkv.sim.world.durable import DurableState
 
-TOLD = Envelope(GroupId(0), NodeId("n1"), NodeId("n2"), Term(1), TimeoutNow())
+TOLD = Envelope(NodeId("n1"), NodeId("n2"), Term(1), TimeoutNow())
 LAST = SnapshotMeta(Index(2), Term(1), 0)
 
 
@@ -49,7 +48,7 @@ def test_room_may_be_made_before_an_installed_snapshot_is_in_the_log() -> None:
     node = disk(1, *[1] * 40)
     node.add_snapshot(SnapshotMeta(Index(24), Term(1), 0))
     installed = SnapshotMeta(Index(40), Term(1), 0)
-    begins_after = [Write(GroupId(0), None, (), installed)]
+    begins_after = [Write(None, (), installed)]
     with pytest.raises(InvariantBroken, match="but needed from 24"):  # it isn't durable
         node.remove_log_before(installed.index, waiting=begins_after)
     node.add_snapshot(installed)

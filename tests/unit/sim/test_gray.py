@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, Envelope, Heartbeat
-from raftkv.consensus.types import Entry, EntryKind, GroupId, Index, NodeId, Term
+from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.sim import play
 from raftkv.sim.faults.swarm import GRAY_FAULTS, TRIALS, draw, with_gray_failures
 from raftkv.sim.run import Simulation
@@ -73,7 +73,7 @@ def test_on_a_narrow_link_a_large_message_holds_up_its_own_kind_only() -> None:
     entry = Entry(Index(1), Term(1), EntryKind.BATCH, 0, b"x" * 1_000)
     large, small = (AppendEntries(Index(0), Term(0), entries, Index(0)) for entries in ((entry,), ()))
     for message, is_bulk in ((large, True), (small, True), (Heartbeat(1, Index(0), Index(0), 0), False)):
-        network.send([Envelope(GroupId(0), N1, N2, Term(1), message, is_bulk)])
+        network.send([Envelope(N1, N2, Term(1), message, is_bulk)])
     world.run(1_000.0)
     assert [name for _, name in came] == ["Heartbeat", "AppendEntries", "AppendEntries"]
     assert came[0][0] <= 1

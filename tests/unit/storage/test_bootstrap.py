@@ -25,7 +25,7 @@ from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
 from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.start import OpenedStorage, open_storage
 from tests.support.kv.dump import seen
-from tests.support.storage.samples import DIRECTORY, G0, open_wal
+from tests.support.storage.samples import DIRECTORY, open_wal
 
 N1, N2 = NodeId("n1"), NodeId("n2")
 META = SnapshotMeta(Index(4711), Term(9), 12_345)
@@ -81,9 +81,9 @@ def test_the_log_begins_alike_for_all_initial_members() -> None:
     files.crash(Tear.LOST)
     identity, opened = start(files)
     assert (identity.cluster_id, identity.contacts) == (CLUSTER_ID, {N1: "a:1", N2: "b:2"})
-    group = opened.recovery.groups[G0]
-    assert [(each.index, each.term, each.kind) for each in group.entries] == [(1, 1, 1 + 1), (2, 1, 1)]
-    assert group.hard_state == HardState(Term(1), None)
+    log = opened.recovery.log
+    assert [(each.index, each.term, each.kind) for each in log.entries] == [(1, 1, 1 + 1), (2, 1, 1)]
+    assert log.hard_state == HardState(Term(1), None)
     with pytest.raises(StartError, match="belongs to node 'n1', and this is node 'n2'"):
         open_identity(files, DIRECTORY, N2)
 
@@ -97,9 +97,9 @@ def test_a_restored_log_begins_after_its_starting_data() -> None:
     files.crash(Tear.LOST)
     _, opened = start(files)
     assert opened.snapshot == META
-    group = opened.recovery.groups[G0]
-    assert (group.boundary, group.hard_state) == (META, HardState(Term(10), None))
-    assert [(each.index, each.term) for each in group.entries] == [(4712, 10), (4713, 10)]
+    log = opened.recovery.log
+    assert (log.boundary, log.hard_state) == (META, HardState(Term(10), None))
+    assert [(each.index, each.term) for each in log.entries] == [(4712, 10), (4713, 10)]
     taking = KvMachine().restorer()
     with opened.snapshots.open(META) as reader:
         for chunk in reader:
@@ -140,7 +140,7 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
             assert again == identity, "it is the same directory, and may begin anew"
             begin_log(files, DIRECTORY, again, BEGINNING)
         _, opened = start(files)
-        assert len(opened.recovery.groups[G0].entries) == 2
+        assert len(opened.recovery.log.entries) == 2
     assert members > 0 or not is_restored
 
 

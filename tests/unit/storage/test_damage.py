@@ -33,7 +33,7 @@ from raftkv.storage.record import (
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import HEADER_BYTES, decode_header, encode_header
 from tests.support.storage.faulty_files import FaultyFiles, split
-from tests.support.storage.samples import G0, entry, indexes, open_wal, position, write
+from tests.support.storage.samples import entry, indexes, open_wal, position, write
 
 DENSE = Random(1).randbytes(1400).replace(b"\0", b"\1")
 ONE_BYTE_A_SECTOR = (bytes(511) + b"\1") * 3
@@ -263,7 +263,7 @@ def encoded(data: bytes, record: bytes, batch: int, salt: int, records: int = 1)
 
 
 def entry_record(salt: int, one: Entry) -> bytes:
-    return b"".join(encode_entry(salt, G0, one))
+    return b"".join(encode_entry(salt, one))
 
 
 def test_sound_records_that_make_no_sense_are_refused() -> None:
@@ -272,15 +272,15 @@ def test_sound_records_that_make_no_sense_are_refused() -> None:
     salt = decode_header(data, path).salt
     for content, message in [
         (
-            encoded(data, encode_position(salt, G0, position(3, 2)), 6, salt),
+            encoded(data, encode_position(salt, position(3, 2)), 6, salt),
             "is at 3@2 here, but the previous segment ends at 3@1",
         ),
         (
-            encoded(data, encode_boundary(salt, G0, position(0)), 6, salt),
-            "a boundary at 0@1 of group 0 follows",
+            encoded(data, encode_boundary(salt, position(0)), 6, salt),
+            "a boundary at 0@1 follows",
         ),
-        (encoded(data, entry_record(salt, entry(9)), 5 + 1, salt), "entry 9 of group 0 comes after entry 3"),
-        (encoded(data, entry_record(salt, entry(0)), 5 + 1, salt), "entry 0 of group 0 comes after entry 3"),
+        (encoded(data, entry_record(salt, entry(9)), 5 + 1, salt), "entry 9 comes after entry 3"),
+        (encoded(data, entry_record(salt, entry(0)), 5 + 1, salt), "entry 0 comes after entry 3"),
         (encoded(data, encode_boot(salt, 0), 5 + 1, salt), "incarnation 0 follows 1"),
         (encoded(data, encode_boot(salt, 2), 5 + 2, salt), "batch 6 expected, found 7"),
         (encoded(data, encode_boot(salt, 2), 5 + 1, salt, records=2), "commit record says 2"),
@@ -311,12 +311,16 @@ def test_a_newer_version_s_files_are_refused_as_such() -> None:
     files = small_log(write(entry(3)))
     path, data = last_segment(files)
     salt = decode_header(data, path).salt
-    unknown_type = encode(salt, 77, 0, b"from the future")
-    unknown_kind = encode(salt, RecordType.ENTRY, 0, b"\4" + bytes(15) + b"\x63" + bytes(8))
-    header = struct.pack("<IIIBBH", 12, google_crc32c.value(b"x" * 12), 0, RecordType.BOOT, 0, 1)
-    unknown_flag = header + struct.pack("<I", google_crc32c.extend(salt, header)) + b"x" * 12
+    unknown_type = encode(salt, 77, b"from the future")
+    unknown_kind = encode(salt, RecordType.ENTRY, b"\4" + bytes(15) + b"\x63" + bytes(8))
+
+    def with_reserved(first: int, second: int) -> bytes:
+        header = struct.pack("<IIIBBH", 12, google_crc32c.value(b"x" * 12), first, RecordType.BOOT, 0, second)
+        return header + struct.pack("<I", google_crc32c.extend(salt, header)) + b"x" * 12
+
     for content, what in [
-        (encoded(data, unknown_flag, 6, salt), "a record of type 257"),
+        (encoded(data, with_reserved(0, 1), 6, salt), "a record of type 257"),
+        (encoded(data, with_reserved(1, 0), 6, salt), "a record of type 16777217"),
         (encoded(data, unknown_type, 6, salt), "a record of type 77"),
         (encoded(data, unknown_kind, 6, salt), "an entry of kind 99"),
     ]:

@@ -16,8 +16,9 @@ from raftkv.consensus.types import Index
 from raftkv.errors import StartError
 from raftkv.replica import interfaces
 from raftkv.storage.disk import Disk, OsFiles
+from raftkv.storage.recovery import RecoveredLog
 from tests.support.storage.faulty_files import FaultyFiles, Tear
-from tests.support.storage.samples import DIRECTORY, G0, apply, entry, indexes, open_wal, write
+from tests.support.storage.samples import DIRECTORY, apply, entry, indexes, open_wal, write
 
 DEADLINE_S = 10.0
 
@@ -186,11 +187,8 @@ def test_after_the_first_failure_nothing_is_acknowledged(
     assert owner.disk.statistics().failed
     files.crash(tear)
     _, recovered = open_wal(files)
-    model = apply({}, [write(entry(index)) for index in range(1, nth)])
-    kept = {
-        group: replace(state, entries=state.entries[: nth - 1]) for group, state in recovered.groups.items()
-    }
-    assert {group: value for group, value in kept.items() if value.entries} == model
+    model = apply(RecoveredLog(), [write(entry(index)) for index in range(1, nth)])
+    assert replace(recovered.log, entries=recovered.log.entries[: nth - 1]) == model
 
 
 def test_segments_go_in_their_turn() -> None:
@@ -214,7 +212,7 @@ def test_segments_go_in_their_turn() -> None:
     assert owner.done == [1, 2, 3, 4, 5, -5, 6]
     assert owner.disk.statistics().writes == 6
     recovered = open_wal(files, segment_bytes=600)[1]
-    assert (recovered.groups[G0].boundary.index, indexes(recovered)) == (4, [5, 6])
+    assert (recovered.log.boundary.index, indexes(recovered)) == (4, [5, 6])
 
 
 def test_a_removal_that_fails_is_a_failure(monkeypatch: pytest.MonkeyPatch) -> None:

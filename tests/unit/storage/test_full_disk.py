@@ -16,7 +16,7 @@ from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.segment import HEADER_BYTES
 from tests.support.storage.faulty_files import FaultyFiles, Tear
-from tests.support.storage.samples import DIRECTORY, G0, entry, indexes, open_wal, write
+from tests.support.storage.samples import DIRECTORY, entry, indexes, open_wal, write
 from tests.unit.storage.test_disk import Owner
 
 
@@ -42,7 +42,7 @@ def test_what_finds_no_room_is_written_once_there_is(tear: Tear, segment_bytes: 
     files.crash(tear)
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1, 2, 3, 4]
-    assert recovered.groups[G0].entries[1].data == b"x" * 3000
+    assert recovered.log.entries[1].data == b"x" * 3000
 
 
 class Room(FaultyFiles):

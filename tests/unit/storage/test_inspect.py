@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus.types import GroupId
 from raftkv.errors import StartError
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.inspect import dump, verify
@@ -20,7 +19,7 @@ def directory(tmp_path: Path) -> Path:
     wal, _ = open_wal(OsFiles(), tmp_path, segment_bytes=1200)
     wal.commit([write(term=2, vote="n3")])
     wal.commit([write(entry(1, b"one"), entry(2, bytes(600)))])
-    wal.commit([write(entry(1, b"uno", term=2), group=GroupId(4))])
+    wal.commit([write(entry(1, b"uno", term=2))])
     wal.commit([write(entry(2, b"two", term=2))])
     wal.close()
     return tmp_path
@@ -50,7 +49,6 @@ def test_dump(directory: Path) -> None:
     assert lines[5].size_bytes == 672
     assert lines[6].detail == {"records": 2, "sparse_sectors": 0}
     assert lines[9].detail == {"index": 2, "term": 1, "time_ms": 20}
-    assert lines[11].group == 4
     for one, following in itertools.pairwise(lines):
         assert one.file != following.file or one.offset + one.size_bytes == following.offset
 
@@ -62,11 +60,10 @@ def test_verify_a_sound_log(directory: Path) -> None:
     assert (report["cluster_id"], report["node"]) == (CLUSTER, NODE)
     assert (report["incarnation"], report["segments"], report["batches"], report["records"]) == (1, 2, 6, 9)
     assert report["total_bytes"] == sum(len(data) for data, _ in before.values())
-    both = {"begins_after_index": 0, "begins_after_term": 0, "first_index": 1, "last_term": 2}
-    assert report["groups"] == [
-        {"group": 0, "term": 2, "voted_for": "n3", "entries": 2, "last_index": 2, **both},
-        {"group": 4, "term": 0, "voted_for": None, "entries": 1, "last_index": 1, **both},
-    ]
+    assert report["log"] == {
+        "term": 2, "voted_for": "n3", "begins_after_index": 0, "begins_after_term": 0,
+        "entries": 2, "first_index": 1, "last_index": 2, "last_term": 2,
+    }  # fmt: skip
     assert (report["torn_tail_bytes"], report["torn_tail"], report["damage"]) == (0, None, None)
 
 

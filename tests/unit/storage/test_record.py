@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.consensus.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term
 from raftkv.storage import record as r
 from tests.support.storage.samples import entry
 
@@ -34,7 +34,7 @@ COMMITS = st.builds(r.Commit, st.integers(0, 2**48 - 1), st.integers(0, 2**24 - 
 def test_an_entry_byte_for_byte() -> None:
     """docs/internals/wal.md's table. NB: a change here is a change of the format: it needs a new version."""
     one = Entry(Index(7), Term(3), EntryKind.BATCH, 1000, b"hello")
-    encoded = b"".join(r.encode_entry(0xA1B2C3D4, GroupId(5), one))
+    encoded = b"".join(r.encode_entry(0xA1B2C3D4, one))
     payload = (
         b"\x07\0\0\0\0\0\0\0"
         b"\x03\0\0\0\0\0\0\0"
@@ -44,7 +44,7 @@ def test_an_entry_byte_for_byte() -> None:
     )  # index, term, kind, time_ms, data
     body = payload + bytes(14)
     header = (
-        (30).to_bytes(4, "little") + google_crc32c.value(body).to_bytes(4, "little") + b"\5\0\0\0\3\0\0\0"
+        (30).to_bytes(4, "little") + google_crc32c.value(body).to_bytes(4, "little") + b"\0\0\0\0\3\0\0\0"
     )
     header_crc = google_crc32c.extend(0xA1B2C3D4, header).to_bytes(4, "little")
     assert encoded == header + header_crc + body
@@ -58,12 +58,12 @@ def test_a_commit_is_one_unit_of_alignment() -> None:
     assert encoded[20:] == b"\xff" * 12
 
 
-@given(U32, U32, ENTRIES, HARD_STATES, COMMITS)
-def test_round_trip(salt: int, group: int, one: Entry, hard_state: HardState, commit: r.Commit) -> None:
+@given(U32, ENTRIES, HARD_STATES, COMMITS)
+def test_round_trip(salt: int, one: Entry, hard_state: HardState, commit: r.Commit) -> None:
     incarnation = one.time_ms
     parts = [
-        b"".join(r.encode_entry(salt, GroupId(group), one)),
-        r.encode_hard_state(salt, GroupId(group), hard_state),
+        b"".join(r.encode_entry(salt, one)),
+        r.encode_hard_state(salt, hard_state),
         r.encode_boot(salt, incarnation),
         r.encode_commit(salt, commit),
     ]
@@ -74,7 +74,6 @@ def test_round_trip(salt: int, group: int, one: Entry, hard_state: HardState, co
         offset = read[-1].end
     assert [p.offset % 32 for p in read] == [0, 0, 0, 0]
     assert [p.end - p.offset for p in read] == [len(p) for p in parts]
-    assert [p.group for p in read] == [group, group, 0, 0]
     assert r.decode_entry(read[0]) == one
     assert r.decode_hard_state(read[1]) == hard_state
     assert r.decode_boot(read[2]) == incarnation
@@ -83,7 +82,7 @@ def test_round_trip(salt: int, group: int, one: Entry, hard_state: HardState, co
 
 @given(U32, ENTRIES, st.data())
 def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -> None:
-    encoded = bytearray(b"".join(r.encode_entry(salt, GroupId(0), one)))
+    encoded = bytearray(b"".join(r.encode_entry(salt, one)))
     at = data.draw(st.integers(0, len(encoded) - 1))
     encoded[at] ^= data.draw(st.integers(1, 255))
     with pytest.raises(r.BadRecordError) as bad:
@@ -94,7 +93,7 @@ def test_one_damaged_byte_is_found(salt: int, one: Entry, data: st.DataObject) -
 
 @given(U32, ENTRIES, st.data())
 def test_a_cut_record_says_so(salt: int, one: Entry, data: st.DataObject) -> None:
-    encoded = b"".join(r.encode_entry(salt, GroupId(0), one))
+    encoded = b"".join(r.encode_entry(salt, one))
     at = data.draw(st.integers(0, len(encoded) - 1))
     with pytest.raises(r.BadRecordError) as bad:
         r.read_record(encoded[:at], 0, salt)
@@ -146,7 +145,7 @@ def test_sparse_and_zero_sectors(runs: list[tuple[int, bytes]], start_unit: int)
 
 
 def raw(record_type: int, payload: bytes) -> r.Record:
-    return r.Record(record_type, 0, len(payload), payload, 0, 32)
+    return r.Record(record_type, len(payload), payload, 0, 32)
 
 
 @pytest.mark.parametrize(
@@ -169,6 +168,6 @@ def test_a_payload_of_another_version_is_refused(
 
 def test_sizes_are_bounded() -> None:
     with pytest.raises(ValueError, match="must be 1-"):
-        r.encode(0, r.RecordType.BOOT, 0, b"")
+        r.encode(0, r.RecordType.BOOT, b"")
     with pytest.raises(ValueError, match="must be 1-"):
-        r.encode_entry(0, GroupId(0), entry(1, bytes(r.MAX_PAYLOAD_BYTES)))
+        r.encode_entry(0, entry(1, bytes(r.MAX_PAYLOAD_BYTES)))

@@ -20,7 +20,7 @@ from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import OpenedStorage, open_storage
 from raftkv.storage.wal import Wal
 from tests.support.storage.machine import all_of, start, take
-from tests.support.storage.samples import CLUSTER, DIRECTORY, G0, NODE, entry, position, write
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, position, write
 
 
 def large(index: int) -> Entry:
@@ -89,14 +89,14 @@ def test_the_newest_snapshot_and_the_log_after_it(
     for _ in range(2):
         opened = start(files)
         assert opened.snapshot == (None if used is None else position(used))
-        assert opened.recovery.groups[G0].boundary.index == boundary
+        assert opened.recovery.log.boundary.index == boundary
         assert indexes(opened) == [1, 2, 3, 4, 5, 6]
         assert opened.set_aside == ()
 
 
 def test_a_new_directory() -> None:
     opened = start(SimFiles(Random(1)))
-    assert (opened.snapshot, opened.recovery.groups, opened.wal.incarnation) == (None, {}, 1)
+    assert (opened.snapshot, opened.recovery.log, opened.wal.incarnation) == (None, RecoveredLog(), 1)
 
 
 def cut_and_flipped(data: bytes) -> Iterator[bytes]:
@@ -216,7 +216,7 @@ def test_a_snapshot_that_is_ahead_of_the_log(last: int, at: SnapshotMeta, expect
     take(snapshots_in(files), at, machine)
     for life in range(3):
         opened = start(files)
-        state = opened.recovery.groups[G0]
+        state = opened.recovery.log
         assert (opened.snapshot, indexes(opened)) == (at, expected)
         assert state.hard_state == HardState(at.term, None)
         assert opened.wal.incarnation == life + 2
@@ -230,9 +230,7 @@ def test_a_vote_of_a_later_term_than_the_snapshot_s_stays() -> None:
     wal = Wal.open(files, DIRECTORY, CLUSTER, NODE)[0]
     wal.commit([write(term=9, vote="n3")])
     take(snapshots_in(files), position(5, 4), [entry(n) for n in range(1, 6)])
-    assert start(files).recovery.groups[G0] == RecoveredLog(
-        HardState(Term(9), NodeId("n3")), position(5, 4), []
-    )
+    assert start(files).recovery.log == RecoveredLog(HardState(Term(9), NodeId("n3")), position(5, 4), [])
 
 
 def install(opened: OpenedStorage) -> None:

@@ -22,7 +22,7 @@ from raftkv.storage.inspect import verify
 from raftkv.storage.recovery import NO_HARD_STATE
 from tests.support.scale import examples
 from tests.support.storage.machine import all_of, start, take
-from tests.support.storage.samples import DIRECTORY, G0, entry
+from tests.support.storage.samples import DIRECTORY, entry
 
 SIZES = st.sampled_from([1, 1, 200, 700])
 TEARS = st.sampled_from(Tear)
@@ -63,7 +63,7 @@ class StorageModel(RuleBasedStateMachine):
         after = [*entries[: first - 1], *new] if new else entries
         vote = data.draw(st.sampled_from([None, None, NodeId("n2")]), label="vote")
         hard_state = HardState(Term(max(1, term)), vote)
-        return hard_state, after, Write(G0, hard_state, tuple(new))
+        return hard_state, after, Write(hard_state, tuple(new))
 
     @rule(data=st.data())
     def commit(self, data: st.DataObject) -> None:
@@ -116,7 +116,7 @@ class StorageModel(RuleBasedStateMachine):
         def work() -> None:
             take(self.opened.snapshots, boundary, covered)
             self.opened.snapshots.keep_newest(2)
-            self.wal.commit([Write(G0, hard_state, (), boundary)])
+            self.wal.commit([Write(hard_state, (), boundary)])
 
         return hard_state, entries, work
 
@@ -192,7 +192,7 @@ class StorageModel(RuleBasedStateMachine):
         sound = self.files.read(path)
         at = data.draw(st.integers(0, len(sound) - 1), label="at")
         self.files.put(path, sound[:at] + bytes((sound[at] ^ 1,)) + sound[at + 1 :])
-        begins = verify(DIRECTORY, self.files)["groups"][0]["begins_after_index"]
+        begins = verify(DIRECTORY, self.files)["log"]["begins_after_index"]
         covered = self.opened.snapshots.read(older[0]).meta.index if older else 0
         if begins <= covered:
             self.start([])

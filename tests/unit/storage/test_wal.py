@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus.types import GroupId, HardState, NodeId, Term
+from raftkv.consensus.types import HardState, NodeId, Term
 from raftkv.errors import StartError
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.inspect import dump
@@ -15,7 +15,7 @@ from raftkv.storage.record import RecordType
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.wal import Wal
 from tests.support.storage.faulty_files import FaultyFiles, Tear
-from tests.support.storage.samples import CLUSTER, DIRECTORY, G0, NODE, apply, entry, indexes, open_wal, write
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, apply, entry, indexes, open_wal, write
 
 
 def segments(files: FaultyFiles) -> list[str]:
@@ -25,7 +25,7 @@ def segments(files: FaultyFiles) -> list[str]:
 def test_a_new_log_is_empty() -> None:
     files = FaultyFiles()
     wal, recovered = open_wal(files)
-    assert (wal.incarnation, recovered.groups, len(recovered.segments)) == (1, {}, 0)
+    assert (wal.incarnation, recovered.log, len(recovered.segments)) == (1, RecoveredLog(), 0)
     assert segments(files) == ["wal-0000000001-00000000000000000001.log"]
 
 
@@ -35,18 +35,18 @@ def test_what_was_committed_is_recovered() -> None:
     batches = [
         [write(term=1, vote="n2")],
         [write(entry(1), entry(2)), write(entry(3))],
-        [write(entry(1), group=GroupId(7), term=4)],
-        [write(entry(2, term=2), term=2)],  # replaces 2 and 3
+        [write(entry(4))],
+        [write(entry(2, term=2), term=2)],  # replaces 2 to 4
     ]
-    model = apply({}, [])
+    model = RecoveredLog()
     for batch in batches:
         wal.commit(batch)
         model = apply(model, batch)
     files.crash(Tear.LOST)
     _, recovered = open_wal(files)
-    assert recovered.groups == model
+    assert recovered.log == model
     assert indexes(recovered) == [1, 2]
-    assert recovered.groups[G0].hard_state == HardState(Term(2), None)
+    assert recovered.log.hard_state == HardState(Term(2), None)
     assert (recovered.batches, len(recovered.segments), recovered.torn_tail_bytes) == (5, 1, 0)
 
 
@@ -98,23 +98,22 @@ def test_a_gap_is_refused_and_final(index: int) -> None:
 def test_segments_roll_and_repeat_what_recovery_needs() -> None:
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=4096)
-    wal.commit([write(term=3, vote="n2"), write(group=GroupId(2), term=8)])
+    wal.commit([write(term=3, vote="n2")])
     for index in range(1, 31):
         wal.commit([write(entry(index, bytes(300)))])
     names = segments(files)
     assert len(names) > 2
     files.crash(Tear.LOST)
     for name in names[1:]:
-        header_batch = [line for line in dump(DIRECTORY, files) if line.file == name][:5]
+        header_batch = [line for line in dump(DIRECTORY, files) if line.file == name][:4]
         assert [line.type for line in header_batch] == [
-            RecordType.BOOT, RecordType.HARD_STATE, RecordType.HARD_STATE, RecordType.POSITION,
-            RecordType.COMMIT,
+            RecordType.BOOT, RecordType.HARD_STATE, RecordType.POSITION, RecordType.COMMIT,
         ]  # fmt: skip
-        assert [line.detail.get("term") for line in header_batch] == [None, 3, 8, 1, None]
+        assert [line.detail.get("term") for line in header_batch] == [None, 3, 1, None]
     _, recovered = open_wal(files, segment_bytes=4096)
     assert indexes(recovered) == list(range(1, 31))
     assert len(recovered.segments) == len(names)
-    assert recovered.groups[GroupId(2)] == RecoveredLog(HardState(Term(8), None))
+    assert recovered.log.hard_state == HardState(Term(3), NodeId("n2"))
 
 
 def test_an_entry_may_be_replaced_in_a_later_segment() -> None:
@@ -211,7 +210,7 @@ def test_a_torn_tail_is_gone_after_one_start_and_the_log_goes_on() -> None:
         files.kill()
         _, recovered = open_wal(files)
         assert (indexes(recovered), recovered.torn_tail_bytes, recovered.torn_tail) == ([1, 2], 0, "")
-    assert recovered.groups[G0].entries[1].data == b"another"
+    assert recovered.log.entries[1].data == b"another"
 
 
 @pytest.mark.parametrize("fault", ["fail_write_at", "fail_sync_at"])

@@ -6,7 +6,7 @@ from random import Random
 
 import pytest
 
-from raftkv.consensus.types import NO_SNAPSHOT, GroupId, Index, NodeId, SnapshotMeta
+from raftkv.consensus.types import NO_SNAPSHOT, Index, NodeId, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.inspect import dump
@@ -15,7 +15,7 @@ from raftkv.storage.recovery import RecoveredLog, Recovery
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import HEADER_BYTES, decode_header, segment_paths
 from raftkv.storage.wal import Wal
-from tests.support.storage.samples import DIRECTORY, G0, NODE, entry, indexes, open_wal, position, write
+from tests.support.storage.samples import DIRECTORY, NODE, entry, indexes, open_wal, position, write
 
 ONE_EACH = 600  # bytes a segment, so that a batch of one large entry fills it
 
@@ -46,7 +46,7 @@ def lose(files: SimFiles, count: int) -> None:
 
 
 def state(recovered: Recovery) -> tuple[SnapshotMeta, list[int]]:
-    return recovered.groups[G0].boundary, indexes(recovered)
+    return recovered.log.boundary, indexes(recovered)
 
 
 @pytest.mark.parametrize("index", range(8))
@@ -66,25 +66,9 @@ def test_the_first_segment_left_carries_incarnation_and_votes() -> None:
     wal.commit([write(term=7, vote="n2")])
     wal.commit([write(entry(4))])
     wal.drop_before(Index(4))
-    assert reopened(files).groups[G0].hard_state.voted_for == "n2"
+    assert reopened(files).log.hard_state.voted_for == "n2"
     for incarnation in (2, 3):
         assert reopened(files).incarnation == incarnation
-
-
-@pytest.mark.parametrize("reopens", [False, True])
-@pytest.mark.parametrize("boundary", [None, position(9)])
-def test_a_segment_with_entries_of_another_group_stays(boundary: SnapshotMeta | None, reopens: bool) -> None:
-    files, wal = log(2)
-    entries = [] if boundary else [entry(1)]
-    wal.commit([write(entry(3, bytes(300))), write(*entries, boundary=boundary, group=GroupId(5))])
-    for index in range(4, 7):
-        wal.commit([write(entry(index, bytes(300)))])
-    if reopens:
-        files.kill()
-        wal, _ = open_wal(files, segment_bytes=ONE_EACH)
-    assert wal.drop_before(Index(6)) == 2
-    other = reopened(files).groups[GroupId(5)]
-    assert (other.boundary, list(other.entries)) == (boundary or NO_SNAPSHOT, entries)
 
 
 def test_a_reopened_log_knows_what_may_go() -> None:
@@ -140,7 +124,7 @@ def test_power_cuts_while_segments_go(calls: int, tear: Tear) -> None:
     files.crash(tear)
     recovered = open_wal(files, segment_bytes=ONE_EACH)[1]
     assert indexes(recovered)[-1] == 4
-    assert recovered.groups[G0].boundary.index <= 3
+    assert recovered.log.boundary.index <= 3
 
 
 def test_a_disk_that_fails_while_segments_go_stops_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -169,7 +153,7 @@ def test_a_boundary(boundary: SnapshotMeta, expected: list[int]) -> None:
     for life in range(2):  # the second reads a POSITION that the log wrote after the boundary
         recovered = reopened(files)
         assert state(recovered) == (boundary, expected)
-        assert recovered.groups[G0].hard_state.current_term == 9
+        assert recovered.log.hard_state.current_term == 9
         wal, _ = open_wal(files, segment_bytes=ONE_EACH)
         following = (expected or [boundary.index])[-1] + 1
         term = boundary.term
@@ -192,7 +176,7 @@ def test_a_boundary_at_an_entry_that_is_there_leaves_the_log_as_it_is(index: int
     assert state(reopened(files)) == (position(gone) if gone else NO_SNAPSHOT, [1, 2, 3, 4][gone:])
     files, wal = log(3)
     wal.commit([write(boundary=position(index))])
-    with pytest.raises(StartError, match=f"entry {index} of group 0"):
+    with pytest.raises(StartError, match=f"entry {index}"):
         wal.commit([write(entry(index, term=9))])
 
 
@@ -237,14 +221,14 @@ def test_after_a_boundary_the_old_segments_can_go() -> None:
 def test_a_boundary_below_the_last_one_is_refused(boundary: SnapshotMeta) -> None:
     _, wal = log(2)
     wal.commit([write(boundary=position(4, 2))])
-    with pytest.raises(StartError, match=f"a boundary at {boundary.index}@{boundary.term} of group 0"):
+    with pytest.raises(StartError, match=f"a boundary at {boundary.index}@{boundary.term}"):
         wal.commit([write(boundary=boundary)])
 
 
 def test_entries_must_follow_a_boundary() -> None:
     for bad in (4, 6):
         _, wal = log(2)
-        with pytest.raises(StartError, match=f"entry {bad} of group 0 would follow entry 4"):
+        with pytest.raises(StartError, match=f"entry {bad} would follow entry 4"):
             wal.commit([write(entry(bad), boundary=position(4, 2))])
 
 

@@ -10,14 +10,14 @@ import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition, rule
 
-from raftkv.consensus.types import Entry, EntryKind, GroupId, HardState, Index, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
 from raftkv.errors import StartError
 from raftkv.storage.inspect import verify
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
 from tests.support.storage.faulty_files import FaultyFiles, Tear
-from tests.support.storage.samples import DIRECTORY, Groups, apply, open_wal
+from tests.support.storage.samples import DIRECTORY, apply, open_wal
 
 VALUES = st.one_of(
     st.binary(max_size=64),
@@ -32,8 +32,8 @@ class WalModel(RuleBasedStateMachine):
     def begin(self, seed: int, segment_bytes: int) -> None:
         self.files = FaultyFiles(seed)
         self.segment_bytes = segment_bytes
-        self.acknowledged: Groups = {}
-        self.under_way: Groups | None = None  # with the batch that was written but not acknowledged
+        self.acknowledged = RecoveredLog()
+        self.under_way: RecoveredLog | None = None  # with the batch that was written but not acknowledged
         self.incarnation = 0
         self.start()
 
@@ -42,24 +42,23 @@ class WalModel(RuleBasedStateMachine):
         assert report["damage"] is None
         self.wal: Wal | None
         self.wal, recovered = open_wal(self.files, segment_bytes=self.segment_bytes)
-        assert recovered.groups in ([self.acknowledged] + [self.under_way] * (self.under_way is not None))
+        assert recovered.log in ([self.acknowledged] + [self.under_way] * (self.under_way is not None))
         assert self.wal.incarnation == self.incarnation + 1
         assert recovered.torn_tail_bytes == report["torn_tail_bytes"]
-        self.acknowledged, self.under_way = recovered.groups, None
+        self.acknowledged, self.under_way = recovered.log, None
         self.incarnation = self.wal.incarnation
 
-    def a_write(self, data: st.DataObject, model: Groups) -> Write:
-        group = GroupId(data.draw(st.sampled_from([0, 0, 0, 5]), label="group"))
-        last = len(model.get(group, RecoveredLog()).entries)
+    def a_write(self, data: st.DataObject, model: RecoveredLog) -> Write:
+        last = len(model.entries)
         first = data.draw(st.integers(max(1, last - 2), last + 1), label="first index")
         values = data.draw(st.lists(VALUES, max_size=4), label="values")
         entries = tuple(
             Entry(Index(first + n), Term(first + n), EntryKind(n % 2), n, value)
             for n, value in enumerate(values)
         )
-        return Write(group, data.draw(VOTES, label="hard state"), entries)
+        return Write(data.draw(VOTES, label="hard state"), entries)
 
-    def a_batch(self, data: st.DataObject) -> tuple[list[Write], Groups]:
+    def a_batch(self, data: st.DataObject) -> tuple[list[Write], RecoveredLog]:
         writes: list[Write] = []
         model = self.acknowledged
         for _ in range(data.draw(st.integers(1, 3), label="writes")):

@@ -15,7 +15,6 @@ from raftkv.consensus.types import (
     ChangeStatus,
     Entry,
     EntryKind,
-    GroupId,
     Index,
     Learner,
     Membership,
@@ -138,8 +137,8 @@ def _envelopes(draw: st.DrawFn) -> m.Envelope:
     message = draw(messages)
     entries = message.entries if isinstance(message, m.AppendEntries | m.Promise) else ()
     term = max([draw(numbers), *(entry.term for entry in entries)])  # a leader has no entries of the future
-    group, sender, receiver = draw(st.integers(0, 2**32 - 1)), draw(names), draw(names)
-    return m.Envelope(GroupId(group), NodeId(sender), NodeId(receiver), Term(term), message)
+    sender, receiver = draw(names), draw(names)
+    return m.Envelope(NodeId(sender), NodeId(receiver), Term(term), message)
 
 
 envelopes = _envelopes()

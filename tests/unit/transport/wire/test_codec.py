@@ -17,7 +17,6 @@ from raftkv.consensus.types import (
     ChangeStatus,
     Entry,
     EntryKind,
-    GroupId,
     Index,
     Membership,
     Move,
@@ -33,7 +32,7 @@ from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 from raftkv.transport.wire.frames import WireError
 from tests.support.transport.wire.strategies import envelopes, packable
 
-HEAD = "92 01 91 95 00 a26e31 a26e32 07"  # a frame with one envelope, up to its message
+HEAD = "92 01 91 94 a26e31 a26e32 07"  # a frame with one envelope, up to its message
 RUN = {"directory": "d", "number": 1, "id": "a"}
 
 
@@ -100,11 +99,11 @@ GOLDEN: dict[type, tuple[Any, str]] = {
 
 
 def envelope(message: Any) -> m.Envelope:
-    return m.Envelope(GroupId(0), NodeId("n1"), NodeId("n2"), Term(7), message)
+    return m.Envelope(NodeId("n1"), NodeId("n2"), Term(7), message)
 
 
 def frame_of(message: Any) -> bytes:
-    packed: bytes = msgpack.packb([1, [[0, "n1", "n2", 7, message]]])
+    packed: bytes = msgpack.packb([1, [["n1", "n2", 7, message]]])
     return packed
 
 
@@ -175,8 +174,8 @@ def test_random_structures_raise_wire_error_only(value: Any) -> None:
     for shape in (
         value,
         [1, value],
-        [1, [[0, "n1", "n2", 7, value]]],
-        [1, [[0, "n1", "n2", 7, [4, 5, 5, value, 5]]]],
+        [1, [["n1", "n2", 7, value]]],
+        [1, [["n1", "n2", 7, [4, 5, 5, value, 5]]]],
     ):
         try:
             received = decode_envelopes(msgpack.packb(shape))
@@ -188,18 +187,17 @@ def test_random_structures_raise_wire_error_only(value: Any) -> None:
 @pytest.mark.parametrize(
     ("item", "where"),
     [
-        ([True, "n1", "n2", 7, [8, 1]], "[0]"),
-        ([2**32, "n1", "n2", 7, [8, 1]], "[0]"),
-        ([0, "", "n2", 7, [8, 1]], "[1]"),
-        ([0, "n1\n", "n2", 7, [8, 1]], "[1]"),
-        ([0, "a b", "n2", 7, [8, 1]], "[1]"),
-        ([0, "\xe4", "n2", 7, [8, 1]], "[1]"),
-        ([0, "n1", b"n2", 7, [8, 1]], "[2]"),
-        ([0, "n1", "x" * 65, 7, [8, 1]], "[2]"),
-        ([0, "n1", "n2", 2**63, [8, 1]], "[3]"),
-        ([0, "n1", "n2", -1, [8, 1]], "[3]"),
-        ([0, "n1", "n2", 7, [8, 1], 0], ""),
-        ([0, "n1", "n2"], ""),
+        ([True, "n2", 7, [8, 1]], "[0]"),
+        (["", "n2", 7, [8, 1]], "[0]"),
+        (["n1\n", "n2", 7, [8, 1]], "[0]"),
+        (["a b", "n2", 7, [8, 1]], "[0]"),
+        (["\xe4", "n2", 7, [8, 1]], "[0]"),
+        (["n1", b"n2", 7, [8, 1]], "[1]"),
+        (["n1", "x" * 65, 7, [8, 1]], "[1]"),
+        (["n1", "n2", 2**63, [8, 1]], "[2]"),
+        (["n1", "n2", -1, [8, 1]], "[2]"),
+        (["n1", "n2", 7, [8, 1], 0], ""),
+        (["n1", "n2"], ""),
         ({}, ""),
     ],
 )
@@ -248,7 +246,7 @@ def test_malformed_envelope(item: Any, where: str) -> None:
 def test_malformed_message(message: list[Any], where: str) -> None:
     with pytest.raises(WireError) as caught:
         decode_envelopes(frame_of(message))
-    assert str(caught.value).endswith(f"at `$[1][0][4]{where}`")
+    assert str(caught.value).endswith(f"at `$[1][0][3]{where}`")
 
 
 @pytest.mark.parametrize(

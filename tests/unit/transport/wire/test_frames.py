@@ -16,7 +16,7 @@ from raftkv.transport.wire.frames import WireError
 from raftkv.transport.wire.reports import decode_hello, encode_status
 from tests.support.transport.nodes import envelope
 
-ENVELOPE = b"\x95\x00\xa2n1\xa2n2\x07"  # up to its message
+ENVELOPE = b"\x94\xa2n1\xa2n2\x07"  # up to its message
 MOST = b"\xdd\x00\x01\x00\x00"  # begins an array of MAX_ARRAY_ITEMS
 ENDLESS = b"\xdd\xff\xff\xff\xff"
 
@@ -41,9 +41,9 @@ def test_not_a_frame(value: Any) -> None:
 @pytest.mark.parametrize(
     "value",
     [
-        [1, [[0, "n1", "n2", 7, [13]]] * (MAX_ARRAY_ITEMS + 1)],
-        [1, [[0, "n1", "n2", 7, [11, [b""] * (MAX_ARRAY_ITEMS + 1)]]]],
-        [1, [[0, "n1", "n2", 7, [4, 0, 0, [[1, 1, 0, 0, b""]] * (MAX_ARRAY_ITEMS + 1), 0]]]],
+        [1, [["n1", "n2", 7, [13]]] * (MAX_ARRAY_ITEMS + 1)],
+        [1, [["n1", "n2", 7, [11, [b""] * (MAX_ARRAY_ITEMS + 1)]]]],
+        [1, [["n1", "n2", 7, [4, 0, 0, [[1, 1, 0, 0, b""]] * (MAX_ARRAY_ITEMS + 1), 0]]]],
     ],
     ids=["envelopes", "batches", "entries"],
 )
@@ -90,7 +90,7 @@ CLAIMS = {
     "a batch": b"\x92\x01" + MOST + ENVELOPE + b"\x92\x0b" + MOST + b"\xc6\x7f\xff\xff\xff",
     "arrays in a status": b"\x92\x02\x81\xa1a" + ENDLESS * 500,
     "maps in a status": b"\x92\x02" + b"\xdf\xff\xff\xff\xff\xa1a" * 500,
-    "groups": b"\x92\x00\x81\xa6groups" + ENDLESS,
+    "runs of a hello": b"\x92\x00\x81\xa4runs" + ENDLESS,
     "an unknown key": b"\x92\x00\x81\xa1a" + ENDLESS * 500,
 }
 

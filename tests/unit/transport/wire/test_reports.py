@@ -11,27 +11,26 @@ from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from raftkv.consensus.types import MAX_GROUP, GroupId, NodeId
+from raftkv.consensus.types import NodeId
 from raftkv.transport.wire.codec import decode_frame
 from raftkv.transport.wire.frames import WireError
 from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello, encode_status
 from tests.support.transport.wire.strategies import json_values, names, numbers, packable
 
-HELLO = Hello(1, "c1", NodeId("n1"), NodeId("n2"), 77, (GroupId(0),), "http://a:8001")
+HELLO = Hello(1, "c1", NodeId("n1"), NodeId("n2"), 77, "http://a:8001")
 FIELDS: dict[str, Any] = {
     "version": 1,
     "cluster": "c1",
     "node": "n1",
     "receiver": "n2",
     "incarnation": 77,
-    "groups": [0],
     "client_url": "http://a:8001",
 }
 
 
 _GOLDEN = (
     b"\xa7version\x01\xa7cluster\xa2c1\xa4node\xa2n1\xa8receiver\xa2n2"
-    b"\xabincarnation\x4d\xa6groups\x91\x00\xaaclient_url\xadhttp://a:8001"
+    b"\xabincarnation\x4d\xaaclient_url\xadhttp://a:8001"
 )
 
 
@@ -46,7 +45,7 @@ def test_golden_hello() -> None:
         last_index=9,
     )
     golden = (
-        b"\x92\x00\x8d" + _GOLDEN + b"\xabmax_version\x02\xacpeer_address\xa6a:9001"
+        b"\x92\x00\x8c" + _GOLDEN + b"\xabmax_version\x02\xacpeer_address\xa6a:9001"
         b"\xa5moved\xc3\xa9directory\xa2d1"
         b"\xa4runs\x91\x92\x07\xa1x\xaalast_index\x09"
     )
@@ -55,7 +54,7 @@ def test_golden_hello() -> None:
 
 
 def test_golden_hello_of_a_node_that_speaks_version_1_only() -> None:
-    assert decode_hello(b"\x92\x00\x87" + _GOLDEN) == HELLO
+    assert decode_hello(b"\x92\x00\x86" + _GOLDEN) == HELLO
     assert HELLO.versions == (1, 1)
 
 
@@ -71,7 +70,6 @@ def test_golden_status() -> None:
         names,
         names,
         numbers,
-        st.lists(st.integers(0, MAX_GROUP), max_size=3).map(tuple),
         st.text(st.characters(min_codepoint=33, max_codepoint=126), max_size=40),
         numbers,
         st.sampled_from(["", "a:1", "[::1]:9001", "h" * 253 + ":65535"]),
@@ -105,9 +103,6 @@ def test_every_key_of_a_hello_is_needed(key: str) -> None:
         ("node", ""),
         ("receiver", None),
         ("incarnation", -1),
-        ("groups", 0),
-        ("groups", [None]),
-        ("groups", [0] * 1025),
         ("client_url", b"x"),
         ("client_url", "x" * 2049),
         ("client_url", "http://a\n"),
@@ -132,7 +127,7 @@ def test_malformed_hello(key: str, value: Any) -> None:
 @given(packable)
 def test_random_hello_and_status_raise_wire_error_only(value: Any) -> None:
     for kind, decode in ((0, decode_hello), (2, decode_frame)):
-        for items in ([value], [value, value], [{"version": value}], [{**FIELDS, "groups": value}]):
+        for items in ([value], [value, value], [{"version": value}], [{**FIELDS, "runs": value}]):
             with contextlib.suppress(WireError):
                 decode(msgpack.packb([kind, *items]))
 

@@ -7,14 +7,14 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.consensus.types import GroupId, Index, NodeId, SnapshotMeta, Term
+from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.transport.wire import snapshot_stream
 from raftkv.transport.wire.frames import WireError
 from raftkv.transport.wire.reports import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamDecoder, StreamEncoder
 
-HELLO = Hello(1, "c1", NodeId("n2"), NodeId("n1"), 4, (GroupId(0),), "http://n2")
-OFFER = SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(4711), Term(6), 90_000), b"members")
+HELLO = Hello(1, "c1", NodeId("n2"), NodeId("n1"), 4, "http://n2")
+OFFER = SnapshotOffer(Term(7), SnapshotMeta(Index(4711), Term(6), 90_000), b"members")
 CHUNKS = [b"first", b"", b"x" * 300, b"last"]
 
 
@@ -44,14 +44,13 @@ def test_the_bytes_stay() -> None:
     NB: the checksums begin with the hello, and change where it says more.
     """
     encoder = StreamEncoder()
-    offer = encoder.head(HELLO, OFFER)[-53:]
-    assert offer[:12].hex() == "2900000002000000f0d085cc"
+    offer = encoder.head(HELLO, OFFER)[-52:]
+    assert offer[:12].hex() == "2800000002000000373d5379"
     assert (
-        offer[12:].hex()
-        == "94000783a5696e646578cd1267a47465726d06a774696d655f6d73ce00015f90c4076d656d62657273"
+        offer[12:].hex() == "930783a5696e646578cd1267a47465726d06a774696d655f6d73ce00015f90c4076d656d62657273"
     )
-    assert encoder.chunks([b"chunk"]).hex() == "0500000003000000e9cbfef86368756e6b"
-    assert encoder.end().hex() == "0800000004000000b440523b0100000000000000"
+    assert encoder.chunks([b"chunk"]).hex() == "050000000300000065442f2e6368756e6b"
+    assert encoder.end().hex() == "08000000040000003bd1668a0100000000000000"
 
 
 def test_several_chunks_at_once_are_the_same_as_one_by_one() -> None:
@@ -98,11 +97,10 @@ def test_records_that_are_missing_repeated_or_elsewhere_are_refused(records: lis
 @pytest.mark.parametrize(
     "offer",
     [
-        SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(0), Term(6), 0), b""),
-        SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(1), Term(0), 0), b""),
-        SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(1), Term(8), 0), b""),
-        SnapshotOffer(GroupId(-1), Term(7), SnapshotMeta(Index(1), Term(1), 0), b""),
-        SnapshotOffer(GroupId(0), Term(7), SnapshotMeta(Index(1), Term(1), 0), "text"),  # type: ignore[arg-type]
+        SnapshotOffer(Term(7), SnapshotMeta(Index(0), Term(6), 0), b""),
+        SnapshotOffer(Term(7), SnapshotMeta(Index(1), Term(0), 0), b""),
+        SnapshotOffer(Term(7), SnapshotMeta(Index(1), Term(8), 0), b""),
+        SnapshotOffer(Term(7), SnapshotMeta(Index(1), Term(1), 0), "text"),  # type: ignore[arg-type]
     ],
 )
 def test_impossible_offers(offer: SnapshotOffer) -> None:
