@@ -16,7 +16,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--rewrite",
         action="store_true",
-        help="renew the golden scripts and the examples in docs; read the diff before you commit it",
+        help="renew the golden scripts, and the examples and tables in docs; then read the diff",
     )
     parser.addoption(
         "--configurations",

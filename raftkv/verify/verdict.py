@@ -9,6 +9,8 @@ from raftkv.verify.history import Operation
 
 
 class CheckResult(StrEnum):
+    """Whether a history is linearizable."""
+
     LINEARIZABLE = "linearizable"
     NOT_LINEARIZABLE = "not linearizable"
     UNDECIDED = "no result within the time limit"  # or the memory limit; treat it as a failure
@@ -16,7 +18,9 @@ class CheckResult(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """``reason`` is one line, or empty if the history is linearizable. ``culprits`` are the operations that
+    """The result of a check, with its explanation.
+
+    ``reason`` is one line, or empty if the history is linearizable. ``culprits`` are the operations that
     can't be explained, and ``order`` is the longest order that explains the others, if the check found one.
     """
 

@@ -1,0 +1,37 @@
+"""The code that ``docs/internals/put.md`` quotes is in the functions that the page names."""
+
+from __future__ import annotations
+
+import ast
+import re
+
+import pytest
+
+from tests.support.pages import blocks, read
+
+# A quote begins with a comment such as "# server/driver.py: Driver.propose".
+QUOTES = [quote for block in blocks(read("docs/internals/put.md"), "python") for quote in block.split("\n\n")]
+
+
+def code_lines(text: str) -> list[str]:
+    """The lines without their indentation and comments."""
+    return [re.sub(r"\s+# .*", "", line).strip() for line in text.splitlines()]
+
+
+def source_of(file: str, qualified_name: str) -> list[str]:
+    text = read(f"raftkv/{file}")
+    node: ast.AST = ast.parse(text)
+    for name in qualified_name.split("."):
+        found = [each for each in ast.iter_child_nodes(node) if getattr(each, "name", None) == name]
+        assert found, f"{file} has no {qualified_name}"
+        node = found[-1]
+    return code_lines("\n".join(text.splitlines()[node.lineno - 1 : node.end_lineno]))
+
+
+@pytest.mark.parametrize("quote", QUOTES, ids=lambda quote: quote.split()[2])
+def test_the_quoted_lines_are_in_the_function_in_this_order(quote: str) -> None:
+    header, *lines = code_lines(quote)
+    file, name = header.removeprefix("# ").split(": ")
+    remaining = iter(source_of(file, name))
+    for line in lines:
+        assert line in remaining, f"{name} in {file} has changed: update docs/internals/put.md"
