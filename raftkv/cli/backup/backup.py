@@ -99,7 +99,7 @@ def backup(
         _follow(client, file, every_s or SNAPSHOTS_EVERY_S, retain_s or RETAIN_S, metrics_listen)
     if retain_s is not None or metrics_listen is not None or "://" in file:
         raise click.UsageError("A URL, --retain and --metrics-listen need --follow")
-    from raftkv.cli.backup import download, schedule  # noqa: PLC0415 - slow
+    from raftkv.backup import download, schedule  # noqa: PLC0415 - slow
 
     if keep is not None and every_s is None:
         raise click.UsageError("--keep needs --every")
@@ -130,8 +130,8 @@ def _follow(
     client: Client, url: str, every_s: float, retain_s: float, metrics_listen: str | None
 ) -> NoReturn:
     require_unix("--follow")
-    from raftkv.cli.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
-    from raftkv.cli.backup.continuous.follower import Follower  # noqa: PLC0415
+    from raftkv.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
+    from raftkv.backup.continuous.follower import Follower  # noqa: PLC0415
 
     with signals_end_it() as end_if_told, start_errors_reported():
         follower = Follower(client, Bucket.at(url, create=True), every_s=every_s, retain_s=retain_s)

@@ -96,7 +96,7 @@ def _time_in(backup: str, at: str | None) -> datetime | None:
 
 
 def _from_backup(source: str, prefix: bytes, moment: datetime | None, write: Write) -> None:
-    from raftkv.cli.backup.parts import read_keys  # noqa: PLC0415 - slow
+    from raftkv.backup.parts import read_keys  # noqa: PLC0415 - slow
     from raftkv.kv.store.row import item_of  # noqa: PLC0415
 
     def take(key: bytes, row: bytes) -> None:

@@ -57,7 +57,7 @@ def recover(
     same --id and --cluster, and add the others as new members: raftkv serve --join, raftkv member add.
     """
     require_unix("raftkv recover")
-    from raftkv.cli.backup import files  # noqa: PLC0415 - slow
+    from raftkv.backup import files  # noqa: PLC0415 - slow
     from raftkv.config import parse_cluster  # noqa: PLC0415
     from raftkv.server.bootstrap.force_new_cluster import read_survivor  # noqa: PLC0415
     from raftkv.storage.disk import OsFiles  # noqa: PLC0415

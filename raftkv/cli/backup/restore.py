@@ -69,8 +69,8 @@ def restore(
     Each group of a sharded store is restored to a cluster of its own. It serves after raftkv shards confirm.
     """
     require_unix("raftkv restore")
-    from raftkv.cli.backup import files  # noqa: PLC0415 - slow
-    from raftkv.cli.backup import parts as backup_parts  # noqa: PLC0415 - slow
+    from raftkv.backup import files  # noqa: PLC0415 - slow
+    from raftkv.backup import parts as backup_parts  # noqa: PLC0415 - slow
     from raftkv.storage.bootstrap import check_empty  # noqa: PLC0415
     from raftkv.storage.disk import OsFiles  # noqa: PLC0415
 
@@ -149,7 +149,7 @@ def verify(source: str, moment: datetime | None, restores: bool, output: str) ->
     Exits with 1 if it is damaged or incomplete. The backup of a sharded store must have all groups and all
     shards.
     """
-    from raftkv.cli.backup import parts as backup_parts  # noqa: PLC0415 - slow
+    from raftkv.backup import parts as backup_parts  # noqa: PLC0415 - slow
 
     if restores:
         require_unix("--restore")
@@ -177,7 +177,7 @@ def verify(source: str, moment: datetime | None, restores: bool, output: str) ->
             text += f"\nwith all writes before {backup.moment}"
         text += "\n" + click.style("intact", fg="green")
         if restores:
-            from raftkv.cli.backup.trial_restore import restore_to_temporary_cluster  # noqa: PLC0415
+            from raftkv.backup.trial_restore import restore_to_temporary_cluster  # noqa: PLC0415
 
             for part, (summary, _), description in zip(parts, checked, described, strict=True):
                 restored = description["restored"] = restore_to_temporary_cluster(part, summary, output)
@@ -198,7 +198,7 @@ def extract(source: str, moment: datetime | None, file: Path, output: str) -> No
 
     BACKUP is its URL or directory. FILE must not exist. It is like those of raftkv backup.
     """
-    from raftkv.cli.backup.download import destination  # noqa: PLC0415 - slow
+    from raftkv.backup.download import destination  # noqa: PLC0415 - slow
 
     if Path(source).is_file():
         raise click.UsageError(f"{source} is a file, not a continuous backup")

@@ -54,8 +54,8 @@ def opened_backup(source: str, moment: datetime | None, output: str) -> Iterator
     ``StartError``.
     """
     if "://" in source or Path(source).is_dir():
-        from raftkv.cli.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
-        from raftkv.cli.backup.continuous.replay import backup_at  # noqa: PLC0415
+        from raftkv.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
+        from raftkv.backup.continuous.replay import backup_at  # noqa: PLC0415
 
         with backup_at(Bucket.at(source), moment, output) as (file, restored):
             yield OpenBackup(Path(source.rpartition("://")[2]), file, restored)
@@ -64,7 +64,7 @@ def opened_backup(source: str, moment: datetime | None, output: str) -> Iterator
             f"--to needs a continuous backup, but {source} is a file, with a single moment"
         )
     else:
-        from raftkv.cli.backup.parts import opened  # noqa: PLC0415 - slow
+        from raftkv.backup.parts import opened  # noqa: PLC0415 - slow
 
         with opened(Path(source)) as file:
             yield OpenBackup(Path(source), file, None)

@@ -13,8 +13,8 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv import Client
-from raftkv.cli.backup import download
-from raftkv.cli.backup.parts import source_of
+from raftkv.backup import download
+from raftkv.backup.parts import source_of
 from raftkv.errors import CrossShard
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.machine.shards import Holding, Stage

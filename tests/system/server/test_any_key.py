@@ -28,7 +28,7 @@ from raftkv import (
     absent,
 )
 from raftkv.api.http.cursors import Cursor
-from raftkv.cli.backup.parts import read_keys
+from raftkv.backup.parts import read_keys
 from raftkv.client.encoding import key_bytes
 from raftkv.client.requests import Request
 from raftkv.database.history.reading import KeyQuestion, PageQuestion

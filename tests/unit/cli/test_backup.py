@@ -185,7 +185,7 @@ def test_what_the_disk_has_is_looked_at(
             file.seek(1000)
             file.write(b"\xff")
 
-    monkeypatch.setattr("raftkv.cli.backup.download.os.fsync", fsync)
+    monkeypatch.setattr("raftkv.backup.download.os.fsync", fsync)
     result = backup(tmp_path / "b", endpoints=url(node))
     assert result.exit_code == 1
     assert "can't be read back" in result.output

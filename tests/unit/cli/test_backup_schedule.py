@@ -10,8 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.backup import schedule
-from raftkv.cli.backup.schedule import due_in_s, next_path, repeat, rotate
+from raftkv.backup import schedule
+from raftkv.backup.schedule import due_in_s, next_path, repeat, rotate
 from raftkv.cli.output import Failure
 from raftkv.cli.signals import signals_end_it
 from raftkv.consensus.types import Index, SnapshotMeta

@@ -22,8 +22,8 @@ import json, sys
 sys.modules.update(dict.fromkeys({SERVER_PACKAGES!r}))
 from click.testing import CliRunner
 from raftkv.cli import main
-import raftkv, raftkv.cli.backup.backup, raftkv.cli.backup.download
-import raftkv.cli.backup.files, raftkv.storage.inspect
+import raftkv, raftkv.cli.backup.backup, raftkv.backup.download
+import raftkv.backup.files, raftkv.storage.inspect
 results = [CliRunner().invoke(main, line.split()) for line in sys.argv[1:]]
 try:
     raftkv.Node
@@ -48,7 +48,7 @@ def test_commands_that_need_the_server_say_how_to_install_it() -> None:
 def test_continuous_backups_say_how_to_install_their_extra(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for name in [name for name in sys.modules if name.startswith("raftkv.cli.backup.continuous")]:
+    for name in [name for name in sys.modules if name.startswith("raftkv.backup.continuous")]:
         monkeypatch.delitem(sys.modules, name)
     monkeypatch.setitem(sys.modules, "obstore", None)
     for command in (["backup", "--follow"], ["snapshot", "verify"]):

@@ -12,11 +12,11 @@ from typing import Any
 
 from obstore.store import MemoryStore
 
-from raftkv.cli.backup.continuous.bucket import Bucket
-from raftkv.cli.backup.continuous.catalog import Chain, chains_of
-from raftkv.cli.backup.continuous.copier import Copier
-from raftkv.cli.backup.continuous.replay import backup_at
-from raftkv.cli.backup.parts import parts_of
+from raftkv.backup.continuous.bucket import Bucket
+from raftkv.backup.continuous.catalog import Chain, chains_of
+from raftkv.backup.continuous.copier import Copier
+from raftkv.backup.continuous.replay import backup_at
+from raftkv.backup.parts import parts_of
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
 from raftkv.kv.commands.commands import BatchId

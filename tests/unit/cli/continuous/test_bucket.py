@@ -11,9 +11,9 @@ from uuid import uuid4
 import pytest
 from obstore.store import MemoryStore
 
-from raftkv.cli.backup.continuous import bucket as bucket_module
-from raftkv.cli.backup.continuous.bucket import Bucket, Unusable
-from raftkv.cli.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
+from raftkv.backup.continuous import bucket as bucket_module
+from raftkv.backup.continuous.bucket import Bucket, Unusable
+from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
 from raftkv.cli.output import Failure
 from tests.support.s3 import BUCKET, s3_server
 

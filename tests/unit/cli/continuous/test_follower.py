@@ -11,8 +11,8 @@ from typing import Any, cast
 import pytest
 
 from raftkv import Client, Unreachable
-from raftkv.cli.backup.continuous.follower import Follower, _Group
-from raftkv.cli.backup.group_reader import GroupReader
+from raftkv.backup.continuous.follower import Follower, _Group
+from raftkv.backup.group_reader import GroupReader
 from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.replica.excerpt import Excerpt
 from tests.support.api.node import OWNER, RestNode

@@ -6,7 +6,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.cli.backup.continuous.copier import Copier
+from raftkv.backup.continuous.copier import Copier
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.ring import shard_of
 from tests.support.api.node import FakeService

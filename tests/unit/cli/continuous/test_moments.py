@@ -9,10 +9,10 @@ from datetime import datetime
 
 import pytest
 
-from raftkv.cli.backup.continuous import copier as copier_module
-from raftkv.cli.backup.continuous import objects, replay, upkeep
-from raftkv.cli.backup.continuous.copier import Diverged
-from raftkv.cli.backup.continuous.replay import moment_text
+from raftkv.backup.continuous import copier as copier_module
+from raftkv.backup.continuous import objects, replay, upkeep
+from raftkv.backup.continuous.copier import Diverged
+from raftkv.backup.continuous.replay import moment_text
 from raftkv.cli.output import Failure
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, Term

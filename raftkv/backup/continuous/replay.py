@@ -17,10 +17,10 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import IO
 
-from raftkv.cli.backup.continuous.bucket import Bucket, Unusable
-from raftkv.cli.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
-from raftkv.cli.backup.continuous.objects import read_segments, read_snapshot
-from raftkv.cli.backup.parts import BackupPart, source_of, write_archive
+from raftkv.backup.continuous.bucket import Bucket, Unusable
+from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
+from raftkv.backup.continuous.objects import read_segments, read_snapshot
+from raftkv.backup.parts import BackupPart, source_of, write_archive
 from raftkv.cli.output import Failure, os_errors_reported
 from raftkv.cli.progress import bar
 from raftkv.consensus.types import Entry, EntryKind

@@ -21,7 +21,7 @@ from typing import NoReturn
 
 import click
 
-from raftkv.cli.backup.parts import Origin, origins_of
+from raftkv.backup.parts import Origin, origins_of
 from raftkv.cli.output import Failure, counted, os_errors_reported, start_errors_reported
 from raftkv.errors import StartError
 from raftkv.storage.disk import OsFiles

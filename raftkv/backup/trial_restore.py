@@ -16,8 +16,8 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
-from raftkv.cli.backup.files import first_revision, prepare_from_backup
-from raftkv.cli.backup.parts import GROUP_ROWS, BackupPart
+from raftkv.backup.files import first_revision, prepare_from_backup
+from raftkv.backup.parts import GROUP_ROWS, BackupPart
 from raftkv.cli.output import Failure
 from raftkv.config import Config
 from raftkv.kv.machine.snapshot import SnapshotChecker

@@ -15,11 +15,11 @@ from math import inf
 from pathlib import Path
 from typing import Protocol
 
+from raftkv.backup.continuous.bucket import Bucket, Unusable
+from raftkv.backup.continuous.catalog import Chain
+from raftkv.backup.continuous.objects import PIECE_BYTES, read_segments, write_segment, write_snapshot
+from raftkv.backup.copied_download import CopiedDownload
 from raftkv.base.threads import in_background
-from raftkv.cli.backup.continuous.bucket import Bucket, Unusable
-from raftkv.cli.backup.continuous.catalog import Chain
-from raftkv.cli.backup.continuous.objects import PIECE_BYTES, read_segments, write_segment, write_snapshot
-from raftkv.cli.backup.copied_download import CopiedDownload
 from raftkv.cli.output import Failure, os_errors_reported, start_errors_reported
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import RevisionCompacted

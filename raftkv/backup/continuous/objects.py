@@ -9,8 +9,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from math import ceil
 from typing import IO
 
-from raftkv.cli.backup.continuous.bucket import Bucket
-from raftkv.cli.backup.continuous.catalog import Chain, Segment, Snapshot
+from raftkv.backup.continuous.bucket import Bucket
+from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot
 from raftkv.replica.excerpt import Excerpt
 
 PIECE_BYTES = 8 << 20  # of a snapshot. An object that must not replace another is sent in one request

@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from itertools import groupby
 
-from raftkv.cli.backup.continuous.bucket import Bucket, Unusable
-from raftkv.cli.backup.continuous.catalog import Chain, Segment, runs
-from raftkv.cli.backup.continuous.objects import read_segments, write_segment
+from raftkv.backup.continuous.bucket import Bucket, Unusable
+from raftkv.backup.continuous.catalog import Chain, Segment, runs
+from raftkv.backup.continuous.objects import read_segments, write_segment
 from raftkv.consensus.types import Entry
 from raftkv.replica.excerpt import Excerpt
 

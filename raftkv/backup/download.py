@@ -22,11 +22,9 @@ from typing import IO, Any, cast
 import click
 
 from raftkv import Client, SnapshotDownload, Unreachable
-from raftkv.base.cluster_id import SNAPSHOT_GROUP
-from raftkv.base.threads import in_background
-from raftkv.cli.backup.copied_download import CopiedDownload
-from raftkv.cli.backup.group_reader import GroupReader
-from raftkv.cli.backup.parts import (
+from raftkv.backup.copied_download import CopiedDownload
+from raftkv.backup.group_reader import GroupReader
+from raftkv.backup.parts import (
     BackupPart,
     Incomplete,
     check_part,
@@ -36,6 +34,8 @@ from raftkv.cli.backup.parts import (
     group_lines,
     write_archive,
 )
+from raftkv.base.cluster_id import SNAPSHOT_GROUP
+from raftkv.base.threads import in_background
 from raftkv.cli.output import Failure, counted, os_errors_reported, show
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
 from raftkv.storage.disk import OsFiles

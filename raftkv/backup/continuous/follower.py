@@ -14,13 +14,13 @@ import click
 from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
 from raftkv import Client, ShardTable
+from raftkv.backup.continuous import upkeep
+from raftkv.backup.continuous.bucket import Bucket
+from raftkv.backup.continuous.catalog import Chain, chains_of
+from raftkv.backup.continuous.copier import Copier, Diverged
+from raftkv.backup.group_reader import GroupReader
 from raftkv.base.addresses import Address
 from raftkv.base.threads import in_background
-from raftkv.cli.backup.continuous import upkeep
-from raftkv.cli.backup.continuous.bucket import Bucket
-from raftkv.cli.backup.continuous.catalog import Chain, chains_of
-from raftkv.cli.backup.continuous.copier import Copier, Diverged
-from raftkv.cli.backup.group_reader import GroupReader
 from raftkv.cli.output import Failure, os_errors_reported
 from raftkv.errors import RaftkvError
 from raftkv.storage.files import ReadFile

@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from raftkv.cli.backup.parts import BackupPart
+from raftkv.backup.parts import BackupPart
 from raftkv.cli.output import Failure
 from raftkv.cli.progress import bar
 from raftkv.config import Address, Config, parse_cluster
