@@ -3,15 +3,12 @@
 A shard is in no part if its target is read before it moves, and its source afterwards. So all groups are
 asked at once, which leaves a move almost no time. The parts show whether one was fast enough; then all are
 taken again. Moves never wait for a backup.
-
-It needs the storage, which is slow to import. So commands import it only when they run.
 """
 
 from __future__ import annotations
 
 import hashlib
 import os
-import sys
 import tempfile
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import as_completed
@@ -19,10 +16,9 @@ from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from typing import IO, Any, cast
 
-import click
-
 from raftkv import Client, SnapshotDownload, Unreachable
 from raftkv.backup.copied_download import CopiedDownload
+from raftkv.backup.errors import BackupError, os_errors_translated
 from raftkv.backup.group_reader import GroupReader
 from raftkv.backup.parts import (
     BackupPart,
@@ -31,12 +27,11 @@ from raftkv.backup.parts import (
     check_snapshot,
     describe_store,
     file_digest,
-    group_lines,
-    write_archive,
+    write_tar,
 )
+from raftkv.backup.progress import Progress
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.base.threads import in_background
-from raftkv.cli.output import Failure, counted, os_errors_reported, show
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
 from raftkv.storage.disk import OsFiles
 
@@ -44,27 +39,43 @@ ATTEMPTS = 10  # to get parts that cover a sharded store
 _PIECE_BYTES = 1 << 20
 
 
-def save(client: Client, path: Path | None, consistency: str, output: str) -> None:
-    """Make one backup, and say what it contains. ``path``: None: standard output. Raises ``Failure`` and
-    ``RaftkvError``.
+def save(
+    client: Client,
+    file: str | Path | IO[bytes],
+    *,
+    consistency: str = "linearizable",
+    progress: Progress | None = None,
+) -> dict[str, Any]:
+    """Save a backup of the whole store while it is in use, with all groups if it is sharded.
+
+    Args:
+        client: A client of any group of the store. Its user needs the permission ``admin``.
+        file: The name of a file, which appears only when it is complete, and replaces an existing file. Or an
+            open binary file, whose content you must discard after an error.
+        consistency: ``linearizable``, or ``stale`` for the data of one node, without a quorum.
+        progress: A callback that is told how far the work is.
+
+    Returns:
+        What the backup contains, such as its ``keys``, ``bytes`` and ``sha256``. For a sharded store,
+        ``groups`` describes each part.
+
+    Raises:
+        BackupError: The backup arrived incomplete, or can't be written.
+        RaftkvError: A cluster can't be reached, or has rejected the request.
     """
-    label = path or Path("the backup")
-    with closing(client.snapshots.download(consistency=consistency)) as download, destination(path) as sink:
+    target = Path(file) if isinstance(file, str | Path) else file
+    name = str(target) if isinstance(target, Path) else None
+    label = Path(name or "the backup")
+    with closing(client.snapshots.download(consistency=consistency)) as download, destination(target) as sink:
         if download.group is not None:
-            download.close()  # NB: it is taken again, at the same time as the others
+            # This group's snapshot is taken again, at the same time as the others.
+            download.close()
             with closing(_Store(client, download.endpoint, download.cluster_id)) as store:
-                done = store.save(consistency, label, sink, output)
-            groups = counted(len(done["groups"]), "group")
-            what = f"in {groups}, {sink.size_bytes:,} bytes\n{group_lines(done)}"
+                done = store.save(consistency, label, sink, progress)
         else:
-            done = _save_snapshot(download, label, sink, output)
-            what = f"at revision {done['revision']}, {sink.size_bytes:,} bytes, from {download.endpoint}"
-    text = f"{path or 'standard output'}: {counted(done['keys'], 'key')} {what}"
-    if path is None:
-        click.echo(text, err=True)
-    else:
-        file = {"file": str(path), "bytes": sink.size_bytes, "sha256": sink.hash.hexdigest()}
-        show({**file, **done, "endpoint": download.endpoint}, output, text)
+            done = _save_snapshot(download, label, sink, progress)
+    written = {"file": name, "bytes": sink.size_bytes, "sha256": sink.hash.hexdigest()}
+    return {**written, **done, "endpoint": download.endpoint}
 
 
 # -- where it is written -------------------------------------------------------------------------------------
@@ -80,27 +91,28 @@ class _Sink:
         self.size_bytes = 0
 
     def write(self, data: bytes) -> None:
-        with os_errors_reported("writing the backup failed"):
+        with os_errors_translated("writing the backup failed"):
             self._file.write(data)
         self.hash.update(data)
         self.size_bytes += len(data)
 
     def temporary_file(self) -> IO[bytes]:
         """It has no name, so nothing is left of it if this process is killed."""
-        with os_errors_reported(f"no temporary file can be created in {self._directory or 'TMPDIR'}"):
+        with os_errors_translated(f"no temporary file can be created in {self._directory or 'TMPDIR'}"):
             return tempfile.TemporaryFile(dir=self._directory)
 
 
 @contextmanager
-def destination(path: Path | None) -> Iterator[_Sink]:
+def destination(path: Path | IO[bytes]) -> Iterator[_Sink]:
     """A file gets its name only after the block has succeeded, and the disk has returned what was written."""
-    if path is None:
-        yield _Sink(sys.stdout.buffer, None)
-        sys.stdout.buffer.flush()
+    if not isinstance(path, Path):
+        yield _Sink(path, None)
+        with os_errors_translated("writing the backup failed"):
+            path.flush()
         return
     temporary = path.with_name(f"{path.name}.tmp")
     try:
-        with os_errors_reported(temporary):
+        with os_errors_translated(temporary):
             with open(temporary, "wb", opener=_private) as file:
                 sink = _Sink(file, path.parent)
                 yield sink
@@ -108,8 +120,10 @@ def destination(path: Path | None) -> Iterator[_Sink]:
                 os.fsync(file.fileno())
             with temporary.open("rb") as written:
                 if file_digest(temporary, written) != sink.hash.hexdigest():
-                    raise Failure(f"{temporary} can't be read back: the disk has other data than was written")
-        with os_errors_reported(path):
+                    raise BackupError(
+                        f"{temporary} can't be read back: the disk has other data than was written"
+                    )
+        with os_errors_translated(path):
             temporary.replace(path)
             if hasattr(os, "O_DIRECTORY"):  # Windows can't sync a directory
                 OsFiles().sync_directory(path.parent)
@@ -126,16 +140,18 @@ def _private(path: str, flags: int) -> int:
 # -- a single cluster ----------------------------------------------------------------------------------------
 
 
-def _save_snapshot(download: SnapshotDownload, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
+def _save_snapshot(
+    download: SnapshotDownload, path: Path, sink: _Sink, progress: Progress | None
+) -> dict[str, Any]:
     """Copy the snapshot to ``sink``, and check it on the way. Returns its description."""
     try:
-        checked = check_snapshot(path, CopiedDownload(download, sink.write), download.keys, output)
+        checked = check_snapshot(path, CopiedDownload(download, sink.write), download.keys, progress)
     except Unreachable as error:
-        raise Failure(f"{error}. No backup was made. Try again") from error
+        raise BackupError(f"{error}. No backup was made. Try again") from error
     except StartError as error:
-        raise Failure(f"{download.endpoint} sent an incomplete backup: {error}") from error
+        raise BackupError(f"{download.endpoint} sent an incomplete backup: {error}") from error
     if checked.group is not None:
-        raise Failure(
+        raise BackupError(
             f"{download.endpoint} sent only group {checked.group} of a sharded store, without the header "
             f"{SNAPSHOT_GROUP}. No backup was made. Check that no proxy removes this header"
         )
@@ -154,30 +170,30 @@ class _Store:
         self._asked_id = asked_id
         self._groups_by_id: dict[str, GroupReader] = {}  # they remember which node answers
 
-    def save(self, consistency: str, path: Path, sink: _Sink, output: str) -> dict[str, Any]:
-        """Write the archive, if its parts cover the store. Returns their description."""
+    def save(self, consistency: str, path: Path, sink: _Sink, progress: Progress | None) -> dict[str, Any]:
+        """Write the tar file, if its parts cover the store. Returns their description."""
         for _ in range(ATTEMPTS):
             groups = self._groups()
             with ExitStack() as stack:
                 files = {name: stack.enter_context(sink.temporary_file()) for name in groups}
                 try:
                     _download_all(groups, consistency, files)
-                except (RaftkvError, Failure) as error:
+                except (RaftkvError, BackupError) as error:
                     if self._groups() == groups:
                         raise
                     problem = str(error)  # perhaps of a group that was just removed
                     continue
                 parts = [BackupPart(path / name, name, file, 0, file.tell()) for name, file in files.items()]
                 try:
-                    done = describe_store([check_part(part, output) for part in parts])
+                    done = describe_store([check_part(part, progress) for part in parts])
                 except StartError as error:
-                    raise Failure(f"a group sent an incomplete backup: {error}") from error
+                    raise BackupError(f"a group sent an incomplete backup: {error}") from error
                 except Incomplete as error:
                     problem = str(error)
                     continue
-                write_archive(parts, cast(IO[bytes], sink))
+                write_tar(parts, cast(IO[bytes], sink))
                 return done
-        raise Failure(
+        raise BackupError(
             f"the groups' snapshots didn't cover the store in {ATTEMPTS} attempts: {problem}. No backup was "
             "made. Check the groups with raftkv shards, and try again"
         )
@@ -190,7 +206,7 @@ class _Store:
             table = self._group(home.cluster_id, home.urls).table()
         groups = sorted(table.groups, key=lambda group: group.cluster_id != self._asked_id)
         if groups[0].cluster_id != self._asked_id:
-            raise Failure(
+            raise BackupError(
                 f"no backup was made, because the cluster at {self._endpoint} isn't a group of its store "
                 "now: it was removed or replaced, or was restored and waits for raftkv shards confirm"
             )
@@ -213,7 +229,7 @@ def _download_all(
     """All at once. Raises the first error, when all downloads have ended: they may be repeated then."""
 
     def copy(name: str) -> None:
-        with _failing_as(name), os_errors_reported("writing the backup failed"):
+        with _failing_as(name), os_errors_translated("writing the backup failed"):
             with closing(groups[name].download(consistency)) as download:
                 while piece := download.read(_PIECE_BYTES):
                     files[name].write(piece)

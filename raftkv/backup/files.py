@@ -1,48 +1,107 @@
-"""Fills the data directories of new clusters, from a backup or from a surviving node.
-
-It needs the storage, which is slow to import. So commands import it only when they run.
-"""
+"""Fills the data directories of new clusters from a backup."""
 
 from __future__ import annotations
 
 import time
 from collections.abc import Iterator
 from contextlib import contextmanager
+from datetime import datetime
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import Any
 
-from raftkv.backup.parts import BackupPart
-from raftkv.cli.output import Failure
-from raftkv.cli.progress import bar
+from raftkv.backup.errors import BackupError, start_errors_translated
+from raftkv.backup.parts import BackupPart, check_part, part_of
+from raftkv.backup.progress import Progress, step
+from raftkv.backup.source import opened_backup
+from raftkv.base.platforms import require_unix
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
 from raftkv.kv.machine.restore import initial_chunks, unused_revision
 from raftkv.kv.store.row import MAX_REVISION
 from raftkv.storage.backup import BackupSummary, backup_chunks
-from raftkv.storage.bootstrap import begin_log, check_empty, write_starting_data
+from raftkv.storage.bootstrap import check_empty, write_starting_data
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFiles
-from raftkv.storage.identity import random_id
-
-if TYPE_CHECKING:
-    from raftkv.server.bootstrap.force_new_cluster import Survivor
 
 _EXACT_BELOW = 1 << 53  # for JSON readers that only have floats
 
 
+def restore(
+    source: str | Path,
+    data_dir: str | Path,
+    *,
+    node_id: str,
+    cluster: str,
+    group: str | None = None,
+    moment: datetime | None = None,
+    bump_revision: int | None = None,
+    dry_run: bool = False,
+    progress: Progress | None = None,
+) -> dict[str, Any]:
+    """Fill the data directory of one initial member of a new cluster from a backup.
+
+    Call it for each member. Only ``data_dir`` and ``node_id`` may differ. It needs Linux or macOS.
+
+    Args:
+        source: A backup file, or the directory or URL of a continuous backup.
+        data_dir: The directory for the node's data. It must be empty or missing.
+        node_id: The id of the node.
+        cluster: The ids and peer addresses of all initial members, as ``n1=HOST:PORT,n2=HOST:PORT``.
+        group: The group to restore, if the store is sharded. None: the first group in the backup.
+        moment: The time to restore from a continuous backup, with a time zone. None: its end.
+        bump_revision: How many revisions to skip: more than were used since the backup. None: derive the
+            first revision from the clock.
+        dry_run: Whether to check everything without writing.
+        progress: A callback that is told how far the work is.
+
+    Returns:
+        The ``checksum`` of the node's data, which must be the same on all members, the first ``revision``,
+        and a description of the ``backup``.
+
+    Raises:
+        BackupError: The backup is damaged, the directory isn't empty, or an argument is invalid.
+    """
+    require_unix("A restore")
+    with start_errors_translated():
+        config = bootstrap_config(node_id, Path(data_dir), cluster)
+        if config.data_dir.is_dir():
+            check_empty(OsFiles(), config.data_dir)
+    with opened_backup(source, moment, progress) as backup:
+        part = part_of(backup.path, backup.file, group)
+        checked = check_part(part, progress)
+        if group not in (None, checked.group):
+            has = f"contains only group {checked.group}" if checked.group else "is not of a sharded store"
+            raise BackupError(f"{source} has no group {group}: it {has}")
+        revision = first_revision(checked.survey.revision, bump_revision)
+        checksum = None
+        if not dry_run:
+            checksum = prepare_from_backup(
+                config, part, checked.summary, progress, revision=revision, by_clock=bump_revision is None
+            )
+    return {
+        "node": node_id,
+        "group": checked.group,
+        "data_dir": str(data_dir),
+        "checksum": checksum,
+        "revision": revision,
+        "dry_run": dry_run,
+        "backup": backup.describe() | checked.describe(),
+    }
+
+
 def bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
-    """From ``--id``, ``--data-dir`` and ``--cluster``. Raises ``StartError``."""
+    """Return as much of a node's configuration as its data directory needs. Raises ``StartError``."""
     nowhere = Address("127.0.0.1", 1)  # not used here
     return Config(NodeId(node_id), data_dir, nowhere, nowhere, parse_cluster(cluster))
 
 
 def first_revision(known: int, bump_revision: int | None) -> int:
-    """Of a new cluster with the data of revision ``known``. Raises ``Failure``."""
+    """Of a new cluster with the data of revision ``known``. Raises ``BackupError``."""
     revision = unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
     if revision > MAX_REVISION:
-        raise Failure(f"revision {known} can't be raised by {revision - known}")
+        raise BackupError(f"revision {known} can't be raised by {revision - known}")
     if known < _EXACT_BELOW <= revision:
-        raise Failure(
+        raise BackupError(
             f"revision {known} can't be raised to {revision}: JavaScript rounds numbers from 2^53 on"
         )
     return revision
@@ -59,7 +118,13 @@ def locked(data_dir: Path) -> Iterator[None]:
 
 
 def prepare_from_backup(
-    config: Config, part: BackupPart, summary: BackupSummary, output: str, *, revision: int, by_clock: bool
+    config: Config,
+    part: BackupPart,
+    summary: BackupSummary,
+    progress: Progress | None,
+    *,
+    revision: int,
+    by_clock: bool,
 ) -> str:
     """Fill the data directory, which must be empty. Returns the checksum of the data that the node starts
     with. Raises ``StartError``.
@@ -68,7 +133,7 @@ def prepare_from_backup(
     that data. The initial members agree on one when they create the cluster.
     """
     files = OsFiles()
-    with bar("bytes written", summary.size_bytes, output) as advance, locked(config.data_dir):
+    with step(progress, "bytes written", summary.size_bytes) as advance, locked(config.data_dir):
 
         def chunks() -> Iterator[bytes]:
             for chunk in backup_chunks(part.path, part.open(), summary.digest):
@@ -87,21 +152,3 @@ def prepare_from_backup(
         )
     assert identity.starting_data is not None
     return identity.starting_data.checksum
-
-
-def create_from(config: Config, survivor: Survivor, revision: int) -> str:
-    """Fill the data directory with what ``survivor`` has, and create the cluster there, at ``revision``.
-    Returns its id. Raises ``StartError``.
-    """
-    from raftkv.server.bootstrap.rules import make_beginning, own_initial_member  # noqa: PLC0415 - needs an extra
-
-    files, directory, previous = OsFiles(), config.data_dir, survivor.cluster_ids
-    cluster_id, chunks = random_id(files), initial_chunks(survivor.machine.export(), revision)
-    with locked(directory):
-        check_empty(files, directory)
-        identity = write_starting_data(
-            files, directory, config.node_id, last=survivor.last, cluster_ids=previous, chunks=chunks
-        )
-        beginning = make_beginning([own_initial_member(config, identity)], cluster_id, previous)
-        begin_log(files, directory, identity, beginning)
-    return cluster_id

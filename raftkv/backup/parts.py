@@ -1,10 +1,8 @@
 """The parts of a backup file: reads them, checks them, and decides whether they cover the whole store.
 
-The backup of a single cluster is a snapshot. That of a sharded store is an uncompressed tar archive with a
+The backup of a single cluster is a snapshot. That of a sharded store is an uncompressed tar file with a
 snapshot of each group, ``groups/NAME.snap``. The first is of the group that was asked for the backup. There
 is no index that could disagree with them: the parts themselves say which groups and shards there are.
-
-It needs the storage, which is slow to import. So commands import it only when they run.
 """
 
 from __future__ import annotations
@@ -22,8 +20,9 @@ from io import BufferedReader
 from pathlib import Path
 from typing import IO, Any, NamedTuple, cast
 
-from raftkv.cli.output import Failure, counted, os_errors_reported, ranges
-from raftkv.cli.progress import bar
+from raftkv.backup.errors import BackupError, os_errors_translated
+from raftkv.backup.progress import Progress, step
+from raftkv.base.text import counted, ranges
 from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
 from raftkv.kv.machine.shards import STATE_KEY, Holding, Shards, Stage
 from raftkv.kv.machine.snapshot import SnapshotChecker
@@ -45,7 +44,7 @@ class BackupPart(NamedTuple):
     """A snapshot within an open file."""
 
     path: Path  # for messages
-    group: str  # its name in the archive; "": it is the whole file
+    group: str  # its name in the tar file; "": it is the whole file
     file: IO[bytes]
     offset: int
     size_bytes: int
@@ -94,27 +93,27 @@ def parts_of(path: Path, file: IO[bytes]) -> Iterator[BackupPart]:
             return
         file.seek(0)
         try:
-            with tarfile.open(fileobj=file, mode="r:") as archive:
-                for member in archive:
+            with tarfile.open(fileobj=file, mode="r:") as tar:
+                for member in tar:
                     group = member.name.removeprefix(_DIRECTORY).removesuffix(_SUFFIX)
                     if not group or member.name != _member_name(group):
                         raise BadBackup(path, member.offset, f"{member.name!r} is not a part of a backup")
                     yield BackupPart(path / member.name, group, file, member.offset_data, member.size)
         except tarfile.TarError as error:
             offset = min(file.tell(), os.fstat(file.fileno()).st_size)
-            raise BadBackup(path, offset, f"the archive can't be read: {error}") from error
+            raise BadBackup(path, offset, f"the tar file can't be read: {error}") from error
 
 
 def part_of(path: Path, file: IO[bytes], group: str | None) -> BackupPart:
     """The part for ``group``; None: the first. A file that is a snapshot is returned for any group. Raises
-    ``Failure`` and ``StartError``.
+    ``BackupError`` and ``StartError``.
     """
     others = []
     for part in parts_of(path, file):
         if group is None or part.group in ("", group):
             return part
         others.append(part.group)
-    raise Failure(f"{path} has no group {group}. Its groups are {', '.join(others)}")
+    raise BackupError(f"{path} has no group {group}. Its groups are {', '.join(others)}")
 
 
 class Origin(NamedTuple):
@@ -134,13 +133,13 @@ def origins_of(path: Path) -> dict[str, Origin]:
     return found
 
 
-def write_archive(parts: Iterable[BackupPart], sink: IO[bytes]) -> None:
-    """``sink`` only needs ``write``."""
-    with tarfile.open(fileobj=sink, mode="w|") as archive:
+def write_tar(parts: Iterable[BackupPart], sink: IO[bytes]) -> None:
+    """Write the backup file of a sharded store. ``sink`` only needs ``write``."""
+    with tarfile.open(fileobj=sink, mode="w|") as tar:
         for part in parts:
             member = tarfile.TarInfo(_member_name(part.group))
             member.size, member.mode = part.size_bytes, 0o600
-            archive.addfile(member, part.open())
+            tar.addfile(member, part.open())
 
 
 def _member_name(group: str) -> str:
@@ -148,8 +147,8 @@ def _member_name(group: str) -> str:
 
 
 def file_digest(path: Path, file: IO[bytes]) -> str:
-    """Its SHA-256, hexadecimal. Raises ``Failure``."""
-    with os_errors_reported(path):
+    """Its SHA-256, hexadecimal. Raises ``BackupError``."""
+    with os_errors_translated(path):
         file.seek(0)
         return hashlib.file_digest(cast(BufferedReader, file), "sha256").hexdigest()
 
@@ -222,10 +221,10 @@ class CheckedPart(NamedTuple):
         }
 
 
-def check_snapshot(path: Path, file: ReadFile, keys: int | None, output: str) -> CheckedPart:
-    """Read all of it, with a progress bar. ``keys``: how many are expected. Raises ``StartError``."""
+def check_snapshot(path: Path, file: ReadFile, keys: int | None, progress: Progress | None) -> CheckedPart:
+    """Read a snapshot to its end, and check it. ``keys``: how many are expected. Raises ``StartError``."""
     survey = Survey()
-    with bar("keys", keys, output) as advance:
+    with step(progress, "keys", keys) as advance:
 
         def feed(chunk: bytes) -> None:
             before = survey.keys
@@ -240,9 +239,9 @@ def check_snapshot(path: Path, file: ReadFile, keys: int | None, output: str) ->
     return CheckedPart(summary, survey)
 
 
-def check_part(part: BackupPart, output: str) -> CheckedPart:
+def check_part(part: BackupPart, progress: Progress | None) -> CheckedPart:
     """Raises ``StartError`` if it is damaged, or of another group than its name says."""
-    checked = check_snapshot(part.path, part.open(), None, output)
+    checked = check_snapshot(part.path, part.open(), None, progress)
     if part.group and checked.group != part.group:
         raise BadBackup(part.path, 0, f"it is not a snapshot of group {part.group}")
     return checked
@@ -290,16 +289,18 @@ class _Rows(SnapshotChecker):
             self._on_row(client_key(key), row)
 
 
-def read_keys(path: Path, file: IO[bytes], take: Callable[[bytes, bytes], None], output: str) -> None:
+def read_keys(
+    path: Path, file: IO[bytes], take: Callable[[bytes, bytes], None], progress: Progress | None
+) -> None:
     """Check a whole backup, and then call ``take`` with each key of clients and its row, group by group.
-    Raises ``StartError`` and ``Failure``.
+    Raises ``StartError`` and ``BackupError``.
     """
     parts = list(parts_of(path, file))
-    checked = [check_part(part, output) for part in parts]
+    checked = [check_part(part, progress) for part in parts]
     try:
         sources = [0] * SHARDS if checked[0].group is None else _sources(checked)
     except Incomplete as error:
-        raise Failure(f"{path} is incomplete: {error}. Take another backup") from error
+        raise BackupError(f"{path} is incomplete: {error}. Take another backup") from error
     for at, part in enumerate(parts):
         rows = _Rows({shard for shard, source in enumerate(sources) if source == at}, take)
         for chunk in backup_chunks(part.path, part.open(), checked[at].summary.digest):
@@ -336,12 +337,3 @@ def source_of(held: Sequence[Holding], table_epoch: int) -> int | None:
     if last is None or any(each.stage is Stage.SERVING for each in held):
         return last
     return last if held[last].epoch >= max(table_epoch, *(each.epoch for each in held)) else None
-
-
-def group_lines(store: dict[str, Any]) -> str:
-    """A line for each group of ``describe_store``'s result."""
-    return "\n".join(
-        f"  {group['group']}: {counted(group['shards'], 'shard')} at revision {group['revision']}, "
-        f"from node {group['node']} of cluster {group['cluster_id']}"
-        for group in store["groups"]
-    )

@@ -19,10 +19,9 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import NoReturn
 
-import click
-
+from raftkv.backup.errors import BackupError, os_errors_translated, start_errors_translated
 from raftkv.backup.parts import Origin, origins_of
-from raftkv.cli.output import Failure, counted, os_errors_reported, start_errors_reported
+from raftkv.base.text import counted
 from raftkv.errors import StartError
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import LockHeldError
@@ -42,36 +41,44 @@ def repeat(
     directory: Path,
     every_s: float,
     keep: int | None,
+    *,
     end_if_told: Callable[[], None],
+    inform: Callable[[str], None],
+    warn: Callable[[str], None],
 ) -> NoReturn:
-    """Call ``save`` with the path of each new backup. It raises ``Failure`` if there is none.
+    """Call ``save`` with the path of each new backup. It raises ``BackupError`` if there is none.
 
     ``keep``: how many backups to keep; None: all. ``end_if_told``: called before each pause, to exit if this
-    process was told to. Raises ``Failure`` if ``directory`` can't be used.
+    process was told to. ``inform`` gets a message for each failed attempt, and ``warn`` for backups that
+    aren't deleted. Raises ``BackupError`` if ``directory`` can't be used.
     """
     try:
-        with os_errors_reported(directory):
+        with os_errors_translated(directory):
             directory.mkdir(mode=0o700, exist_ok=True)
             _lock = OsFiles().lock(directory / ".lock")  # until this process ends
             for path in directory.glob(_TEMPORARY):
                 path.unlink()
     except LockHeldError as error:
-        raise Failure(f"{directory} is in use by another raftkv backup, process {error.owner}") from error
+        raise BackupError(f"{directory} is in use by another raftkv backup, process {error.owner}") from error
     while True:
         due_s = 0.0
-        with suppress(Failure):  # the attempt reports it
+        with suppress(BackupError):  # the attempt reports it
             due_s = due_in_s(directory, _now(), every_s)
         end_if_told()
         time.sleep(due_s)
-        new = _save_next(save, directory, every_s, end_if_told)
+        new = _save_next(save, directory, every_s, end_if_told, inform)
         try:
-            rotate(directory, new, keep)
-        except Failure as error:
-            _warn(f"{new} is complete, but old backups weren't deleted: {error}")
+            rotate(directory, new, keep, warn)
+        except BackupError as error:
+            warn(f"{new} is complete, but old backups weren't deleted: {error}")
 
 
 def _save_next(
-    save: Callable[[Path], None], directory: Path, every_s: float, end_if_told: Callable[[], None]
+    save: Callable[[Path], None],
+    directory: Path,
+    every_s: float,
+    end_if_told: Callable[[], None],
+    inform: Callable[[str], None],
 ) -> Path:
     """Try until there is a new backup."""
     retry_s = FIRST_RETRY_S
@@ -79,9 +86,9 @@ def _save_next(
         try:
             path = next_path(directory, _now())
             save(path)
-        except Failure as error:
+        except BackupError as error:
             retry_s = min(retry_s, every_s)
-            click.echo(f"Backup failed: {error}. Next attempt in {timedelta(seconds=retry_s)}", err=True)
+            inform(f"Backup failed: {error}. Next attempt in {timedelta(seconds=retry_s)}")
             end_if_told()
             time.sleep(retry_s)
             retry_s *= 2
@@ -103,11 +110,11 @@ def next_path(directory: Path, now: datetime) -> Path:
     return directory / begun.strftime(_NAME)
 
 
-def rotate(directory: Path, new: Path, keep: int | None) -> None:
+def rotate(directory: Path, new: Path, keep: int | None, warn: Callable[[str], None]) -> None:
     """Of ``new`` and the backups whose history it continues, delete all but the newest ``keep``. Warn of the
-    other backups. Raises ``Failure``.
+    other backups. Raises ``BackupError``.
     """
-    with start_errors_reported():
+    with start_errors_translated():
         origins = origins_of(new)
     by_reason = defaultdict[str, list[Path]](list)
     for path in _backups(directory):
@@ -116,12 +123,12 @@ def rotate(directory: Path, new: Path, keep: int | None) -> None:
     replaced = [*by_reason.pop("", []), new]
     for reason, paths in by_reason.items():
         names = " to ".join(dict.fromkeys((paths[0].name, paths[-1].name)))
-        _warn(
+        warn(
             f"{counted(len(paths), 'backup')} in {directory} ({names}) won't be deleted: {reason}. "
             "To end this warning, move such files elsewhere"
         )
     for path in [] if keep is None else replaced[:-keep]:
-        with os_errors_reported(path):
+        with os_errors_translated(path):
             path.unlink(missing_ok=True)
 
 
@@ -141,13 +148,9 @@ def _reason_to_keep(path: Path, new: Mapping[str, Origin]) -> str:
     return _AHEAD if any(origin.last_index > now[origin.cluster_id] for origin in shared) else ""
 
 
-def _warn(text: str) -> None:
-    click.secho(f"Warning: {text}", fg="yellow", err=True)
-
-
 def _backups(directory: Path) -> list[Path]:
-    """The complete ones, oldest first. Raises ``Failure``."""
-    with os_errors_reported(directory):
+    """The complete ones, oldest first. Raises ``BackupError``."""
+    with os_errors_translated(directory):
         return sorted(path for path in directory.iterdir() if _is_backup(path))
 
 

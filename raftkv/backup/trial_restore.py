@@ -1,4 +1,4 @@
-"""``raftkv snapshot verify --restore``: restore a backup to a temporary cluster, and compare the keys.
+"""Restores a backup to a temporary cluster, and compares the keys.
 
 The nodes run in this process, on free ports of the loopback interface. Keys that are attached to a lease
 aren't compared: they may be deleted as soon as the cluster runs.
@@ -16,9 +16,10 @@ from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftkv.backup.errors import BackupError
 from raftkv.backup.files import first_revision, prepare_from_backup
 from raftkv.backup.parts import GROUP_ROWS, BackupPart
-from raftkv.cli.output import Failure
+from raftkv.backup.progress import Progress
 from raftkv.config import Config
 from raftkv.kv.machine.snapshot import SnapshotChecker
 from raftkv.kv.store.row import lease_of
@@ -39,26 +40,28 @@ class Content(NamedTuple):
     digest: str
 
 
-def restore_to_temporary_cluster(part: BackupPart, summary: BackupSummary, output: str) -> dict[str, Any]:
+def restore_to_temporary_cluster(
+    part: BackupPart, summary: BackupSummary, progress: Progress | None
+) -> dict[str, Any]:
     """``part`` was checked, with the result ``summary``. Returns what was compared, as JSON. Raises
-    ``Failure``, ``StartError`` and ``RaftkvError``.
+    ``BackupError``, ``StartError`` and ``RaftkvError``.
     """
     expected, revision = _content(part.path, part.open()), first_revision(0, None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
             configs = _configs(Path(directory))
             checksums = {
-                prepare_from_backup(config, part, summary, output, revision=revision, by_clock=True)
+                prepare_from_backup(config, part, summary, progress, revision=revision, by_clock=True)
                 for config in configs
             }
             if len(checksums) > 1:
-                raise Failure(f"{part.path}: the members would start with different data")
+                raise BackupError(f"{part.path}: the members would start with different data")
             restored = asyncio.run(_contents(configs))
     except OSError as error:
-        raise Failure(f"the backup can't be restored here: {error}") from error
+        raise BackupError(f"the backup can't be restored here: {error}") from error
     for node, content in restored.items():
         if content != expected:
-            raise Failure(f"{part.path}: {node} of the restored cluster has other keys than the backup")
+            raise BackupError(f"{part.path}: {node} of the restored cluster has other keys than the backup")
     return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
 
 

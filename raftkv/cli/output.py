@@ -149,22 +149,6 @@ def show_rows(document: Any, output: str, columns: Sequence[str], rows: Rows, **
         print_rows(columns, rows, **options)
 
 
-def counted(number: int, noun: str, plural: str = "") -> str:
-    """Such as "1 key" or "2,000 keys". ``plural``: if it isn't the noun with an s."""
-    return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
-
-
-def ranges(numbers: Sequence[int]) -> str:
-    """Ascending numbers as text, such as "0-3, 7"."""
-    found: list[list[int]] = []
-    for number in numbers:
-        if found and found[-1][-1] == number - 1:
-            found[-1][1:] = [number]
-        else:
-            found.append([number])
-    return ", ".join("-".join(map(str, each)) for each in found)
-
-
 def printable(raw: bytes) -> str:
     """Bytes as one line of text that can't be mistaken for other bytes, nor command a terminal.
 

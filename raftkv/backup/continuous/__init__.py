@@ -1,7 +1,6 @@
 """Continuous backups: snapshots and the log of each group, in an object store or a directory (decision 66).
 
-Importing it raises ``NotInstalled`` if raftkv was installed without the extra "backup". It is slow to import,
-so commands import it only when they run.
+Importing it raises ``NotInstalled`` if raftkv was installed without the extra "backup".
 """
 
 from importlib.util import find_spec

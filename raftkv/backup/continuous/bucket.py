@@ -19,7 +19,7 @@ import google_crc32c
 from obstore.exceptions import AlreadyExistsError, BaseError
 from obstore.store import LocalStore, ObjectStore, S3Store
 
-from raftkv.cli.output import Failure
+from raftkv.backup.errors import BackupError
 
 _MAGIC, _VERSION = b"raftkvCB", b"\x01"
 _BODY_AT = len(_MAGIC) + 4
@@ -36,7 +36,7 @@ class Unusable(Exception):
 
 
 class Bucket:
-    """All methods raise ``Failure`` if the store can't be used. They may be called from several threads."""
+    """All methods raise ``BackupError`` if the store can't be used. They are thread-safe."""
 
     def __init__(self, url: str, store: ObjectStore, directory: Path | None = None) -> None:
         """``directory``: that of ``store``, if it is on a disk."""
@@ -52,13 +52,13 @@ class Bucket:
                 _check_endpoint(url)
                 return Bucket(url, S3Store.from_url(url, retry_config={"retry_timeout": _RETRY_FOR}))
             if "://" in url:
-                raise Failure(f"{url} is neither a directory nor a URL such as s3://BUCKET/PATH")
+                raise BackupError(f"{url} is neither a directory nor a URL such as s3://BUCKET/PATH")
             directory = Path(url).absolute()
             if directory.is_file():
-                raise Failure(f"{url} is a file, but a continuous backup needs a directory")
+                raise BackupError(f"{url} is a file, but a continuous backup needs a directory")
             if create:
                 if not directory.parent.is_dir():  # NB: not created, because it may be a missing mount
-                    raise Failure(f"{url} can't be created: {directory.parent} isn't a directory")
+                    raise BackupError(f"{url} can't be created: {directory.parent} isn't a directory")
                 directory.mkdir(mode=0o700, exist_ok=True)
             return Bucket(url, LocalStore(directory), directory)
 
@@ -78,14 +78,16 @@ class Bucket:
         if not body or data[:_BODY_AT] != _head(name, body):
             raise Unusable(name, "damaged")
         if body[:1] != _VERSION:
-            raise Failure(f"{self.url}: {name} was written by a later release of raftkv. Use that release")
+            raise BackupError(
+                f"{self.url}: {name} was written by a later release of raftkv. Use that release"
+            )
         return zlib.decompress(body[1:])
 
     def create(self, name: str, content: bytes) -> None:
         """Store an object durably. It may exist already, but only with the same content."""
         # NB: if a response is lost, the request is repeated, and finds what it has written itself.
         if not self._put(name, content) and not self._has(name, content):
-            raise Failure(f"{self.url}: {name} exists already, with other content")
+            raise BackupError(f"{self.url}: {name} exists already, with other content")
 
     def delete(self, names: Sequence[str]) -> None:
         """In this order. Those that don't exist are skipped."""
@@ -106,9 +108,9 @@ class Bucket:
             try:
                 owner = self.read(_OWNER)
             except Unusable as error:
-                raise Failure(f"{self.url}: {error}. Delete it, and try again") from error
+                raise BackupError(f"{self.url}: {error}. Delete it, and try again") from error
         if owner == content and self._put(_OWNER, content):
-            raise Failure(
+            raise BackupError(
                 f"{self.url} can't be used, because its server ignores If-None-Match: it would replace "
                 "objects. Use another server, or a directory"
             )
@@ -137,7 +139,7 @@ class Bucket:
 def _check_endpoint(url: str) -> None:
     """obstore would only say "builder error"."""
     if os.environ.get("AWS_ENDPOINT_URL", "").startswith("http://") and "AWS_ALLOW_HTTP" not in os.environ:
-        raise Failure(f"{url}: AWS_ENDPOINT_URL has no TLS. Use https, or set AWS_ALLOW_HTTP=true")
+        raise BackupError(f"{url}: AWS_ENDPOINT_URL has no TLS. Use https, or set AWS_ALLOW_HTTP=true")
 
 
 def _head(name: str, body: bytes) -> bytes:
@@ -161,4 +163,4 @@ def _reported(url: str) -> Iterator[None]:
         reason = " ".join(str(error).partition("\n\nDebug source")[0].split())
         if "/latest/api/token" in reason:  # it has asked for the role of a machine at Amazon
             reason = f"found no credentials: set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY ({reason})"
-        raise Failure(f"{url}: {reason}") from error
+        raise BackupError(f"{url}: {reason}") from error

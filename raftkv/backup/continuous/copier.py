@@ -19,8 +19,8 @@ from raftkv.backup.continuous.bucket import Bucket, Unusable
 from raftkv.backup.continuous.catalog import Chain
 from raftkv.backup.continuous.objects import PIECE_BYTES, read_segments, write_segment, write_snapshot
 from raftkv.backup.copied_download import CopiedDownload
+from raftkv.backup.errors import BackupError, os_errors_translated, start_errors_translated
 from raftkv.base.threads import in_background
-from raftkv.cli.output import Failure, os_errors_reported, start_errors_reported
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import RevisionCompacted
 from raftkv.replica.excerpt import Excerpt
@@ -40,7 +40,7 @@ class Source(Protocol):
     def snapshot(self) -> AbstractContextManager[ReadFile]: ...
 
 
-class Diverged(Failure):
+class Diverged(BackupError):
     """The cluster's log isn't the one that the backup has. It won't help to try again."""
 
 
@@ -55,7 +55,7 @@ class Copier:
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        """Continues after what ``chain`` has. ``every_s``: between two snapshots. Raises ``Failure``."""
+        """Continues after what ``chain`` has. ``every_s``: between two snapshots. Raises ``BackupError``."""
         self._bucket, self._source, self._every_s = bucket, source, every_s
         self._chain = Chain(chain.home_id, chain.cluster_id)  # only for names: a listing may be large
         self._warn, self._clock = warn, clock
@@ -78,7 +78,10 @@ class Copier:
         return self._snapshot is not None and not self._snapshot.done()
 
     def step(self) -> bool:
-        """Copy what is new. Returns whether to continue at once. Raises ``Failure`` and ``RaftkvError``."""
+        """Copy what is new. Returns whether to continue at once.
+
+        Raises ``BackupError`` and ``RaftkvError``.
+        """
         if self._snapshot is not None and self._snapshot.done():
             ended, self._snapshot = self._snapshot, None
             self._retry_s = self._clock() + RETRY_SNAPSHOT_S
@@ -120,7 +123,7 @@ class Copier:
             self._last = None
             return True
         except ValueError as error:
-            raise Failure(f"the node's response is {error}") from error
+            raise BackupError(f"the node's response is {error}") from error
         if excerpt.previous != last:
             raise Diverged(
                 f"entry {last.index} of cluster {self._chain.cluster_id} differs from the one in "
@@ -141,8 +144,8 @@ class Copier:
         """
         try:
             with ExitStack() as stack:
-                stack.enter_context(start_errors_reported())
-                stack.enter_context(os_errors_reported("a snapshot can't be written to TMPDIR"))
+                stack.enter_context(start_errors_translated())
+                stack.enter_context(os_errors_translated("a snapshot can't be written to TMPDIR"))
                 file = stack.enter_context(tempfile.TemporaryFile())
                 with self._source.snapshot() as download:
                     reader = SnapshotReader(CopiedDownload(download, file.write), Path("the node's snapshot"))

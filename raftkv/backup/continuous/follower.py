@@ -1,4 +1,4 @@
-"""``raftkv backup --follow``: finds the groups of a store, and has a thread copy each of them."""
+"""Runs a continuous backup: finds the groups of a store, and has a thread copy each of them."""
 
 from __future__ import annotations
 
@@ -10,7 +10,6 @@ from contextlib import closing, contextmanager
 from math import inf
 from typing import NoReturn, TypeVar
 
-import click
 from prometheus_client import CollectorRegistry, Counter, Gauge, start_http_server
 
 from raftkv import Client, ShardTable
@@ -18,10 +17,10 @@ from raftkv.backup.continuous import upkeep
 from raftkv.backup.continuous.bucket import Bucket
 from raftkv.backup.continuous.catalog import Chain, chains_of
 from raftkv.backup.continuous.copier import Copier, Diverged
+from raftkv.backup.errors import BackupError, os_errors_translated
 from raftkv.backup.group_reader import GroupReader
 from raftkv.base.addresses import Address
 from raftkv.base.threads import in_background
-from raftkv.cli.output import Failure, os_errors_reported
 from raftkv.errors import RaftkvError
 from raftkv.storage.files import ReadFile
 
@@ -86,8 +85,24 @@ class _Group:
 
 
 class Follower:
-    def __init__(self, client: Client, bucket: Bucket, *, every_s: float, retain_s: float) -> None:
-        """``every_s``: between two snapshots. ``retain_s``: how long each moment can be restored."""
+    """Copies all groups of a store to a bucket, until its process ends."""
+
+    def __init__(
+        self,
+        client: Client,
+        bucket: Bucket,
+        *,
+        every_s: float,
+        retain_s: float,
+        inform: Callable[[str], None],
+        warn: Callable[[str], None],
+    ) -> None:
+        """``every_s``: between two snapshots. ``retain_s``: how long each moment can be restored.
+
+        ``inform`` gets a message when a group has caught up, and ``warn`` after a failure. Both are called
+        from several threads.
+        """
+        self._inform, self._on_warning = inform, warn
         self._client, self._bucket = client, bucket
         self._every_s, self._retain_s = every_s, retain_s
         self._groups: dict[str, _Group] = {}  # by cluster id
@@ -105,11 +120,11 @@ class Follower:
         )
 
     def serve_metrics(self, address: Address) -> None:
-        with os_errors_reported(f"can't listen at {address}"):
+        with os_errors_translated(f"can't listen at {address}"):
             start_http_server(address.port, "" if address.host == "*" else address.host, self._registry)
 
     def run(self, end_if_told: Callable[[], None]) -> NoReturn:
-        """Raises ``Failure`` and ``RaftkvError`` if it can't begin, and later only ``Diverged``."""
+        """Raises ``BackupError`` and ``RaftkvError`` if it can't begin, and later only ``Diverged``."""
         known = self._client.shards.table()
         home = known.group(known.home)
         remote = _Remote(self._client, home.cluster_id, home.urls)
@@ -133,7 +148,7 @@ class Follower:
     def _claim(self, home_id: str) -> dict[str, Chain]:
         chains = chains_of(self._bucket.sizes())
         if any(each.home_id != home_id for each in chains.values()) or not self._bucket.claim(home_id):
-            raise Failure(
+            raise BackupError(
                 f"{self._bucket.url} has the backup of another cluster than {home_id}, and wasn't changed. A "
                 "cluster that was restored or created anew needs a new path"
             )
@@ -171,7 +186,7 @@ class Follower:
                     )
                     is_busy = group.copier.step()
                 if (group.confirmed_s or -inf) >= began_s and (not is_current or subject in self._warned_s):
-                    click.echo(f"Group {group.name} is up to date in {self._bucket.url}", err=True)
+                    self._inform(f"Group {group.name} is up to date in {self._bucket.url}")
                     is_current = True
                     self._warned_s.pop(subject, None)
                 if not is_busy:
@@ -205,11 +220,11 @@ class Follower:
             yield
         except Diverged:
             raise
-        except (Failure, RaftkvError) as error:
+        except (BackupError, RaftkvError) as error:
             self._warn(subject, f"{error}. Trying again")
 
     def _warn(self, subject: str, text: str) -> None:
         self._failures.inc()
         if time.monotonic() - self._warned_s.get(subject, -inf) >= _REPEAT_WARNING_S:
             self._warned_s[subject] = time.monotonic()
-            click.secho(f"Warning: {subject}: {text}", fg="yellow", err=True)
+            self._on_warning(f"{subject}: {text}")

@@ -20,9 +20,9 @@ from typing import IO
 from raftkv.backup.continuous.bucket import Bucket, Unusable
 from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
 from raftkv.backup.continuous.objects import read_segments, read_snapshot
-from raftkv.backup.parts import BackupPart, source_of, write_archive
-from raftkv.cli.output import Failure, os_errors_reported
-from raftkv.cli.progress import bar
+from raftkv.backup.errors import BackupError, os_errors_translated
+from raftkv.backup.parts import BackupPart, source_of, write_tar
+from raftkv.backup.progress import PIECES, Progress, step
 from raftkv.consensus.types import Entry, EntryKind
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.machine import KvMachine
@@ -64,18 +64,20 @@ class _Part:
 
 
 @contextmanager
-def backup_at(bucket: Bucket, moment: datetime | None, output: str) -> Iterator[tuple[IO[bytes], str]]:
+def backup_at(
+    bucket: Bucket, moment: datetime | None, progress: Progress | None
+) -> Iterator[tuple[IO[bytes], str]]:
     """A temporary backup file, and its moment as text. None: each group as far as the backup has it. Raises
-    ``Failure`` and ``StartError``.
+    ``BackupError`` and ``StartError``.
     """
     moment_ms = None if moment is None else (moment - _EPOCH) // timedelta(milliseconds=1)
     with ExitStack() as files:
-        with os_errors_reported("the backup can't be written to TMPDIR"):
-            parts = _Replay(bucket, files, output).parts_or_advice(moment_ms)
+        with os_errors_translated("the backup can't be written to TMPDIR"):
+            parts = _Replay(bucket, files, progress).parts_or_advice(moment_ms)
             file = parts[0].file
             if parts[0].table is not None:
                 file = files.enter_context(tempfile.TemporaryFile())
-                write_archive([BackupPart(Path(), p.group, p.file, 0, p.file.tell()) for p in parts], file)
+                write_tar([BackupPart(Path(), p.group, p.file, 0, p.file.tell()) for p in parts], file)
             file.flush()
         if moment_ms is None:
             moment_ms = min(part.chain.newest.until_ms for part in parts if part.chain.newest)
@@ -83,9 +85,9 @@ def backup_at(bucket: Bucket, moment: datetime | None, output: str) -> Iterator[
 
 
 class _Replay:
-    def __init__(self, bucket: Bucket, files: ExitStack, output: str) -> None:
+    def __init__(self, bucket: Bucket, files: ExitStack, progress: Progress | None) -> None:
         """``files`` closes the temporary files."""
-        self._bucket, self._files, self._output = bucket, files, output
+        self._bucket, self._files, self._progress = bucket, files, progress
         self._unusable: dict[str, Unusable] = {}
         self._list()
 
@@ -99,14 +101,14 @@ class _Replay:
         homes = sorted({chain.home_id for chain in chains_of(sizes).values()})
         if len(homes) != 1:
             what = f"backups of several stores: {', '.join(homes)}" if homes else "no continuous backup"
-            raise Failure(f"{self._bucket.url} has {what}")
+            raise BackupError(f"{self._bucket.url} has {what}")
         self._home_id = homes[0]
 
     def _chain(self, cluster_id: str) -> Chain:
         return self._chains.get(cluster_id, Chain(self._home_id, cluster_id))
 
     def parts_or_advice(self, moment_ms: int | None) -> list[_Part]:
-        """The home cluster's comes first. Raises ``Failure``, with a moment that was tried with success."""
+        """The home cluster's comes first. Raises ``BackupError``, with a moment that can be restored."""
         try:
             return self._parts(moment_ms)
         except _Unrestorable as error:
@@ -129,7 +131,7 @@ class _Replay:
             advice = "Try an earlier moment"
         if moment_ms is not None and (later_ms := self._next_moment(moment_ms)) is not None:
             advice += f". The backup continues at {moment_text(later_ms)}"
-        raise Failure(f"{problem}. {advice}")
+        raise BackupError(f"{problem}. {advice}")
 
     def _next_moment(self, moment_ms: int) -> int | None:
         """When all groups that lack the moment, and have later ones, are back."""
@@ -200,7 +202,7 @@ class _Replay:
     def _entries(self, chain: Chain, segments: Sequence[Segment], after: int, last: int) -> Iterator[Entry]:
         for excerpt in read_segments(self._bucket, chain, segments):
             if excerpt.level > FEATURE_LEVEL:
-                raise Failure(f"{self._bucket.url} is from a later release of raftkv. Use that release")
+                raise BackupError(f"{self._bucket.url} is from a later release of raftkv. Use that release")
             for entry in excerpt.entries:
                 if after < entry.index <= last:
                     after = entry.index
@@ -221,7 +223,7 @@ class _Replay:
                 _note_groups(part, machine, meta.index)
 
         note_changes()
-        with bar("log entries applied", last - meta.index, self._output) as advance:
+        with step(self._progress, "log entries applied", last - meta.index) as advance:
             for entry in self._entries(chain, segments, meta.index, last):
                 if entry.kind is EntryKind.BATCH:
                     machine.apply(entry.time_ms, entry.data)
@@ -237,21 +239,23 @@ class _Replay:
     def _load(self, chain: Chain, snapshot: Snapshot) -> tuple[KvMachine, SnapshotReader]:
         """Its state, and the reader that has its header. Raises ``Unusable`` and ``StartError``."""
         with tempfile.TemporaryFile() as file:
-            with bar("pieces downloaded", snapshot.pieces, self._output, short=1) as advance:
+            with step(self._progress, PIECES, snapshot.pieces) as advance:
                 for piece in read_snapshot(self._bucket, chain, snapshot):
                     file.write(piece)
                     advance(1)
             size_bytes, restore = file.tell(), KvMachine().restorer()
             file.seek(0)
             reader = SnapshotReader(file, Path(chain.piece_names(snapshot)[-1]))
-            with bar("bytes loaded", size_bytes, self._output) as advance:
+            with step(self._progress, "bytes loaded", size_bytes) as advance:
                 try:
                     for chunk in reader:
                         restore.feed(chunk)
                         advance(len(chunk))
                     return restore.finish(), reader
                 except ValueError as error:  # its checksums are right
-                    raise Failure(f"{reader.path}: {error}. Use the release that has written it") from error
+                    raise BackupError(
+                        f"{reader.path}: {error}. Use the release that has written it"
+                    ) from error
 
 
 def _note_groups(part: _Part, machine: KvMachine, index: int) -> None:

@@ -13,9 +13,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv import Client
+from raftkv.base.text import counted
 from raftkv.cli.admin.key_files import import_keys
 from raftkv.cli.options import endpoint_list, with_client
-from raftkv.cli.output import Failure, counted, reported, show
+from raftkv.cli.output import Failure, reported, show
 from raftkv.cli.progress import bar
 from raftkv.client.http.tls import TlsSettings
 

@@ -11,8 +11,9 @@ from typing import IO, Any, NamedTuple
 import click
 
 from raftkv import Client, Put, RaftkvError
+from raftkv.base.text import counted
 from raftkv.cli.options import with_client
-from raftkv.cli.output import Failure, counted, printable, reported, show
+from raftkv.cli.output import Failure, printable, reported, show
 from raftkv.cli.progress import bar
 from raftkv.client.requests import json_bytes
 

@@ -16,15 +16,14 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from raftkv import Client, Shard, ShardTable
+from raftkv.base.text import counted, ranges
 from raftkv.cli.options import PATIENCE_S, endpoint_list, limit_option, raw_key, read_options, write_options
 from raftkv.cli.output import (
     Failure,
     console,
-    counted,
     on_terminal,
     print_json,
     print_rows,
-    ranges,
     reported,
     rich_table,
     show_rows,

@@ -1,1 +1,4 @@
-"""Commands that back up, restore and recover a store."""
+"""Commands that back up, restore and recover a store. They only parse and print: ``raftkv.backup`` works.
+
+Most of that library is slow to import, so a command imports it only when it runs.
+"""

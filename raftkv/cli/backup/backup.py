@@ -9,11 +9,14 @@ from typing import NoReturn
 import click
 
 from raftkv import Client
+from raftkv.backup.errors import BackupError
 from raftkv.base.addresses import Address
 from raftkv.base.moments import parse_age
 from raftkv.base.platforms import require_unix
+from raftkv.base.text import counted
+from raftkv.cli.backup.reporting import backup_errors_reported, bars, group_lines, inform, warn
 from raftkv.cli.options import parse_duration, read_options
-from raftkv.cli.output import Failure, reported, start_errors_reported
+from raftkv.cli.output import Failure, reported, show, start_errors_reported
 from raftkv.cli.signals import signals_end_it
 
 MIN_INTERVAL_S = 1
@@ -71,6 +74,7 @@ def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None)
     help="stale: the data of one node, without a quorum.",
 )
 @read_options
+@backup_errors_reported()
 def backup(
     *,
     file: str,
@@ -99,8 +103,6 @@ def backup(
         _follow(client, file, every_s or SNAPSHOTS_EVERY_S, retain_s or RETAIN_S, metrics_listen)
     if retain_s is not None or metrics_listen is not None or "://" in file:
         raise click.UsageError("A URL, --retain and --metrics-listen need --follow")
-    from raftkv.backup import download, schedule  # noqa: PLC0415 - slow
-
     if keep is not None and every_s is None:
         raise click.UsageError("--keep needs --every")
     path = Path(file)
@@ -110,20 +112,47 @@ def backup(
         require_unix("--every")
         if path.is_file():
             raise click.UsageError(f"{path} is a file, but --every needs a directory")
-
-        def save(path: Path) -> None:
-            # NB: a new client each time, because the cluster may have been created anew.
-            with reported(client.endpoints), client.with_endpoints(client.endpoints) as renewed:
-                download.save(renewed, path, consistency, output)
-
-        with signals_end_it() as end_if_told:
-            schedule.repeat(save, path, every_s, keep, end_if_told)
+        _repeat(client, path, every_s=every_s, keep=keep, consistency=consistency, output=output)
     if file == _STDOUT:
         if sys.stdout.isatty():
             raise click.UsageError("A backup is binary. Give a FILE, or use a pipe.")
     else:
         _check_free(path, force=force)
-    download.save(client, None if file == _STDOUT else path, consistency, output)
+    _save(client, None if file == _STDOUT else path, consistency, output)
+
+
+def _save(client: Client, path: Path | None, consistency: str, output: str) -> None:
+    """Make one backup, and say what it contains. Without a ``path``, it goes to standard output."""
+    from raftkv.backup import save  # noqa: PLC0415 - slow
+
+    with bars(output) as progress:
+        saved = save(client, path or sys.stdout.buffer, consistency=consistency, progress=progress)
+    if "groups" in saved:
+        what = f"in {counted(len(saved['groups']), 'group')}, {saved['bytes']:,} bytes\n{group_lines(saved)}"
+    else:
+        what = f"at revision {saved['revision']}, {saved['bytes']:,} bytes, from {saved['endpoint']}"
+    text = f"{path or 'standard output'}: {counted(saved['keys'], 'key')} {what}"
+    if path is None:
+        inform(text)
+    else:
+        show(saved, output, text)
+
+
+def _repeat(
+    client: Client, directory: Path, *, every_s: float, keep: int | None, consistency: str, output: str
+) -> NoReturn:
+    from raftkv.backup.schedule import repeat  # noqa: PLC0415 - slow
+
+    def save(path: Path) -> None:
+        try:
+            # NB: a new client each time, because the cluster may have been created anew.
+            with reported(client.endpoints), client.with_endpoints(client.endpoints) as renewed:
+                _save(renewed, path, consistency, output)
+        except Failure as failure:
+            raise BackupError(failure.message) from failure
+
+    with signals_end_it() as end_if_told:
+        repeat(save, directory, every_s, keep, end_if_told=end_if_told, inform=inform, warn=warn)
 
 
 def _follow(
@@ -134,7 +163,8 @@ def _follow(
     from raftkv.backup.continuous.follower import Follower  # noqa: PLC0415
 
     with signals_end_it() as end_if_told, start_errors_reported():
-        follower = Follower(client, Bucket.at(url, create=True), every_s=every_s, retain_s=retain_s)
+        bucket = Bucket.at(url, create=True)
+        follower = Follower(client, bucket, every_s=every_s, retain_s=retain_s, inform=inform, warn=warn)
         if metrics_listen is not None:
             follower.serve_metrics(Address.parse(metrics_listen, "--metrics-listen"))
         follower.run(end_if_told)

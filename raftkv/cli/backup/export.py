@@ -13,9 +13,11 @@ import click
 
 from raftkv import Client
 from raftkv.base.moments import parse_moment
-from raftkv.cli.backup.source import existing, opened_backup
+from raftkv.base.text import counted
+from raftkv.cli.backup.reporting import backup_errors_reported, bars
+from raftkv.cli.backup.source import existing
 from raftkv.cli.options import connect, endpoints_option, moment_option, raw_bytes, timeout_option
-from raftkv.cli.output import counted, reported, start_errors_reported
+from raftkv.cli.output import reported
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import field, key_bytes
 
@@ -37,6 +39,7 @@ Write = Callable[[bytes, bytes, str | None, int | None], None]
 )
 @endpoints_option
 @timeout_option("30s", "How long to try each step.")
+@backup_errors_reported()
 def export(
     *, prefix: bytes, at: str | None, backup: str | None, endpoints: tuple[str, ...], timeout_s: float
 ) -> None:
@@ -97,6 +100,7 @@ def _time_in(backup: str, at: str | None) -> datetime | None:
 
 def _from_backup(source: str, prefix: bytes, moment: datetime | None, write: Write) -> None:
     from raftkv.backup.parts import read_keys  # noqa: PLC0415 - slow
+    from raftkv.backup.source import opened_backup  # noqa: PLC0415
     from raftkv.kv.store.row import item_of  # noqa: PLC0415
 
     def take(key: bytes, row: bytes) -> None:
@@ -104,5 +108,5 @@ def _from_backup(source: str, prefix: bytes, moment: datetime | None, write: Wri
             item = item_of(row)
             write(key, item.value, item.content_type, item.lease)
 
-    with start_errors_reported(), opened_backup(source, moment, _progress_output()) as backup:
-        read_keys(backup.path, backup.file, take, _progress_output())
+    with bars(_progress_output()) as progress, opened_backup(source, moment, progress) as backup:
+        read_keys(backup.path, backup.file, take, progress)

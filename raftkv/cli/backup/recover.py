@@ -6,10 +6,13 @@ from pathlib import Path
 
 import click
 
+from raftkv.base.addresses import parse_cluster
 from raftkv.base.platforms import require_unix
+from raftkv.base.text import counted
+from raftkv.cli.backup.reporting import backup_errors_reported
 from raftkv.cli.backup.restore import NEXT_STEPS, bump_revision_option
 from raftkv.cli.options import output_option
-from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
+from raftkv.cli.output import print_json, start_errors_reported
 
 WARNING = """\
 Recovery replaces {node}'s cluster with a new one. Use it only if the majority is permanently lost.
@@ -41,6 +44,7 @@ Recovery replaces {node}'s cluster with a new one. Use it only if the majority i
     help="Create the cluster. Without this option, only show what the node has.",
 )
 @output_option
+@backup_errors_reported()
 def recover(
     *,
     data_dir: Path,
@@ -57,21 +61,19 @@ def recover(
     same --id and --cluster, and add the others as new members: raftkv serve --join, raftkv member add.
     """
     require_unix("raftkv recover")
-    from raftkv.backup import files  # noqa: PLC0415 - slow
-    from raftkv.config import parse_cluster  # noqa: PLC0415
-    from raftkv.server.bootstrap.force_new_cluster import read_survivor  # noqa: PLC0415
-    from raftkv.storage.disk import OsFiles  # noqa: PLC0415
+    from raftkv.backup import recovery  # noqa: PLC0415 - slow
 
     with start_errors_reported():
         if list(parse_cluster(cluster)) != [node_id]:
             raise click.UsageError(f"--cluster must name {node_id} alone: add the other members later")
-        with files.locked(data_dir):
-            survivor = read_survivor(OsFiles(), data_dir)
-            revision = files.first_revision(survivor.machine.store.revision, bump_revision)
-            if not survivor.last.index:
-                raise Failure(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
-            config = files.bootstrap_config(node_id, new_data_dir, cluster)
-            cluster_id = files.create_from(config, survivor, revision) if force_new_cluster else None
+    survivor, revision, cluster_id = recovery.recover(
+        data_dir,
+        new_data_dir,
+        node_id=node_id,
+        cluster=cluster,
+        bump_revision=bump_revision,
+        dry_run=not force_new_cluster,
+    )
     last, shards = survivor.last, survivor.machine.shards
     warning = WARNING.format(node=survivor.owner.node_id, index=last.index, term=last.term)
     if output == "json":

@@ -1,27 +1,13 @@
-"""What commands read a backup from: a file, or a moment of a continuous backup."""
+"""The options that choose a backup to read: a file, or a moment of a continuous backup."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager
 from datetime import datetime
-from pathlib import Path
-from typing import IO, Any, NamedTuple
 
 import click
 
 from raftkv.base.moments import parse_moment
 from raftkv.cli.options import combined
-
-
-class OpenBackup(NamedTuple):
-    path: Path  # for messages
-    file: IO[bytes]
-    moment: str | None  # None: it isn't from a continuous backup
-
-    def describe(self, source: str) -> dict[str, Any]:
-        """As JSON."""
-        return {"file": source} if self.moment is None else {"file": source, "moment": self.moment}
 
 
 def existing(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
@@ -48,23 +34,11 @@ source_options = combined(
 )
 
 
-@contextmanager
-def opened_backup(source: str, moment: datetime | None, output: str) -> Iterator[OpenBackup]:
-    """``source``: a file, or the directory or URL of a continuous backup. Raises ``Failure`` and
-    ``StartError``.
-    """
-    if "://" in source or Path(source).is_dir():
-        from raftkv.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
-        from raftkv.backup.continuous.replay import backup_at  # noqa: PLC0415
+def check_moment(source: str, moment: datetime | None) -> None:
+    """Raise a usage error if ``--to`` is given for a file."""
+    from raftkv.backup.source import is_continuous  # noqa: PLC0415 - slow
 
-        with backup_at(Bucket.at(source), moment, output) as (file, restored):
-            yield OpenBackup(Path(source.rpartition("://")[2]), file, restored)
-    elif moment is not None:
+    if moment is not None and not is_continuous(source):
         raise click.UsageError(
             f"--to needs a continuous backup, but {source} is a file, with a single moment"
         )
-    else:
-        from raftkv.backup.parts import opened  # noqa: PLC0415 - slow
-
-        with opened(Path(source)) as file:
-            yield OpenBackup(Path(source), file, None)

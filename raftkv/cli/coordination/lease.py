@@ -5,13 +5,9 @@ from __future__ import annotations
 import click
 
 from raftkv import Client
+from raftkv.base.text import counted
 from raftkv.cli.options import duration_text, raw_bytes, read_options, write_options
-from raftkv.cli.output import (
-    counted,
-    printable,
-    show,
-    show_rows,
-)
+from raftkv.cli.output import printable, show, show_rows
 from raftkv.client.encoding import key_bytes
 from raftkv.client.results import LeaseInfo
 

@@ -11,15 +11,9 @@ from typing import Any
 import click
 
 from raftkv import Client
+from raftkv.base.text import ranges
 from raftkv.cli.options import limit_option, raw_bytes, read_options
-from raftkv.cli.output import (
-    Failure,
-    print_json,
-    print_rows,
-    printable,
-    ranges,
-    show_rows,
-)
+from raftkv.cli.output import Failure, print_json, print_rows, printable, show_rows
 from raftkv.client.encoding import field
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.partition_table import PartitionTable

@@ -15,18 +15,10 @@ from typing import Any
 import click
 
 from raftkv import Client, Difference, Item, KeyHistory, RaftkvError, RollbackResult
+from raftkv.base.text import counted
 from raftkv.cli.data.kv import preview
 from raftkv.cli.options import combined, moment_option, raw_bytes, raw_key, with_client
-from raftkv.cli.output import (
-    Failure,
-    counted,
-    endpoints_argument,
-    print_json,
-    printable,
-    reported,
-    show,
-    show_rows,
-)
+from raftkv.cli.output import Failure, endpoints_argument, print_json, printable, reported, show, show_rows
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import field, key_bytes
 

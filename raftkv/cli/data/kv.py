@@ -15,6 +15,7 @@ from typing import Any
 import click
 
 from raftkv import Client
+from raftkv.base.text import counted
 from raftkv.cli.options import (
     combined,
     duration_text,
@@ -26,15 +27,7 @@ from raftkv.cli.options import (
     read_options,
     write_options,
 )
-from raftkv.cli.output import (
-    Failure,
-    counted,
-    on_terminal,
-    print_json,
-    print_rows,
-    printable,
-    show,
-)
+from raftkv.cli.output import Failure, on_terminal, print_json, print_rows, printable, show
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import read_field
 from raftkv.errors import TokenReused, TooCostly

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from raftkv.cli.output import counted, printable
+from raftkv.base.text import counted
+from raftkv.cli.output import printable
 from raftkv.client.encoding import field, read_field
 from raftkv.consensus.membership import decode_membership, encode_membership
 from raftkv.kv.commands.commands import decode, decode_batch

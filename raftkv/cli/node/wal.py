@@ -11,8 +11,9 @@ from typing import Any
 
 import click
 
+from raftkv.base.text import counted
 from raftkv.cli.options import output_option
-from raftkv.cli.output import Failure, counted, print_json, start_errors_reported
+from raftkv.cli.output import Failure, print_json, start_errors_reported
 
 DIRECTORY = click.argument(
     "directory", metavar="DIR", type=click.Path(exists=True, file_okay=False, path_type=Path)

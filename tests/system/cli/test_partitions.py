@@ -8,7 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from raftkv import Client
-from raftkv.cli.output import ranges
+from raftkv.base.text import ranges
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started, url
 from tests.support.logs import capture_logs

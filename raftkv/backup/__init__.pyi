@@ -1,0 +1,6 @@
+from .download import save as save
+from .errors import BackupError as BackupError
+from .files import restore as restore
+from .progress import Progress as Progress
+from .source import extract as extract
+from .verification import verify as verify

@@ -1,0 +1,66 @@
+"""Creates a new cluster of one node from the data of a surviving node. It needs the extra "server"."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import NamedTuple
+
+from raftkv.backup.errors import BackupError, start_errors_translated
+from raftkv.backup.files import bootstrap_config, first_revision, locked
+from raftkv.config import Config
+from raftkv.kv.machine.restore import initial_chunks
+from raftkv.server.bootstrap.force_new_cluster import Survivor, read_survivor
+from raftkv.server.bootstrap.rules import make_beginning, own_initial_member
+from raftkv.storage.bootstrap import begin_log, check_empty, write_starting_data
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.identity import random_id
+
+
+class Recovery(NamedTuple):
+    """The result of ``recover``.
+
+    Attributes:
+        survivor: What the surviving node has.
+        revision: The revision after which the new cluster continues.
+        cluster_id: The id of the new cluster, or None after a dry run.
+    """
+
+    survivor: Survivor
+    revision: int
+    cluster_id: str | None
+
+
+def recover(
+    data_dir: Path,
+    new_data_dir: Path,
+    *,
+    node_id: str,
+    cluster: str,
+    bump_revision: int | None,
+    dry_run: bool,
+) -> Recovery:
+    """Create a cluster in ``new_data_dir`` from the stopped node in ``data_dir``, which isn't changed.
+
+    ``cluster`` must name only ``node_id``. Other arguments are as for ``restore``. Raises ``BackupError``.
+    """
+    with start_errors_translated(), locked(data_dir):
+        survivor = read_survivor(OsFiles(), data_dir)
+        revision = first_revision(survivor.machine.store.revision, bump_revision)
+        if not survivor.last.index:
+            raise BackupError(f"{data_dir}: the log of this node is empty, so there is nothing to recover")
+        config = bootstrap_config(node_id, new_data_dir, cluster)
+        return Recovery(survivor, revision, None if dry_run else _create_from(config, survivor, revision))
+
+
+def _create_from(config: Config, survivor: Survivor, revision: int) -> str:
+    """Fill the data directory with what ``survivor`` has, and create the cluster there. Returns its id."""
+    files, directory, previous = OsFiles(), config.data_dir, survivor.cluster_ids
+    cluster_id, chunks = random_id(files), initial_chunks(survivor.machine.export(), revision)
+    with locked(directory):
+        check_empty(files, directory)
+        identity = write_starting_data(
+            files, directory, config.node_id, last=survivor.last, cluster_ids=previous, chunks=chunks
+        )
+        beginning = make_beginning([own_initial_member(config, identity)], cluster_id, previous)
+        begin_log(files, directory, identity, beginning)
+    return cluster_id

@@ -1,0 +1,59 @@
+"""Checks that a backup is intact and complete."""
+
+from __future__ import annotations
+
+import os
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.parts import Incomplete, check_part, describe_store, file_digest, parts_of
+from raftkv.backup.progress import Progress
+from raftkv.backup.source import opened_backup
+
+
+def verify(
+    source: str | Path,
+    *,
+    moment: datetime | None = None,
+    trial_restore: bool = False,
+    progress: Progress | None = None,
+) -> dict[str, Any]:
+    """Read a backup to its end, and check it.
+
+    Args:
+        source: A backup file, a node's snapshot, or the directory or URL of a continuous backup.
+        moment: The time to check in a continuous backup, with a time zone. None: its end.
+        trial_restore: Whether to also restore the backup to a temporary cluster, and compare all keys. The
+            nodes run in this process on an event loop of their own, and need the extra "server".
+        progress: A callback that is told how far the work is.
+
+    Returns:
+        What the backup contains, such as its ``keys``, ``bytes`` and ``sha256``. For a sharded store,
+        ``groups`` describes each part.
+
+    Raises:
+        BackupError: The backup is damaged, lacks a group or a shard, or can't be read.
+    """
+    with opened_backup(source, moment, progress) as backup:
+        parts = list(parts_of(backup.path, backup.file))
+        checked = [check_part(part, progress) for part in parts]
+        found = backup.describe()
+        if parts[0].group:
+            try:
+                found |= describe_store(checked)
+            except Incomplete as error:
+                raise BackupError(f"{source} is incomplete: {error}. Take another backup") from error
+            found["bytes"] = backup.file.seek(0, os.SEEK_END)
+            found["sha256"] = file_digest(backup.path, backup.file)
+        else:
+            found |= checked[0].describe()
+        if trial_restore:
+            from raftkv.backup.trial_restore import restore_to_temporary_cluster  # noqa: PLC0415 - needs an extra
+
+            for part, (summary, _), described in zip(
+                parts, checked, found.get("groups", [found]), strict=True
+            ):
+                described["restored"] = restore_to_temporary_cluster(part, summary, progress)
+    return found

@@ -1,0 +1,65 @@
+"""Shows the errors, the progress and the messages of ``raftkv.backup``."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from typing import Any
+
+import click
+
+from raftkv.backup.errors import BackupError
+from raftkv.backup.progress import PIECES, Progress
+from raftkv.base.text import counted
+from raftkv.cli.output import Failure
+from raftkv.cli.progress import SHORT, Advance, bar
+
+
+@contextmanager
+def backup_errors_reported() -> Iterator[None]:
+    """End the command with the message of a ``BackupError``. This is also a decorator."""
+    try:
+        yield
+    except BackupError as error:
+        raise Failure(str(error)) from error
+
+
+@contextmanager
+def bars(output: str) -> Iterator[Progress]:
+    """Yield a callback that draws a progress bar for each step. ``bar`` decides whether it is visible."""
+    advance: Advance | None = None
+    shown_step: tuple[str, int | None] | None = None
+    shown_done = 0
+
+    def progress(unit: str, done: int, total: int | None) -> None:
+        nonlocal advance, shown_step, shown_done
+        if done == total or (unit, total) != shown_step:
+            shown.close()
+            advance = None
+        if done == total:
+            return
+        if advance is None:
+            advance = shown.enter_context(bar(unit, total, output, short=1 if unit == PIECES else SHORT))
+            shown_step, shown_done = (unit, total), 0
+        advance(done - shown_done)
+        shown_done = done
+
+    with ExitStack() as shown:
+        yield progress
+
+
+def inform(text: str) -> None:
+    click.echo(text, err=True)
+
+
+def warn(text: str) -> None:
+    click.secho(f"Warning: {text}", fg="yellow", err=True)
+
+
+def group_lines(store: dict[str, Any]) -> str:
+    """Return a line for each group in the description of a sharded store's backup."""
+    return "\n".join(
+        f"  {group['group']}: {counted(group['shards'], 'shard')} at revision {group['revision']}, "
+        f"from node {group['node']} of cluster {group['cluster_id']}"
+        for group in store["groups"]
+    )
