@@ -19,8 +19,8 @@ from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER
 from tests.support.cli.stub import Stub, running
-from tests.system.cli.test_sharded_backup import archive
-from tests.unit.cli.test_backup import content, run, sample
+from tests.system.backup.test_sharded import archive
+from tests.unit.cli.test_restore import content, run, sample
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR_S = 3600.0

@@ -16,11 +16,11 @@ from raftkv.backup.group_reader import GroupReader
 from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.replica.excerpt import Excerpt
 from tests.support.api.node import OWNER, RestNode
-from tests.support.cli.continuous.world import HOME_ID, World
+from tests.support.backup.world import HOME_ID, World
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.unit.cli.continuous.test_moments import HOUR_MS, written
-from tests.unit.cli.test_backup import run, url
+from tests.unit.backup.continuous.test_moments import HOUR_MS, written
+from tests.unit.cli.test_restore import run, url
 
 
 @pytest.fixture

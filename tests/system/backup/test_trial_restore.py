@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.server.embedding import Node
 from tests.support.logs import capture_logs
-from tests.unit.cli.test_backup import content, run
+from tests.unit.cli.test_restore import content, run
 from tests.unit.kv.test_restore import advanced
 
 KEYS = 1_000  # without the one that has a lease

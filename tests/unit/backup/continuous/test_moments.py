@@ -18,7 +18,7 @@ from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.errors import NoQuorum
 from raftkv.server.snapshots import backup as backup_module
-from tests.support.cli.continuous.world import START_MS, World, copy
+from tests.support.backup.world import START_MS, World, copy
 from tests.support.kv.dump import random_command, seen
 from tests.support.kv.encoded import encode_grant, encode_put, encode_tick
 from tests.support.waiting import block_until

@@ -27,7 +27,7 @@ from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 from tests.support.pipes import piped
 from tests.unit.api.test_groups import KEY, SHARD, Groups, url_of
-from tests.unit.cli.test_backup import backup, restore, run, started
+from tests.unit.cli.test_restore import backup, restore, run, started
 
 STAYS = "stays"  # a key of a shard that doesn't move
 
