@@ -109,6 +109,7 @@ nav:
           - Operations and results: reference/python/types.md
           - Errors: reference/python/errors.md
           - Embedded nodes: reference/python/node.md
+          - raftkv.backup: reference/python/backup.md
           - raftkv.testing: reference/python/testing.md
           - raftkv.verify: reference/python/verify.md
       - Guarantees: reference/guarantees.md

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import io
+import re
 from collections.abc import Iterator
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
@@ -10,8 +11,10 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import pytest
 from obstore.store import MemoryStore
 
+from raftkv.backup import BackupError
 from raftkv.backup.continuous.bucket import Bucket
 from raftkv.backup.continuous.catalog import Chain, chains_of
 from raftkv.backup.continuous.copier import Copier
@@ -30,6 +33,7 @@ from tests.support.kv.encoded import encode_put
 from tests.support.waiting import block_until
 
 START_MS = 1_800_000_000_000
+HOUR_MS = 3_600_000
 HOME_ID = "1" * 16
 
 
@@ -104,7 +108,7 @@ class World:
         """By the names of the groups."""
         moment = None if moment_ms is None else datetime.fromtimestamp(0, UTC) + timedelta(0, 0, 0, moment_ms)
         found = {}
-        with backup_at(self.bucket, moment, "json") as (file, _):
+        with backup_at(self.bucket, moment, None) as (file, _):
             for part in parts_of(Path("backup"), file):
                 restore = KvMachine().restorer()
                 check_backup(part.path, part.open(), restore.feed)
@@ -123,3 +127,23 @@ def copy(*copiers: Copier) -> None:
             while copier.step():
                 pass
             block_until(lambda: not copier.is_taking_snapshot)  # noqa: B023
+
+
+def refusal(world: World, moment_ms: int | None) -> str:
+    with pytest.raises(BackupError) as raised:
+        world.restored(moment_ms)
+    return str(raised.value)
+
+
+def advised_ms(message: str) -> int:
+    (text,) = re.findall(r"The last moment before it that can be restored is (\S+Z)", message)
+    return round(datetime.fromisoformat(text).timestamp() * 1000)
+
+
+def written(world: World, count: int, *, apart_ms: int = 1000, every_s: float = 1e9) -> list[int]:
+    """When each of the values from 0 on was written. Each has its own segment."""
+    copier, times = world.copier(every_s=every_s), []
+    for value in range(count):
+        times.append(world.write(value, apart_ms))
+        copy(copier)
+    return times

@@ -22,27 +22,15 @@ from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.node import BACKED_UP, OWNER, FakeService, RestNode
+from tests.support.backup.commands import backup, restore, run
+from tests.support.backup.files import started, tar_file
 from tests.support.database.sharded import ShardedStore
-from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 from tests.support.pipes import piped
+from tests.support.waiting import DEADLINE_S
 from tests.unit.api.test_groups import KEY, SHARD, Groups, url_of
-from tests.unit.cli.test_restore import backup, restore, run, started
 
 STAYS = "stays"  # a key of a shard that doesn't move
-
-
-@pytest.fixture(scope="module")
-def loop_thread() -> Iterator[LoopThread]:
-    thread = LoopThread()
-    yield thread
-    thread.close()
-
-
-@pytest.fixture(autouse=True)
-def _quiet() -> Iterator[None]:
-    with capture_logs():
-        yield
 
 
 @pytest.fixture
@@ -80,15 +68,6 @@ def shares(document: dict[str, Any]) -> list[tuple[str, int, int]]:
     return [(group["group"], group["shards"], group["keys"]) for group in document["groups"]]
 
 
-def archive(directory: Path, **parts: bytes) -> Path:
-    path = directory / "packed.snap"
-    with tarfile.open(path, "w") as packed:
-        for name, content in parts.items():
-            (directory / name).write_bytes(content)
-            packed.add(directory / name, f"groups/{name}.snap")
-    return path
-
-
 def restored_keys(file: Path, directory: Path, *options: str) -> list[str]:
     result = restore(file, directory, *options)
     assert result.exit_code == 0, result.output
@@ -109,7 +88,7 @@ def test_any_group_gives_a_backup_of_all(groups: Groups, tmp_path: Path) -> None
         assert (list(tmp_path.iterdir()), path.stat().st_mode & 0o777) == ([path], 0o600)
 
 
-def test_standard_output_gets_the_archive(groups: Groups, file: Path) -> None:
+def test_standard_output_gets_the_tar_file(groups: Groups, file: Path) -> None:
     result = run("backup", "-", "--endpoints", url_of(groups.other))
     assert result.stdout_bytes == file.read_bytes()
     assert result.stderr.startswith("standard output: 2 keys in 2 groups")
@@ -127,6 +106,7 @@ def test_all_groups_get_the_credentials(groups: Groups, tmp_path: Path) -> None:
     assert done.exit_code == 0, done.output
 
 
+@pytest.mark.usefixtures("no_retries")
 @pytest.mark.parametrize("previous", [False, True], ids=["a stranger", "a restored copy"])
 def test_another_cluster_at_an_address_is_no_part(groups: Groups, previous: bool, tmp_path: Path) -> None:
     real = groups.other.service
@@ -138,7 +118,7 @@ def test_another_cluster_at_an_address_is_no_part(groups: Groups, previous: bool
             other_groups=real.other_groups,
         )
     )
-    result = backup(tmp_path / "b", "--timeout", "1s", endpoints=url_of(groups.home))
+    result = backup(tmp_path / "b", endpoints=url_of(groups.home))
     assert result.exit_code == 1
     assert "no backup was made, because group g2 can't be read" in result.output
     assert f"not a node of cluster {real.cluster_id}" in result.output
@@ -170,7 +150,10 @@ def test_parts_that_miss_a_moving_shard_are_taken_again(
 
 
 def test_the_client_gives_no_partial_backup(groups: Groups) -> None:
-    with Client(url_of(groups.home)) as client, pytest.raises(CrossShard, match="raftkv backup"):
+    with (
+        Client(url_of(groups.home), timeout=DEADLINE_S) as client,
+        pytest.raises(CrossShard, match="raftkv backup"),
+    ):
         list(client.backup())
 
 
@@ -233,7 +216,7 @@ async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> 
 def test_a_key_in_two_parts_counts_once(groups: Groups, tmp_path: Path) -> None:
     g2 = snapshot_of(groups.other)
     groups.move("g1")
-    found = verified(archive(tmp_path, g1=snapshot_of(groups.home), g2=g2))
+    found = verified(tar_file(tmp_path, g1=snapshot_of(groups.home), g2=g2))
     assert (found["keys"], shares(found)) == (2, [("g1", 256, 2), ("g2", 0, 0)])
 
 
@@ -246,7 +229,7 @@ def test_verify_needs_all_groups_and_shards(groups: Groups, tmp_path: Path) -> N
         ({"g1": g1, "g2": g1}, "it is not a snapshot of group g2"),
         ({"g1": g1, "g2": snapshot_of(groups.other)}, f"the current keys of 1 shard: {SHARD}"),
     ):
-        result = run("snapshot", "verify", archive(tmp_path, **parts))
+        result = run("snapshot", "verify", tar_file(tmp_path, **parts))
         assert (result.exit_code, problem in result.output) == (1, True), result.output
 
 
@@ -255,7 +238,7 @@ def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, 
     service = groups.other.service
     encoder = SnapshotEncoder(FileOwner(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
     pieces = [encoder.begin(b""), *map(encoder.chunk, initial_chunks(service.machine.export(), 10**6))]
-    path = archive(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.end()]))
+    path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.end()]))
     result = run("snapshot", "verify", path)
     assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
 

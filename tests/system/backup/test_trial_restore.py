@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
 import pytest
 
+from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.server.embedding import Node
-from tests.support.logs import capture_logs
-from tests.unit.cli.test_restore import content, run
-from tests.unit.kv.test_restore import advanced
+from tests.support.backup.commands import run
+from tests.support.backup.files import content, sample
+from tests.support.kv.encoded import encode_delete, encode_grant, encode_level, encode_once, encode_put
+from tests.support.waiting import DEADLINE_S
 
 KEYS = 1_000  # without the one that has a lease
 
 
-@pytest.fixture(autouse=True)
-def _quiet() -> Iterator[None]:
-    with capture_logs():
-        yield
-
-
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    path = tmp_path / "today.snap"
-    path.write_bytes(content(advanced()))
+    path, machine = tmp_path / "today.snap", sample(KEYS)
+    commands = [encode_level(FEATURE_LEVEL), encode_grant(60_000), encode_put(b"leased", b"v", lease=1)]
+    commands += [encode_once("token", b"print", encode_put(b"once", b"v")), encode_delete(b"k000007")]
+    machine.apply(0, machine.encode_batch(BatchId("n1", 1, 1, 1), commands))
+    assert len(machine.store) == KEYS + 1
+    path.write_bytes(content(machine))
     return path
 
 
@@ -42,8 +42,8 @@ def test_a_cluster_with_other_keys_is_noticed(file: Path, monkeypatch: pytest.Mo
 
     async def write(node: Node, **options: Any) -> None:
         await barrier(node, **options)
-        async with node.client() as client:
-            await client.put("1", b"changed")
+        async with node.client(timeout=DEADLINE_S) as client:
+            await client.put("k000001", b"changed")
 
     monkeypatch.setattr(Node, "barrier", write)
     result = run("snapshot", "verify", "--restore", file)

@@ -8,9 +8,9 @@ from pathlib import Path
 import pytest
 
 from raftkv import AsyncClient, RevisionCompacted
+from tests.support.backup.processes import backup, raftkv, restore
 from tests.support.cluster.harness import running
 from tests.support.waiting import DEADLINE_S
-from tests.system.cluster.test_backup import backup, raftkv, restore
 
 
 @pytest.mark.parametrize(

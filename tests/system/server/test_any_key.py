@@ -228,7 +228,7 @@ async def test_watches_and_exports_show_only_clients_keys(
         (path := tmp_path / "backup").write_bytes(b"".join(backup))
     exported = []
     with path.open("rb") as file:
-        read_keys(path, file, lambda key, _: exported.append(key), "json")
+        read_keys(path, file, lambda key, _: exported.append(key), None)
     assert exported == KEYS
 
 

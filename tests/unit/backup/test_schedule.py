@@ -1,26 +1,20 @@
-"""``raftkv backup --every``: backups that are repeated until the command is stopped."""
+"""Repeated backups in a directory: their names, when they are due, and which ones are deleted."""
 
 from __future__ import annotations
 
-import signal
-import subprocess
-import sys
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 import pytest
 
-from raftkv.backup import schedule
+from raftkv.backup import BackupError, schedule
 from raftkv.backup.schedule import due_in_s, next_path, repeat, rotate
-from raftkv.cli.output import Failure
-from raftkv.cli.signals import signals_end_it
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER
-from tests.support.cli.stub import Stub, running
-from tests.system.backup.test_sharded import archive
-from tests.unit.cli.test_restore import content, run, sample
+from tests.support.backup.files import tar_file
 
 NOON = datetime(2026, 3, 1, 12, tzinfo=UTC)
 HOUR_S = 3600.0
@@ -42,6 +36,14 @@ class Clock:
             raise Stopped
 
 
+def repeat_until_stopped(save: Callable[[Path], None], directory: Path, keep: int) -> list[str]:
+    """Back up every hour. Returns the messages and the warnings."""
+    said: list[str] = []
+    with pytest.raises(Stopped):
+        repeat(save, directory, HOUR_S, keep, end_if_told=lambda: None, inform=said.append, warn=said.append)
+    return said
+
+
 def snapshot(cluster: str, index: int = 7) -> bytes:
     """Of the cluster whose id is the digit ``cluster``, repeated."""
     owner = FileOwner(cluster_id=cluster * 16, node_id=OWNER.node_id)
@@ -52,7 +54,7 @@ def snapshot(cluster: str, index: int = 7) -> bytes:
 def add(directory: Path, data: bytes | dict[str, bytes]) -> Path:
     """The next backup in ``directory``: a snapshot, or those of several groups."""
     path = next_path(directory, NOON)
-    path.write_bytes(data if isinstance(data, bytes) else archive(directory, **data).read_bytes())
+    path.write_bytes(data if isinstance(data, bytes) else tar_file(directory, **data).read_bytes())
     return path
 
 
@@ -76,7 +78,7 @@ def test_only_the_oldest_backups_are_deleted(tmp_path: Path) -> None:
         (tmp_path / name).write_bytes(snapshot("a"))
     paths = [add(tmp_path, snapshot("a")) for _ in range(5)]
     for keep, left in ((None, paths), (6, paths), (2, paths[-2:]), (1, paths[-1:])):
-        rotate(tmp_path, paths[-1], keep)
+        rotate(tmp_path, paths[-1], keep, pytest.fail)
         assert {path.name for path in tmp_path.iterdir()} == others | {path.name for path in left}
 
 
@@ -105,20 +107,18 @@ def test_a_backup_is_deleted_only_for_one_that_continues_it(
     new: bytes | dict[str, bytes],
     warning: str,
     tmp_path: Path,
-    capsys: pytest.CaptureFixture[str],
 ) -> None:
     first = add(tmp_path, old)
     for _ in range(3):
         last = add(tmp_path, new)
-        rotate(tmp_path, last, 1)
-        said = capsys.readouterr().err
+        warnings: list[str] = []
+        rotate(tmp_path, last, 1, warnings.append)
+        said = "\n".join(warnings)
         assert sorted(tmp_path.glob("raftkv-*")) == [first] * bool(warning) + [last]
         assert (warning in said and first.name in said) if warning else not said
 
 
-def test_a_failure_is_reported_and_tried_again(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_a_failure_is_reported_and_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(NOON + timedelta(hours=4.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
     monkeypatch.setattr(schedule, "_now", lambda: clock.now)
@@ -128,13 +128,12 @@ def test_a_failure_is_reported_and_tried_again(
     def save(path: Path) -> None:
         tries.append(f"{clock.now:%H:%M}")
         if len(tries) in (2, 3, 4):
-            raise Failure("no quorum")
+            raise BackupError("no quorum")
         path.write_bytes(A)
 
-    with pytest.raises(Stopped):
-        repeat(save, tmp_path, HOUR_S, keep=2, end_if_told=lambda: None)
+    said = repeat_until_stopped(save, tmp_path, keep=2)
     assert tries == ["12:00", "13:00", "13:01", "13:03", "13:07", "14:07", "15:07", "16:07"]
-    assert [line.partition("Next")[2] for line in capsys.readouterr().err.splitlines()] == [
+    assert [line.partition("Next")[2] for line in said] == [
         " attempt in 0:01:00",
         " attempt in 0:02:00",
         " attempt in 0:04:00",
@@ -153,65 +152,9 @@ def test_a_clock_that_was_ahead_delays_no_retry(tmp_path: Path, monkeypatch: pyt
     def save(path: Path) -> None:
         tries.append(f"{clock.now:%H:%M}")
         if len(tries) == 1:
-            raise Failure("no quorum")
+            raise BackupError("no quorum")
         path.write_bytes(snapshot("a", 8))
 
-    with pytest.raises(Stopped):
-        repeat(save, tmp_path, HOUR_S, keep=1, end_if_told=lambda: None)
+    repeat_until_stopped(save, tmp_path, keep=1)
     assert tries == ["13:00", "13:01"]
     assert [path.read_bytes() for path in tmp_path.glob("raftkv-*")] == [snapshot("a", 8)]
-
-
-def test_it_runs_until_it_is_stopped(tmp_path: Path) -> None:
-    directory = tmp_path / "backups"
-    with running(Stub(snapshot=content(sample()))) as (stub,):
-        command = [sys.executable, "-m", "raftkv", "backup", "--every", "6h", "--keep", "3", str(directory)]
-        with subprocess.Popen([*command, "--endpoints", stub.url], stdout=subprocess.PIPE) as process:
-            assert process.stdout is not None
-            said = process.stdout.readline().decode()
-            second = run("backup", "--every", "6h", directory, "--endpoints", stub.url)
-            process.send_signal(signal.SIGTERM)
-            try:
-                assert process.wait(30) == 0
-            finally:
-                process.kill()
-    (path,) = directory.glob("raftkv-*")
-    assert said.startswith(f"{path}: 3,000 keys at revision 3000")
-    assert path.read_bytes() == content(sample())
-    assert (second.exit_code, f"in use by another raftkv backup, process {process.pid}" in second.output) == (
-        1,
-        True,
-    )
-
-
-@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
-def test_a_signal_that_arrives_in_a_finalizer_counts() -> None:
-    """Python ignores the SystemExit there."""
-
-    class Last:
-        def __del__(self) -> None:
-            signal.raise_signal(signal.SIGTERM)
-
-    with signals_end_it() as end_if_told:
-        Last()
-        with pytest.raises(SystemExit) as caught:
-            end_if_told()
-    assert caught.value.code == 0
-
-
-@pytest.mark.parametrize(
-    "arguments",
-    [("--keep", 2, "b"), ("--every", "6h", "-"), ("--every", "6 days", "b"), ("--every", 0, "b")],
-)
-def test_options_that_make_no_sense(arguments: tuple[object, ...]) -> None:
-    assert run("backup", *arguments).exit_code == 2
-
-
-def test_a_directory_needs_an_interval(tmp_path: Path) -> None:
-    result = run("backup", tmp_path)
-    assert (result.exit_code, "use --every for repeated backups" in result.output) == (1, True)
-
-
-def test_a_directory_that_cannot_be_created(tmp_path: Path) -> None:
-    result = run("backup", tmp_path / "missing" / "backups", "--every", "6h")
-    assert (result.exit_code, "No such file or directory" in result.output) == (1, True)

@@ -4,9 +4,12 @@ from __future__ import annotations
 
 import io
 import sys
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 
 import pytest
 
+from raftkv.cli.backup.reporting import bars
 from raftkv.cli.progress import bar
 
 
@@ -35,3 +38,20 @@ def test_nothing_is_shown_in_a_pipe_for_scripts_and_for_little(monkeypatch: pyte
         with bar("keys", total, output) as advance:
             advance(total)
         assert stderr.getvalue() == ""
+
+
+def test_each_step_of_a_backup_has_its_own_bar(monkeypatch: pytest.MonkeyPatch) -> None:
+    events: list[object] = []
+
+    @contextmanager
+    def record(unit: str, total: int | None, output: str, short: int) -> Iterator[Callable[[int], None]]:
+        events.append((unit, total))
+        yield events.append
+        events.append("end")
+
+    monkeypatch.setattr("raftkv.cli.backup.reporting.bar", record)
+    with bars("table") as progress:
+        for done, total in ((0, None), (5, None), (5, 5), (0, None), (2, None), (3, None)):
+            progress("keys", done, total)
+        progress("bytes", 0, 9)
+    assert events == [("keys", None), 0, 5, "end", ("keys", None), 0, 2, 1, "end", ("bytes", 9), 0, "end"]

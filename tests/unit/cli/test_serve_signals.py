@@ -10,6 +10,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
+from raftkv.cli.signals import signals_end_it
 
 ARGUMENTS = ["serve", "--id", "n1", "--data-dir", "nowhere", "--cluster", "n1=127.0.0.1:9001"]
 
@@ -33,3 +34,18 @@ def test_it_ends_with_0(monkeypatch: pytest.MonkeyPatch, number: signal.Signals)
     finally:
         signal.signal(number, kept)
     assert reached == []
+
+
+@pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
+def test_a_signal_that_arrives_in_a_finalizer_counts() -> None:
+    """Python ignores the SystemExit there."""
+
+    class Last:
+        def __del__(self) -> None:
+            signal.raise_signal(signal.SIGTERM)
+
+    with signals_end_it() as end_if_told:
+        Last()
+        with pytest.raises(SystemExit) as caught:
+            end_if_told()
+    assert caught.value.code == 0

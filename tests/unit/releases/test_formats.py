@@ -15,8 +15,9 @@ from raftkv import Node, node_config
 from raftkv.kv.store.row import Item
 from raftkv.launcher import free_ports
 from raftkv.storage.segment import StartError
+from tests.support.backup.commands import run
+from tests.support.backup.files import started
 from tests.support.kv.dump import seen
-from tests.unit.cli.test_restore import run, started
 
 RELEASES = sorted((Path(__file__).parents[2] / "releases").glob("[0-9]*"))
 OLDER = Path(__file__).parents[2] / "releases" / "older"

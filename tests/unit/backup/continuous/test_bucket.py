@@ -1,53 +1,19 @@
-"""What a continuous backup relies on in an object store: with a directory, and with a real S3 server."""
+"""The names and the format of a continuous backup's objects, and the places that are refused."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
-from uuid import uuid4
 
 import pytest
 from obstore.store import MemoryStore
 
+from raftkv.backup import BackupError
 from raftkv.backup.continuous import bucket as bucket_module
 from raftkv.backup.continuous.bucket import Bucket, Unusable
 from raftkv.backup.continuous.catalog import Chain, Segment, Snapshot, chains_of
-from raftkv.cli.output import Failure
-from tests.support.s3 import BUCKET, s3_server
 
 A, B = "a" * 16, "b" * 16
-
-
-@pytest.fixture(scope="module")
-def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    with s3_server(tmp_path_factory.mktemp("s3")):
-        yield
-
-
-@pytest.fixture(params=["directory", "s3"])
-def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
-    if request.param == "directory":
-        return Bucket.at(str(tmp_path / "backup"), create=True)
-    request.getfixturevalue("s3")
-    return Bucket.at(f"{BUCKET}/{uuid4()}")
-
-
-def test_an_object_is_never_replaced(bucket: Bucket) -> None:
-    bucket.create("one", b"first")
-    bucket.create("one", b"first")  # as after a lost response
-    with pytest.raises(Failure, match="exists already, with other content"):
-        bucket.create("one", b"second")
-    assert bucket.read("one") == b"first"
-
-
-def test_one_of_several_clusters_gets_a_path(bucket: Bucket) -> None:
-    ids = [f"{number:016}" for number in range(8)]
-    with ThreadPoolExecutor(len(ids)) as pool:
-        first = list(pool.map(bucket.claim, ids))
-    assert sum(first) == 1
-    assert list(map(bucket.claim, ids)) == first
 
 
 def test_a_server_that_replaces_objects_is_refused() -> None:
@@ -55,19 +21,8 @@ def test_a_server_that_replaces_objects_is_refused() -> None:
         def put(self, path: str, file: Any, **_: Any) -> Any:
             return super().put(path, file)
 
-    with pytest.raises(Failure, match="ignores If-None-Match"):
+    with pytest.raises(BackupError, match="ignores If-None-Match"):
         Bucket("there", Careless()).claim(A)
-
-
-def test_a_listing_has_neither_folders_nor_neighbors(bucket: Bucket) -> None:
-    for url in (f"{bucket.url}/within", f"{bucket.url}2"):
-        Bucket.at(url, create=True).create("other", b"")
-    for name in ("one", "two"):
-        bucket.create(name, b"")
-    bucket.delete(["gone", "two"])
-    assert list(bucket.sizes()) == ["one"]
-    with pytest.raises(Unusable, match="the object two is missing"):
-        bucket.read("two")
 
 
 def test_names_are_flat_and_of_one_width_and_are_sorted_here() -> None:
@@ -100,7 +55,7 @@ def test_a_later_format_is_not_called_damage(monkeypatch: pytest.MonkeyPatch) ->
     with monkeypatch.context() as later:
         later.setattr(bucket_module, "_VERSION", b"\x02")
         bucket.create("one", b"")
-    with pytest.raises(Failure, match="a later release"):
+    with pytest.raises(BackupError, match="a later release"):
         bucket.read("one")
 
 
@@ -122,15 +77,5 @@ def test_mistakes_in_the_place_are_explained(tmp_path: Path, monkeypatch: pytest
         "s3://a": "ALLOW_HTTP",
     }
     for url, why in places.items():
-        with pytest.raises(Failure, match=why):
+        with pytest.raises(BackupError, match=why):
             Bucket.at(url, create=True)
-
-
-@pytest.mark.usefixtures("s3")
-def test_errors_of_the_server_are_one_line_without_the_secret(monkeypatch: pytest.MonkeyPatch) -> None:
-    with pytest.raises(Failure, match=r"^s3://nowhere/x: .*NoSuchBucket.*\Z"):
-        Bucket.at("s3://nowhere/x").sizes()
-    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong-secret")
-    with pytest.raises(Failure, match="SignatureDoesNotMatch") as raised:
-        Bucket.at(f"{BUCKET}/x").create("one", b"")
-    assert "wrong-secret" not in str(raised.value)

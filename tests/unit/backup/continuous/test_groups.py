@@ -10,10 +10,9 @@ from raftkv.backup.continuous.copier import Copier
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.ring import shard_of
 from tests.support.api.node import FakeService
-from tests.support.backup.world import Cluster, World, copy
+from tests.support.backup.world import Cluster, World, advised_ms, copy, refusal
 from tests.support.database.sharded import ShardedStore
 from tests.support.logs import capture_logs
-from tests.unit.backup.continuous.test_moments import advised_ms, refusal
 
 SHARD = shard_of(b"k")
 

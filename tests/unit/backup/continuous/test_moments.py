@@ -3,52 +3,27 @@
 from __future__ import annotations
 
 import random
-import re
 from collections.abc import Iterator
-from datetime import datetime
 
 import pytest
 
+from raftkv.backup import BackupError
 from raftkv.backup.continuous import copier as copier_module
 from raftkv.backup.continuous import objects, replay, upkeep
 from raftkv.backup.continuous.copier import Diverged
 from raftkv.backup.continuous.replay import moment_text
-from raftkv.cli.output import Failure
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.errors import NoQuorum
 from raftkv.server.snapshots import backup as backup_module
-from tests.support.backup.world import START_MS, World, copy
+from tests.support.backup.world import HOUR_MS, START_MS, World, advised_ms, copy, refusal, written
 from tests.support.kv.dump import random_command, seen
 from tests.support.kv.encoded import encode_grant, encode_put, encode_tick
-from tests.support.waiting import block_until
-
-HOUR_MS = 3_600_000
 
 
 @pytest.fixture
 def world() -> World:
     return World()
-
-
-def refusal(world: World, moment_ms: int | None) -> str:
-    with pytest.raises(Failure) as raised:
-        world.restored(moment_ms)
-    return str(raised.value)
-
-
-def advised_ms(message: str) -> int:
-    (text,) = re.findall(r"The last moment before it that can be restored is (\S+Z)", message)
-    return round(datetime.fromisoformat(text).timestamp() * 1000)
-
-
-def written(world: World, count: int, *, apart_ms: int = 1000, every_s: float = 1e9) -> list[int]:
-    """When each of the values from 0 on was written. Each has its own segment."""
-    copier, times = world.copier(every_s=every_s), []
-    for value in range(count):
-        times.append(world.write(value, apart_ms))
-        copy(copier)
-    return times
 
 
 def keep_up(world: World, retain_ms: int) -> None:
@@ -57,7 +32,7 @@ def keep_up(world: World, retain_ms: int) -> None:
     assert not upkeep.merge(world.bucket, world.chain(), now_ms)
 
 
-@pytest.mark.parametrize("seed", range(2))
+@pytest.mark.parametrize("seed", [0, pytest.param(1, marks=pytest.mark.deep)])
 def test_every_kept_moment_matches_a_model(world: World, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Two copiers write to one path, fall behind and restart, while segments are merged and expire."""
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 4)
@@ -125,12 +100,12 @@ def test_an_idle_cluster_costs_few_objects_and_has_no_lag(world: World) -> None:
 
 def test_there_is_lag_until_a_snapshot_is_stored(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
-        raise Failure("no space")
+        raise BackupError("no space")
 
     with monkeypatch.context() as broken:
         broken.setattr(copier_module, "write_snapshot", fail)
         copier = world.copier(copies=False)
-        with pytest.raises(Failure, match="no space"):
+        with pytest.raises(BackupError, match="no space"):
             copy(copier)
     world.write(1)
     copy(copier)
@@ -140,23 +115,6 @@ def test_there_is_lag_until_a_snapshot_is_stored(world: World, monkeypatch: pyte
     world.write(3)
     copy(copier)
     assert (copier.confirmed_s is not None, world.value_at(None)) == (True, 3)
-
-
-def test_the_log_is_copied_while_a_snapshot_is_slow(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    def write_late(*arguments: object) -> None:
-        block_until(lambda: len(times) == 3)
-        objects.write_snapshot(*arguments)  # type: ignore[arg-type]
-
-    monkeypatch.setattr(copier_module, "write_snapshot", write_late)
-    copier, times = world.copier(copies=False), list[int]()
-    copier.step()
-    for value in range(3):
-        moment = world.write(value)
-        copier.step()
-        world.home.log.compact(world.home.log.last_index)
-        times.append(moment)
-    copy(copier)
-    assert [world.value_at(each) for each in times] == [0, 1, 2]
 
 
 def test_a_failed_first_snapshot_is_repeated(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,27 @@
+"""Runs the commands for backups in this process."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from click.testing import CliRunner, Result
+
+from raftkv.cli import main
+from tests.support.backup.files import CLUSTER
+from tests.support.waiting import DEADLINE_S
+
+
+def run(*arguments: object) -> Result:
+    """Run a command. Its timeout is so long that a busy machine doesn't matter."""
+    return CliRunner().invoke(main, list(map(str, arguments)), env={"RAFTKV_TIMEOUT": f"{DEADLINE_S}s"})
+
+
+def backup(path: Path, *arguments: str, endpoints: str) -> Result:
+    return run("backup", path, *arguments, "--endpoints", endpoints)
+
+
+def restore(
+    file: Path, data_dir: Path, *arguments: object, node: str = "n1", cluster: str = CLUSTER
+) -> Result:
+    named = ("--data-dir", data_dir, "--id", node, "--cluster", cluster)
+    return run("restore", file, *named, *arguments)

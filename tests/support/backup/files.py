@@ -1,0 +1,54 @@
+"""Backup files for tests, and what a node that was restored from one starts with."""
+
+from __future__ import annotations
+
+import asyncio
+import tarfile
+from pathlib import Path
+
+from raftkv.config import Address, Config
+from raftkv.consensus.types import NodeId
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.server.bootstrap import joining, start
+from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.snapshot import SnapshotEncoder
+from tests.support.api.node import BACKED_UP, OWNER
+
+CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002,n3=127.0.0.1:9003"
+KEYS = 3_000
+
+
+def content(machine: KvMachine) -> bytes:
+    """Return a backup of ``machine``."""
+    encoder = SnapshotEncoder(OWNER, BACKED_UP)
+    parts = [encoder.begin(b"")]
+    parts += [encoder.chunk(chunk) for chunk in machine.export() if chunk]
+    return b"".join([*parts, encoder.end()])
+
+
+def sample(keys: int = KEYS) -> KvMachine:
+    machine = KvMachine()
+    for number in range(keys):
+        machine.store.put(b"k%06d" % number, bytes(100), None)
+    return machine
+
+
+def tar_file(directory: Path, **parts: bytes) -> Path:
+    """Write a backup file with these parts, by the names of their groups."""
+    path = directory / "packed.snap"
+    with tarfile.open(path, "w") as packed:
+        for name, content in parts.items():
+            (directory / name).write_bytes(content)
+            packed.add(directory / name, f"groups/{name}.snap")
+    return path
+
+
+def started(directory: Path, node: str = "n1") -> start.Start:
+    """What a server would start with, if this were its cluster's only initial member; the log is closed."""
+    nowhere, files = Address("127.0.0.1", 1), OsFiles()
+    config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
+    identity = asyncio.run(joining.enter(config, files, http_discovery(config)))
+    begin = start.read(config, files, identity)
+    begin.wal.close()
+    return begin

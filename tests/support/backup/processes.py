@@ -1,0 +1,34 @@
+"""Runs the commands for backups as processes, for clusters of real nodes."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from pathlib import Path
+from typing import Any
+
+from tests.support.cluster.harness import Cluster, Node
+from tests.support.waiting import DEADLINE_S
+
+
+async def raftkv(*arguments: object) -> dict[str, Any]:
+    """Run a command that must succeed. Return its JSON output."""
+    command = (sys.executable, "-m", "raftkv", *map(str, arguments), "--output", "json")
+    process = await asyncio.create_subprocess_exec(
+        *command, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
+    )
+    out, err = await process.communicate()
+    assert process.returncode == 0, err.decode()
+    done: dict[str, Any] = json.loads(out)
+    return done
+
+
+async def backup(cluster: Cluster, path: Path) -> dict[str, Any]:
+    endpoints = ",".join(node.url for node in cluster.nodes)
+    return await raftkv("backup", path, "--endpoints", endpoints, "--timeout", f"{DEADLINE_S}s")
+
+
+async def restore(path: Path, node: Node, *options: object) -> dict[str, Any]:
+    named = ("--data-dir", node.data_dir, "--id", node.name, "--cluster", node.cluster)
+    return await raftkv("restore", path, *named, *options)

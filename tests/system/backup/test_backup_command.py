@@ -1,0 +1,192 @@
+"""``raftkv backup`` with a single cluster, and with endpoints that fail."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import signal
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from tests.support.api.node import BACKED_UP, OWNER, RestNode
+from tests.support.backup.commands import backup, run
+from tests.support.backup.files import KEYS, content, sample
+from tests.support.loop_thread import LoopThread
+from tests.support.waiting import DEADLINE_S
+
+# No program listens at this port.
+DEAD_URL = "http://127.0.0.1:1"
+
+
+class Canned:
+    """An endpoint that sends the same bytes after each request, and then closes the connection."""
+
+    def __init__(self, loop_thread: LoopThread, response: bytes) -> None:
+        self.requests = 0
+        self._response = response
+        self.server = loop_thread.run(asyncio.start_server(self._answer, "127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self.server.sockets[0].getsockname()[1]}"
+
+    async def _answer(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer):
+            await reader.readuntil(b"\r\n\r\n")
+            self.requests += 1
+            writer.write(self._response)
+
+
+Serve = Callable[[bytes], Canned]
+
+
+@pytest.fixture
+def serve(loop_thread: LoopThread) -> Iterator[Serve]:
+    with ExitStack() as stack:
+
+        def serve(response: bytes) -> Canned:
+            canned = Canned(loop_thread, response)
+            stack.callback(loop_thread.call, canned.server.close)
+            return canned
+
+        yield serve
+
+
+def response(body: bytes, status: int = 200, *, missing_bytes: int = 0) -> bytes:
+    kind = "application/octet-stream" if status == 200 else "application/problem+json"
+    headers = f"Connection: close\r\nContent-Type: {kind}\r\nContent-Length: {len(body) + missing_bytes}"
+    return f"HTTP/1.1 {status} Any\r\n{headers}\r\n\r\n".encode() + body
+
+
+def problem(status: int, code: str) -> bytes:
+    document = {"status": status, "code": code, "title": code, "detail": code, "outcome": "not_applied"}
+    return response(json.dumps(document).encode(), status)
+
+
+def test_a_backup_is_a_file(node: RestNode, tmp_path: Path) -> None:
+    path = tmp_path / "today.snap"
+    result = backup(path, endpoints=node.url)
+    size = path.stat().st_size
+    said = f"{path}: 3,000 keys at revision 3000, {size:,} bytes, from {node.url}\n"
+    assert (result.exit_code, result.output) == (0, said)
+    assert path.read_bytes() == content(node.service.machine)
+    assert path.stat().st_mode & 0o777 == 0o600, "all values are in it"
+    assert list(tmp_path.iterdir()) == [path]
+
+
+def test_a_backup_for_machines(node: RestNode, tmp_path: Path) -> None:
+    path = tmp_path / "today.snap"
+    done = json.loads(backup(path, "--output", "json", endpoints=node.url).output)
+    verified = json.loads(run("snapshot", "verify", path, "--output", "json").output)
+    for document in (done, verified):
+        assert (document["keys"], document["revision"]) == (KEYS, KEYS)
+        assert (document["index"], document["term"]) == (BACKED_UP.index, BACKED_UP.term)
+        assert (document["cluster_id"], document["node"]) == (OWNER.cluster_id, OWNER.node_id)
+        assert document["bytes"] == path.stat().st_size
+    assert done["sha256"] == verified["sha256"]
+
+
+def test_standard_output_gets_the_bytes_and_nothing_else(node: RestNode) -> None:
+    result = run("backup", "-", "--endpoints", node.url)
+    assert result.exit_code == 0
+    assert result.stdout_bytes == content(node.service.machine)
+    assert result.stderr.startswith("standard output: 3,000 keys")
+
+
+def test_an_existing_file_is_only_replaced_with_force(node: RestNode, tmp_path: Path) -> None:
+    path = tmp_path / "today.snap"
+    path.write_bytes(b"yesterday's")
+    result = backup(path, endpoints=node.url)
+    assert (result.exit_code, path.read_bytes()) == (1, b"yesterday's")
+    assert "--force" in result.output
+    assert backup(path, "--force", endpoints=node.url).exit_code == 0
+    assert path.read_bytes() == content(node.service.machine)
+
+
+def test_another_endpoint_is_asked_before_the_first_byte(
+    node: RestNode, serve: Serve, tmp_path: Path
+) -> None:
+    failures = (
+        b"",
+        problem(429, "too_many_requests"),
+        problem(503, "no_quorum"),
+        response(b"", missing_bytes=10),
+    )
+    failing = list(map(serve, failures))
+    result = backup(tmp_path / "b", endpoints=",".join([DEAD_URL, *(each.url for each in failing), node.url]))
+    assert result.exit_code == 0, result.output
+    assert [each.requests for each in failing] == [1, 1, 1, 1]
+
+
+@pytest.mark.usefixtures("no_retries")
+def test_the_exit_code_says_why_no_node_gave_a_backup(serve: Serve, tmp_path: Path) -> None:
+    assert backup(tmp_path / "b", endpoints=serve(problem(503, "no_quorum")).url).exit_code == 4
+    assert backup(tmp_path / "b", endpoints=DEAD_URL).exit_code == 1
+    assert list(tmp_path.iterdir()) == []
+
+
+@pytest.mark.parametrize("missing_bytes", [10, 0], ids=["the response is cut", "the snapshot is cut"])
+@pytest.mark.parametrize("size_bytes", [512, 513, 100_000, -1])
+def test_a_download_that_ends_early_leaves_nothing(
+    size_bytes: int, missing_bytes: int, serve: Serve, tmp_path: Path
+) -> None:
+    """No other node is asked once a download has begun."""
+    path, whole = tmp_path / "b", content(sample())
+    one, two = serve(response(whole[:size_bytes], missing_bytes=missing_bytes)), serve(response(whole))
+    result = backup(path, endpoints=f"{one.url},{two.url}")
+    assert result.exit_code == 1
+    assert result.output.startswith(f"Error: {one.url}")
+    assert ("No backup was made" if missing_bytes else f"{path}: damaged at byte ") in result.output
+    assert (two.requests, list(tmp_path.iterdir())) == (0, [])
+
+
+def test_a_web_page_is_no_backup(serve: Serve, tmp_path: Path) -> None:
+    result = backup(tmp_path / "b", endpoints=serve(response(b"<html>" * 1000)).url)
+    assert result.exit_code == 1
+    assert "sent an incomplete backup" in result.output
+
+
+def test_a_place_that_cannot_be_written(node: RestNode, tmp_path: Path) -> None:
+    result = backup(tmp_path / "missing" / "b", endpoints=node.url)
+    assert (result.exit_code, result.output) == (1, f"Error: {tmp_path}/missing isn't a directory\n")
+    (tmp_path / "b.tmp").mkdir()
+    result = backup(tmp_path / "b", endpoints=node.url)
+    assert (result.exit_code, result.output) == (1, f"Error: {tmp_path}/b.tmp: Is a directory\n")
+    assert not (tmp_path / "b").exists()
+
+
+def test_the_file_is_read_back(node: RestNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The disk accepts all writes, but keeps other data."""
+
+    def fsync(fd: int) -> None:
+        with (tmp_path / "b.tmp").open("r+b") as file:
+            file.seek(1000)
+            file.write(b"\xff")
+
+    monkeypatch.setattr("raftkv.backup.download.os.fsync", fsync)
+    result = backup(tmp_path / "b", endpoints=node.url)
+    assert result.exit_code == 1
+    assert "can't be read back" in result.output
+    assert list(tmp_path.iterdir()) == []
+
+
+def test_scheduled_backups_run_until_they_are_stopped(node: RestNode, tmp_path: Path) -> None:
+    directory = tmp_path / "backups"
+    arguments = ["backup", "--every", "6h", "--keep", "3", str(directory), "--endpoints", node.url]
+    command = [sys.executable, "-m", "raftkv", *arguments, "--timeout", f"{DEADLINE_S}s"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        try:
+            assert process.stdout is not None
+            said = process.stdout.readline().decode()
+            second = run(*arguments)
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(DEADLINE_S) == 0
+        finally:
+            process.kill()
+    (path,) = directory.glob("raftkv-*")
+    assert said.startswith(f"{path}: 3,000 keys at revision 3000")
+    assert path.read_bytes() == content(node.service.machine)
+    assert second.exit_code == 1
+    assert f"in use by another raftkv backup, process {process.pid}" in second.output

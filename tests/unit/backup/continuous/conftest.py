@@ -1,0 +1,26 @@
+"""Lets continuous backups do their background work at once, without threads."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import Executor, Future
+from typing import Any
+
+import pytest
+
+
+class InlineExecutor(Executor):
+    def submit(self, work: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        future = Future[Any]()
+        try:
+            future.set_result(work(*args, **kwargs))
+        except Exception as error:
+            future.set_exception(error)
+        return future
+
+
+@pytest.fixture(autouse=True)
+def _without_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    executor = InlineExecutor()
+    monkeypatch.setattr("raftkv.backup.continuous.copier.in_background", executor.submit)
+    monkeypatch.setattr("raftkv.backup.continuous.objects.ThreadPoolExecutor", lambda workers: executor)

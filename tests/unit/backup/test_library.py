@@ -1,0 +1,59 @@
+"""Programs check and restore backups with ``raftkv.backup``, without the command line."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from itertools import groupby
+from pathlib import Path
+
+import pytest
+
+from raftkv import backup
+from tests.support.backup.files import CLUSTER, KEYS, content, sample, started
+from tests.support.kv.dump import seen
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    path = tmp_path / "today.snap"
+    path.write_bytes(content(sample()))
+    return path
+
+
+def test_a_backup_is_checked_and_restored(
+    file: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    found = backup.verify(file)
+    restored = backup.restore(str(file), str(tmp_path / "n1"), node_id="n1", cluster=CLUSTER, bump_revision=7)
+    assert capsys.readouterr() == ("", "")
+    assert (found["keys"], found["bytes"], restored["backup"]) == (KEYS, file.stat().st_size, found)
+    assert seen(started(tmp_path / "n1").machine) == (KEYS + 7, seen(sample())[1])
+
+
+def test_each_step_reports_its_progress_until_it_is_complete(file: Path, tmp_path: Path) -> None:
+    calls: list[tuple[str, int, int | None]] = []
+    backup.restore(
+        file, tmp_path / "n1", node_id="n1", cluster=CLUSTER, progress=lambda *call: calls.append(call)
+    )
+    steps = {unit: [call[1:] for call in step] for unit, step in groupby(calls, lambda call: call[0])}
+    assert list(steps) == ["keys", "bytes written"]
+    assert (steps["keys"][0], steps["keys"][-1]) == ((0, None), (KEYS, KEYS))
+    for step in steps.values():
+        amounts = [done for done, _ in step]
+        assert amounts == sorted(amounts)
+        assert len(set(amounts)) > 2
+        assert step[-1][0] == step[-1][1]
+
+
+def test_every_failure_is_a_backup_error(file: Path, tmp_path: Path) -> None:
+    with pytest.raises(backup.BackupError, match="No such file"):
+        backup.verify(tmp_path / "missing")
+    with pytest.raises(backup.BackupError, match="is a file, with a single moment"):
+        backup.verify(file, moment=datetime.now(UTC))
+    with pytest.raises(backup.BackupError, match="isn't empty"):
+        backup.restore(file, tmp_path, node_id="n1", cluster=CLUSTER)
+    with pytest.raises(backup.BackupError, match="wants ID=HOST:PORT"):
+        backup.restore(file, tmp_path / "n1", node_id="n1", cluster="n1")
+    file.write_bytes(file.read_bytes()[:-1])
+    with pytest.raises(backup.BackupError, match="damaged at byte"):
+        backup.verify(file)

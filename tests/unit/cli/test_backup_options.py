@@ -1,0 +1,34 @@
+"""The options and places that ``raftkv backup`` rejects."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.backup.commands import run
+
+
+@pytest.mark.parametrize(
+    "arguments",
+    [("--keep", 2, "b"), ("--every", "6h", "-"), ("--every", "6 days", "b"), ("--every", 0, "b")],
+)
+def test_options_that_make_no_sense(arguments: tuple[object, ...]) -> None:
+    assert run("backup", *arguments).exit_code == 2
+
+
+def test_a_directory_needs_an_interval(tmp_path: Path) -> None:
+    result = run("backup", tmp_path)
+    assert (result.exit_code, "use --every for repeated backups" in result.output) == (1, True)
+
+
+def test_a_directory_that_cannot_be_created(tmp_path: Path) -> None:
+    result = run("backup", tmp_path / "missing" / "backups", "--every", "6h")
+    assert (result.exit_code, "No such file or directory" in result.output) == (1, True)
+
+
+@pytest.mark.parametrize(
+    "options", ["s3://a/b", "x --retain 1h", "x --follow --keep 2", "- --follow", "x --follow --force"]
+)
+def test_options_that_dont_fit(options: str) -> None:
+    assert run("backup", *options.split()).exit_code == 2
