@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 MISUNDERSTOOD = ("bad_request", "not_found", "method_not_allowed", "unsupported_media_type")
 # Streams and waits end with exit code 28.
 CURL = """curl() { command curl -sS -w '\\n' --max-time 0.5 "$@" || [ $? = 28 ]; }; set -e\n"""

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.playground.relays import Relay
 from tests.support.cluster.harness import Node
-from tests.system.tools.nemesis.test_http_client import respond, server
+from tests.unit.tools.nemesis.test_http_client import respond, server
 from tools.nemesis.bad_clients import send_costly_commands
 from tools.nemesis.hosts import make_hosts
 

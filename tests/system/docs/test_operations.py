@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.cluster.harness import Cluster, Node, running
 
-PAGES = Path(__file__).parents[2] / "docs" / "operations"
+PAGES = Path(__file__).parents[3] / "docs" / "operations"
 
 
 def commands(page: str, heading: str) -> list[str]:

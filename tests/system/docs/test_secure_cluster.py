@@ -17,7 +17,7 @@ from raftkv import Client
 from tools.nemesis.hosts import Host
 from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
 
-PAGE = (Path(__file__).parents[2] / "docs" / "operations" / "secure-cluster.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "operations" / "secure-cluster.md").read_text(encoding="utf-8")
 DEADLINE_S = 60.0
 # Copies to the directory of the other host.
 SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${to#*:}"; }\n'

@@ -17,7 +17,7 @@ from raftkv.kv.commands.cost import most_leased
 from raftkv.kv.store.lease import MAX_LEASES
 from raftkv.server import os_environment
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[3] / "docs"
 DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (ApiLimits, Config) for field in fields(cls)}
 API = ApiLimits(1, 1, 1, 1, 1)
 

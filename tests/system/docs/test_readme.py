@@ -14,7 +14,7 @@ import pytest
 
 from tests.support.cluster.harness import Cluster, running
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 pytestmark = [
     pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed"),
 ]
