@@ -16,9 +16,9 @@ from tests.support.api.node import RestNode
 from tests.support.cli.stub import Stub, running
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.system.cli.test_members import LIST
 from tests.unit.api.test_groups import Groups, url_of
 from tests.unit.cli.test_help import ALL
+from tests.unit.cli.test_members import LIST
 from tests.unit.cli.test_observation import report
 
 # The standard library first chooses its code for this platform. None stands for a missing module.
