@@ -1,4 +1,4 @@
-"""Run commands in this process, against a real REST server and an endpoint where nothing listens."""
+"""Runs the command line, in this process or in its own. Only a test's own ``--timeout`` can run out."""
 
 from __future__ import annotations
 
@@ -6,34 +6,43 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 
 from click.testing import CliRunner, Result
 
 from raftkv.cli import main
 from tests.support.api.node import RestNode
-from tests.support.cli.stub import dead_url
+from tests.support.cli.faults import DEAD_URL
+from tests.support.waiting import DEADLINE_S
 
-DEADLINE_S = 60.0
-
-
-def url(node: RestNode) -> str:
-    return f"http://127.0.0.1:{node.port}"
+RAFTKV = (sys.executable, "-m", "raftkv")
 
 
-def run(node: RestNode, *arguments: str) -> Result:
-    return CliRunner().invoke(main, arguments, env={"RAFTKV_ENDPOINTS": f"{dead_url()},{url(node)}"})
+def variables(endpoints: str) -> dict[str, str]:
+    return {"RAFTKV_ENDPOINTS": endpoints, "RAFTKV_TIMEOUT": f"{DEADLINE_S:g}s"}
+
+
+def run_at(endpoints: str, *arguments: str, stdin: str | bytes | None = None) -> Result:
+    return CliRunner().invoke(main, arguments, env=variables(endpoints), input=stdin, catch_exceptions=False)
+
+
+def run(node: RestNode, *arguments: str, stdin: str | bytes | None = None) -> Result:
+    """Run a command whose first endpoint refuses connections, and whose second is ``node``."""
+    return run_at(f"{DEAD_URL},{node.url}", *arguments, stdin=stdin)
 
 
 @contextmanager
-def started(node: RestNode, *arguments: str) -> Iterator[subprocess.Popen[bytes]]:
-    """The command as a process of its own, which ends with the block."""
+def started(
+    node: RestNode, *arguments: str, program: Sequence[str] = RAFTKV, stdin: int = subprocess.DEVNULL
+) -> Iterator[subprocess.Popen[bytes]]:
+    """Like ``run``, but in a process without a terminal, which ends with the block."""
     with subprocess.Popen(
-        [sys.executable, "-m", "raftkv", *arguments],
+        [*program, *arguments],
+        stdin=stdin,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env={**os.environ, "RAFTKV_ENDPOINTS": f"{dead_url()},{url(node)}"},
+        env=os.environ | variables(f"{DEAD_URL},{node.url}"),
         start_new_session=True,
     ) as process:
         try:
@@ -44,7 +53,7 @@ def started(node: RestNode, *arguments: str) -> Iterator[subprocess.Popen[bytes]
 
 
 def says(process: subprocess.Popen[bytes]) -> bytes:
-    """Its next line, or its last words."""
+    """The next line of its output, or its errors if it has ended."""
     assert process.stdout is not None
     assert process.stderr is not None
     return process.stdout.readline() or process.stderr.read()

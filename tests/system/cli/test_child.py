@@ -1,6 +1,7 @@
 """A command and its child processes are stopped when the lease ends or ``raftkv`` dies.
 
 A command's processes hold its standard output, so that its end shows that all of them are gone.
+No lease runs out by itself here: see ``unit/cli/test_watchdog`` for the times.
 """
 
 from __future__ import annotations
@@ -12,22 +13,22 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
 
 from raftkv.cli.coordination import child, watchdog
-from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.node import RestNode
-from tests.support.cli.run_commands import DEADLINE_S, says, started
+from tests.support.cli.holders import JOB, leases_in
+from tests.support.cli.run_commands import says, started, variables
 from tests.support.kv.encoded import encode_revoke
-from tests.support.logs import capture_logs
-from tests.support.loop_thread import LoopThread
 from tests.support.scale import spread, spread_rows
+from tests.support.waiting import DEADLINE_S, block_until
 
-TTL = "6s"  # a busy machine must not lose it
+TTL = "1h"
+ENDLESS_LEASE = (sys.executable, "-m", "tests.support.cli.endless_lease")
 WORKER = "while :; do sleep 0.05; done"
 SCRIPT = ("sh", "-c", f"sh -c 'echo runs; {WORKER}'; echo went on")
 STUBBORN = ("sh", "-c", f"sh -c 'trap \"\" TERM; echo runs; {WORKER}'; echo went on")
@@ -38,22 +39,8 @@ HOLDERS = {
 }
 
 
-@pytest.fixture
-def node() -> Iterator[RestNode]:
-    thread = LoopThread()
-    node = RestNode(thread)
-    with capture_logs():
-        yield node
-    node.close()
-    thread.close()
-
-
-@pytest.fixture(autouse=True)
-def _hangups_end_commands() -> Iterator[None]:
-    """Also where the tests run under ``nohup``: what a process ignores, those that it starts ignore, too."""
-    former = signal.signal(signal.SIGHUP, signal.SIG_DFL)
-    yield
-    signal.signal(signal.SIGHUP, former)
+def holding(node: RestNode, holder: str, *command: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
+    return started(node, *HOLDERS[holder], "--ttl", TTL, "--", *command, program=ENDLESS_LEASE)
 
 
 def ended(process: subprocess.Popen[bytes]) -> bytes:
@@ -67,7 +54,7 @@ def ended(process: subprocess.Popen[bytes]) -> bytes:
 def test_all_processes_of_a_command_end_when_its_lease_does(
     node: RestNode, holder: str, script: tuple[str, ...]
 ) -> None:
-    with started(node, *HOLDERS[holder], "--ttl", TTL, "--", *script) as process:
+    with holding(node, holder, *script) as process:
         assert says(process) == b"runs\n"
         node.run(node.service.propose(encode_revoke(1)))
         assert ended(process) == b""
@@ -76,7 +63,7 @@ def test_all_processes_of_a_command_end_when_its_lease_does(
 
 @pytest.mark.parametrize("holder", spread(HOLDERS, 3))
 def test_all_processes_of_a_command_end_when_raftkv_is_killed(node: RestNode, holder: str) -> None:
-    with started(node, *HOLDERS[holder], "--ttl", TTL, "--", *STUBBORN) as process:
+    with holding(node, holder, *STUBBORN) as process:
         assert says(process) == b"runs\n"
         os.killpg(process.pid, signal.SIGKILL)  # with all of its own group
         assert ended(process) == b""
@@ -84,7 +71,7 @@ def test_all_processes_of_a_command_end_when_raftkv_is_killed(node: RestNode, ho
 
 @pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
 def test_all_processes_of_a_command_end_when_the_watchdog_is_killed_too(node: RestNode) -> None:
-    with started(node, "lock", "job", "--ttl", TTL, "--", *STUBBORN) as process:
+    with holding(node, "lock", *STUBBORN) as process:
         assert says(process) == b"runs\n"
         both = [process.pid, *children(process.pid, watchdogs=True)]
         for number in (signal.SIGSTOP, signal.SIGKILL):  # neither may react to the other's death
@@ -93,24 +80,27 @@ def test_all_processes_of_a_command_end_when_the_watchdog_is_killed_too(node: Re
         assert ended(process) == b""
 
 
-def test_a_command_ends_in_time_when_raftkv_is_suspended(node: RestNode) -> None:
-    """Its lock will be another's, and it can't do anything about it."""
-    with started(node, "lock", "job", "--ttl", TTL, "--", *SCRIPT) as process:
+SUSPENDS_ITSELF = """
+import os, signal, sys, time
+from raftkv.cli.coordination.child import child
+with child(tuple(sys.argv[1:]), {}, ttl_s=0.5, until_s=float("inf")) as running:
+    input()
+    running.may_run_until(time.monotonic() + 0.5)
+    os.killpg(0, signal.SIGSTOP)
+    print(running.wait(0) is not None, running.finish())
+"""
+
+
+def test_a_command_ends_while_raftkv_is_suspended(node: RestNode) -> None:
+    """Its lock will be another's, and raftkv can't do anything about it."""
+    program = (sys.executable, "-c", SUSPENDS_ITSELF)
+    with started(node, *SCRIPT, program=program, stdin=subprocess.PIPE) as process:
         assert says(process) == b"runs\n"
-        process.send_signal(signal.SIGSTOP)
-        assert process.stdout is not None
-        # NB: raftkv itself holds the output, too; what the command writes is said by its end alone.
-        wait(lambda: not children(process.pid, watchdogs=False))
+        os.write(process.stdin.fileno(), b"\n")
+        os.waitpid(process.pid, os.WUNTRACED)
+        block_until(lambda: not children(process.pid, watchdogs=False), "the end of the command")
         process.send_signal(signal.SIGCONT)
-        assert ended(process) == b""
-        assert process.returncode == 1
-
-
-def wait(condition: Callable[[], bool]) -> None:
-    """NB: not by ``node.wait``, which asks on the server's loop: ``ps`` would hold up its answers."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline
+        assert ended(process) == b"True True\n"
 
 
 def children(pid: int, *, watchdogs: bool) -> list[int]:
@@ -131,33 +121,21 @@ def test_the_lock_is_released_when_all_processes_of_the_command_are_gone(
 ) -> None:
     """A signal ends the script; its worker in the background ignores it."""
     script = ("sh", "-c", f"sh -c 'trap \"\" TERM INT HUP; echo runs; {WORKER}' & wait")
-    with started(node, "lock", "job", "--ttl", TTL, "--", *script) as process:
+    with holding(node, "lock", *script) as process:
         assert says(process) == b"runs\n"
         process.send_signal(number)
         assert ended(process) == b""
         assert process.returncode == 128 + number
-    assert not list(LockEntries(node.store, LockId(LOCK, b"job")))
+    assert leases_in(node, JOB) == []
 
 
 def test_what_a_command_leaves_running_when_it_exits_stays(node: RestNode) -> None:
-    script = ("sh", "-c", "(read line; echo still here) <&3 & exit 5")
-    reader, writer = os.pipe()
-    os.set_inheritable(reader, True)
-    command = ("sh", "-c", 'exec 3<&0; exec "$@"', "sh", *script)
-    with (
-        os.fdopen(reader),
-        os.fdopen(writer, "wb") as told,
-        subprocess.Popen(
-            [sys.executable, "-m", "raftkv", "lock", "job", "--", *command],
-            stdin=reader,
-            stdout=subprocess.PIPE,
-            env={**os.environ, "RAFTKV_ENDPOINTS": f"http://127.0.0.1:{node.port}"},
-        ) as process,
-    ):
+    script = "exec 3<&0; (read line; echo still here) <&3 & exit 5"
+    with started(
+        node, "lock", "job", "--ttl", TTL, "--", "sh", "-c", script, stdin=subprocess.PIPE
+    ) as process:
         assert process.wait(DEADLINE_S) == 5
-        told.write(b"\n")
-        told.flush()
-        assert ended(process) == b"still here\n"
+        assert process.communicate(b"\n", DEADLINE_S)[0] == b"still here\n"
 
 
 def test_a_renewal_counts_that_comes_while_the_command_starts(
@@ -173,36 +151,17 @@ def test_a_renewal_counts_that_comes_while_the_command_starts(
 
 def test_a_command_that_is_killed_without_a_warning_counts_as_stopped() -> None:
     """As by a watchdog that got no CPU time for long. The lease may have been renewed by now."""
-    with child.child(("sleep", "60"), {}, ttl_s=10, until_s=time.monotonic()) as running:
+    with child.child(("sleep", "3600"), {}, ttl_s=10, until_s=time.monotonic()) as running:
         assert running.wait(DEADLINE_S) == 128 + signal.SIGKILL
         assert running.finish()
 
 
-def test_a_watchdog_that_was_paused_acts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On Linux, the timeout of ``select`` stands still during a SIGSTOP or ``docker pause``."""
-    now_s, lines, pauses_s, signals = 0.0, [b"group 7\nuntil 60\n"], [100.0], []
-
-    def wait_for_input(fds: list[int], _: object, __: object, timeout_s: float) -> tuple[list[int]]:
-        nonlocal now_s
-        if not lines:
-            now_s += timeout_s + (pauses_s.pop() if pauses_s else 0)
-        return (fds if lines else [],)
-
-    monkeypatch.setattr(watchdog, "select", SimpleNamespace(select=wait_for_input))
-    monkeypatch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now_s))
-    monkeypatch.setattr(watchdog, "os", SimpleNamespace(read=lambda *_: lines.pop(), write=lambda *_: 0))
-    monkeypatch.setattr(watchdog, "send", lambda _, number: signals.append((number, round(now_s))))
-    watchdog.watch(20, 3)
-    assert signals == [(signal.SIGKILL, 100)]
-
-
-@pytest.mark.deep
 def test_a_watchdog_that_was_killed_is_replaced(node: RestNode) -> None:
-    with started(node, "lock", "job", "--ttl", TTL, "--", *SCRIPT) as process:
+    with holding(node, "lock", *SCRIPT) as process:
         assert says(process) == b"runs\n"
         (first,) = children(process.pid, watchdogs=True)
         os.kill(first, signal.SIGKILL)
-        node.wait(lambda: children(process.pid, watchdogs=True) not in ([], [first]))
+        block_until(lambda: children(process.pid, watchdogs=True) not in ([], [first]))
         os.killpg(process.pid, signal.SIGKILL)
         assert ended(process) == b""
 
@@ -214,10 +173,9 @@ class Shell:
     """A shell with job control on a terminal of its own."""
 
     def __init__(self, node: RestNode) -> None:
-        self._node = node
         self._pid, self._terminal = pty.fork()
         if self._pid == 0:
-            os.environ.update(RAFTKV_ENDPOINTS=f"http://127.0.0.1:{node.port}", PS1="> ", TERM="dumb")
+            os.environ.update(variables(node.url), PS1="> ", TERM="dumb")
             os.execvp("bash", ["bash", "--norc", "--noprofile", "--noediting", "-i"])
         self._said = b""
         self.type(f"stty -echo; alias raftkv='{sys.executable} -m raftkv'; echo beg''un")
@@ -229,7 +187,7 @@ class Shell:
     def interrupt(self) -> None:
         """Ctrl-C. NB: the terminal forgets what is typed before it has dealt with that."""
         # After "fg", the shell keeps the terminal for a moment.
-        self._node.wait(lambda: os.tcgetpgrp(self._terminal) != self._pid)
+        block_until(lambda: os.tcgetpgrp(self._terminal) != self._pid)
         self.type("\x03", end="")
         self.until("> ")
 
@@ -253,7 +211,7 @@ def shell(node: RestNode) -> Iterator[Shell]:
 
 
 def test_a_command_reads_from_the_terminal(shell: Shell) -> None:
-    shell.type("raftkv lock job -- sh -c 'echo ready; read line; echo got $line'; echo code $?")
+    shell.type("raftkv lock job --ttl 1h -- sh -c 'echo ready; read line; echo got $line'; echo code $?")
     shell.until("ready")
     shell.type("this")
     shell.until("got this")
@@ -266,7 +224,7 @@ def test_a_command_reads_from_the_terminal(shell: Shell) -> None:
 @pytest.mark.parametrize("reads", [False, True])
 def test_ctrl_c_ends_the_command(shell: Shell, reads: bool) -> None:
     does = "read line; echo got $line; read line" if reads else f"echo got this; {WORKER}"
-    shell.type(f"raftkv lock job -- sh -c 'echo ready; {does}'")
+    shell.type(f"raftkv lock job --ttl 1h -- sh -c 'echo ready; {does}'")
     shell.until("ready")
     if reads:
         shell.type("this")

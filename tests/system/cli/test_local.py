@@ -1,4 +1,4 @@
-"""``raftkv local`` starts, introduces, watches and stops its children; stub nodes stand in for real ones."""
+"""``raftkv local`` starts, introduces, watches and stops real nodes."""
 
 from __future__ import annotations
 
@@ -6,83 +6,23 @@ import os
 import re
 import shlex
 import signal
+import socket
 import subprocess
 import sys
-import threading
-from collections.abc import Iterator
-from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
-from raftkv.cli.node.local import REPEAT_S, _stop_signals, plan_nodes
-from raftkv.cli.node.local_groups import directories_of
-from raftkv.cli.output import Failure
-from raftkv.launcher import free_ports
-from tests.support.scale import spread
-
-ROOT = Path(__file__).resolve().parents[3]
-DEADLINE_S = 120.0
-LOCAL = """
-import sys
 from raftkv.cli import main
-from raftkv.cli.node import local
-from raftkv import launcher
-launcher.PROGRAM = (sys.executable, "-m", "tests.support.cli.stub_serve")
-local.START_S = float(sys.argv.pop(1))
-main(prog_name="raftkv")
-"""
+from raftkv.cli.node.local import REPEAT_S, _stop_signals
+from raftkv.launcher import free_ports
+from tests.support.cli.local import ROOT, running
+from tests.support.cli.run_commands import run_at
+from tests.support.scale import spread
+from tests.support.waiting import DEADLINE_S, block_until
 
-
-class Local:
-    """A running ``raftkv local``; ``first`` is its first port."""
-
-    def __init__(self, process: subprocess.Popen[str], first: int) -> None:
-        self.process = process
-        self.first = first
-        assert process.stdout is not None
-        assert process.stderr is not None
-        self.stdout, self.stderr = process.stdout, process.stderr
-
-    def introduction(self) -> str:
-        lines = []
-        for line in self.stdout:
-            lines.append(line)
-            if line.startswith("Ctrl-C"):
-                return "".join(lines)
-        raise AssertionError(f"it ended: {self.finish()}")
-
-    def pids(self, introduction: str) -> dict[str, int]:
-        found = re.findall(r"^(n\d)\s+\w+\s+\S+\s+\d+\s+(\d+)", introduction, re.MULTILINE)
-        return {name: int(pid) for name, pid in found}
-
-    def finish(self) -> tuple[int, str]:
-        stderr = self.stderr.read()
-        return self.process.wait(), stderr
-
-
-@contextmanager
-def running(
-    tmp_path: Path, *arguments: str, start_s: float = DEADLINE_S, **environment: str
-) -> Iterator[Local]:
-    first = free_ports(3)[0]
-    with subprocess.Popen(
-        [sys.executable, "-c", LOCAL, str(start_s), "local", "--port", str(first), *arguments],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(ROOT), **environment},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-        process_group=0,
-    ) as process:
-        overdue = threading.Timer(DEADLINE_S, process.send_signal, [signal.SIGTERM])
-        overdue.start()
-        try:
-            yield Local(process, first)
-        finally:
-            overdue.cancel()
-            process.send_signal(signal.SIGTERM)
-            process.wait(DEADLINE_S)
+STOPPED = "Stopped"
 
 
 def alive(pid: int) -> bool:
@@ -109,31 +49,43 @@ def test_it_starts_all_introduces_them_and_stops_all(tmp_path: Path, number: sig
         subprocess.run(run, env={"PATH": os.defpath}, cwd=ROOT, check=True, capture_output=True)
         assert f"--endpoints {url},http://127.0.0.1:{local.first + 1},http" in told
         assert re.search(
-            rf"^n1 +leader +{url} +{local.first + 1_000} +{pids['n1']} +raftkv-data/n1 ", told, re.M
+            rf"^n1 +\w+ +{url} +{local.first + 1_000} +{pids['n1']} +raftkv-data/n1 ", told, re.M
         )
-        assert f"kill -9 {pids['n1']} " in told
+        (leader,) = re.findall(r"^(n\d) +leader ", told, re.M)
+        assert f"kill -9 {pids[leader]} " in told
         os.killpg(
             local.process.pid, number
         )  # a terminal's Ctrl-C reaches the whole group: the nodes have their own
         assert local.finish() == (0, "stopped; the data is in raftkv-data\n")
         assert not any(map(alive, pids.values()))
-        log_text = (tmp_path / "raftkv-data" / "n2.log").read_text()
-        assert log_text == "n2 starts in raftkv-data/n2\nn2 stops\n"
+    for name in pids:
+        assert STOPPED in (tmp_path / "raftkv-data" / f"{name}.log").read_text()
+        assert CliRunner().invoke(main, ["wal", "verify", f"{tmp_path}/raftkv-data/{name}"]).exit_code == 0
 
 
-def test_other_ports_come_with_a_variable_for_other_commands(tmp_path: Path) -> None:
-    with running(tmp_path, "--nodes", "1") as local:
-        exports = re.findall(r"^  export.*", local.introduction(), re.MULTILINE)
-    assert exports == [f"  export RAFTKV_ENDPOINTS=http://127.0.0.1:{local.first}"]
+@pytest.mark.parametrize("option", ["", *spread(["--secure", "--client-cert-auth"], 2)])
+def test_the_printed_commands_work_as_pasted(tmp_path: Path, option: str) -> None:
+    def paste(line: str) -> str:
+        patient = os.environ | {"RAFTKV_TIMEOUT": f"{DEADLINE_S:g}s"}
+        return subprocess.check_output(line, shell=True, cwd=tmp_path, env=patient, text=True)
 
-
-def test_the_curl_lines_work_as_pasted(tmp_path: Path) -> None:
-    with running(tmp_path, "--nodes", "1") as local:
-        lines = [line.strip() for line in local.introduction().splitlines() if line.startswith("  curl")]
-        assert len(lines) == 2
-        for line in lines:
-            done = subprocess.run(f"{line} -sS -f", shell=True, capture_output=True, check=True)
-        assert done.stdout == b"hello"
+    options = ("--nodes", "1", *option.split())
+    with running(tmp_path, *options, RAFTKV_REQUEST_TIMEOUT_MS="60000") as local:
+        told = local.introduction()
+        put, get = re.findall(r"^  (curl .*)", told, re.MULTILINE)
+        paste(f"{put} -sS -f")
+        assert paste(f"{get} -sS -f") == "hello"
+        answer = paste(re.sub(r" --(cert|key) \S+", "", get))
+        assert ("requires a client certificate" in answer) is (option == "--client-cert-auth")
+        (status,) = re.findall(r"^  (.* status --watch.*)", told, re.MULTILINE)
+        assert "leader" in paste(status.replace(" --watch", ""))
+        exports = re.findall(r"^  (export .*)", told, re.MULTILINE)
+        assert paste("; ".join([*exports, f"{sys.executable} -m raftkv get greeting"])) == "hello"
+    if option:
+        result = CliRunner().invoke(main, ["local", "--nodes", "1", "--data-dir", f"{tmp_path}/raftkv-data"])
+        assert (result.exit_code, "has a secured cluster: add --secure" in result.output) == (1, True)
+    else:
+        assert exports == [f"export RAFTKV_ENDPOINTS=http://127.0.0.1:{local.first}"]
 
 
 def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) -> None:
@@ -148,12 +100,13 @@ def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) 
             ["sh", "-c", command],
             cwd="/",
             env={**os.environ, "PYTHONPATH": str(ROOT)},
-            stderr=subprocess.PIPE,
+            stderr=subprocess.DEVNULL,
         ) as again:
-            assert again.stderr is not None
-            assert again.stderr.readline() == b"n2 starts in raftkv-data/n2\n"
-            assert Path(f"/proc/{again.pid}/cwd").resolve() == tmp_path or sys.platform != "linux"
-            again.kill()
+            try:
+                url = f"http://127.0.0.1:{local.first + 1}"
+                block_until(lambda: run_at(url, "health", "--ready").exit_code == 0, "n2 to join again")
+            finally:
+                again.kill()
         os.kill(pids["n1"], signal.SIGKILL)
         os.kill(pids["n3"], signal.SIGKILL)
         code, rest = local.finish()
@@ -162,7 +115,8 @@ def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) 
 
 
 def test_a_node_that_cannot_start_ends_it_with_the_reason(tmp_path: Path) -> None:
-    with running(tmp_path, STUB_DIES="n2") as local:
+    fail = "echo the disk is full: free some space; exit 74"
+    with running(tmp_path, NODE_SCRIPT=f'case "$*" in *"--id n2"*) {fail};; esac; exec sleep 3600') as local:
         code, stderr = local.finish()
         assert code == 1
         assert "n2 (pid " in stderr
@@ -172,29 +126,29 @@ def test_a_node_that_cannot_start_ends_it_with_the_reason(tmp_path: Path) -> Non
 
 
 def test_no_leader_in_time_ends_it(tmp_path: Path) -> None:
-    with running(tmp_path, start_s=0.1, STUB_LEADERLESS="1") as local:
+    with running(tmp_path, START_S="0.1", NODE_SCRIPT="exec sleep 3600") as local:
         code, stderr = local.finish()
         assert code == 1
         assert "no leader after" in stderr
 
 
-@pytest.mark.deep
 def test_a_second_signal_kills_what_does_not_stop(tmp_path: Path) -> None:
-    with running(tmp_path, STUB_DEAF="n3") as local:
-        pids = local.pids(local.introduction())
+    deaf = "trap 'touch told' TERM; touch runs; while :; do sleep 0.02; done"
+    with running(tmp_path, "--nodes", "1", NODE_SCRIPT=deaf) as local:
+        block_until((tmp_path / "runs").exists, "the start of the node")
         local.process.send_signal(signal.SIGINT)
-        while alive(pids["n1"]) or alive(pids["n2"]):  # once both are gone, it waits for n3
-            assert local.process.poll() is None
+        block_until((tmp_path / "told").exists, "the node's SIGTERM")
+        # A signal that follows the first closely counts as the same.
         with pytest.raises(subprocess.TimeoutExpired):
-            local.process.wait(REPEAT_S)  # a signal that follows the first closely counts as the same
+            local.process.wait(REPEAT_S)
         local.process.send_signal(signal.SIGINT)
         code, stderr = local.finish()
-        assert (code, stderr.splitlines()[0]) == (0, "killed, because they did not stop in time: n3")
-        assert not alive(pids["n3"])
+        assert (code, stderr.splitlines()[0]) == (0, "killed, because they did not stop in time: n1")
 
 
 def test_a_signal_that_comes_twice_at_once_kills_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     """``timeout 30 raftkv local`` sends it to the process, and to the process group."""
+    monkeypatch.setattr("raftkv.cli.node.local.REPEAT_S", DEADLINE_S)
     with _stop_signals() as (stopping, hurry):
         assert not stopping.is_set()
         os.kill(os.getpid(), signal.SIGTERM)
@@ -213,55 +167,13 @@ def test_logs_on_stderr_have_the_nodes_name(tmp_path: Path) -> None:
         local.process.send_signal(signal.SIGTERM)
         code, stderr = local.finish()
         assert code == 0
-        assert {f"n{n} | n{n} {what}" for n in (1, 2, 3) for what in (f"starts in d/n{n}", "stops")} <= set(
-            stderr.splitlines()
-        )
+        assert {line[:5] for line in stderr.splitlines() if STOPPED in line} == {"n1 | ", "n2 | ", "n3 | "}
         assert not list(tmp_path.glob("d/*.log"))
 
 
-def test_a_directory_of_another_cluster_size_is_refused(tmp_path: Path) -> None:
-    for name in ("n1", "n2", "n3"):
-        (tmp_path / "raftkv-data" / name).mkdir(parents=True)
-    with running(tmp_path, "--nodes", "5") as local:
-        code, stderr = local.finish()
-        assert code == 1
-        assert "has the data of 3 nodes: use --nodes 3" in stderr
-
-
-def test_other_groups_than_those_of_the_data_are_refused(tmp_path: Path) -> None:
-    data = tmp_path / "one" / "n1", tmp_path / "two" / "g1" / "n1", tmp_path / "two" / "g2" / "n1"
-    for directory in data:
-        directory.mkdir(parents=True)
-    with pytest.raises(Failure, match="has the data of a single group"):
-        directories_of(tmp_path / "one", 2, 1)
-    with pytest.raises(Failure, match="has the data of 2 groups: use --groups 2"):
-        directories_of(tmp_path / "two", 1, 1)
-    with pytest.raises(Failure, match="two/g1 has the data of 1 nodes"):
-        directories_of(tmp_path / "two", 2, 3)
-    assert directories_of(tmp_path / "one", 1, 1) == {"": tmp_path / "one"}
-    assert list(directories_of(tmp_path / "two", 3, 1)) == ["g1", "g2", "g3"], "so that the store can grow"
-
-
-@pytest.mark.deep
 def test_a_port_in_use_is_named(tmp_path: Path) -> None:
-    with running(tmp_path) as one:
-        one.introduction()
-        taken = one.first + 1
-        done = subprocess.run(
-            [sys.executable, "-m", "raftkv", "local", "--port", str(taken), "--data-dir", "other"],
-            cwd=tmp_path,
-            env={**os.environ, "PYTHONPATH": str(ROOT)},
-            capture_output=True,
-            text=True,
-            check=False,
-        )
-        assert done.returncode == 1
-        assert f"ports in use: {taken}, {taken + 1}." in done.stderr
-        assert not (tmp_path / "other").exists()
-
-
-def test_the_nodes_stand_for_election_as_they_are_told(tmp_path: Path) -> None:
-    for node in plan_nodes(3, 8001, tmp_path, None, "paxos"):
-        assert "--consensus=paxos" in node.command
-    for node in plan_nodes(3, 8001, tmp_path, None, None):
-        assert "--consensus" not in " ".join(node.command), "so the file or the environment decides"
+    first = free_ports(3)[0]
+    with socket.create_server(("127.0.0.1", first + 1)), socket.create_server(("127.0.0.1", first + 2)):
+        result = CliRunner().invoke(main, ["local", "--port", str(first), "--data-dir", f"{tmp_path}/data"])
+    assert (result.exit_code, f"ports in use: {first + 1}, {first + 2}." in result.stderr) == (1, True)
+    assert not (tmp_path / "data").exists()

@@ -13,13 +13,11 @@ from contextlib import closing
 from pathlib import Path
 
 from tests.support.api.node import RestNode
-from tests.support.cli.stub import Stub, running
-from tests.support.logs import capture_logs
+from tests.support.cli.contexts import ALL
+from tests.support.cli.reports import member, members, report
+from tests.support.cli.run_commands import variables
 from tests.support.loop_thread import LoopThread
-from tests.unit.api.test_groups import Groups, url_of
-from tests.unit.cli.test_help import ALL
-from tests.unit.cli.test_members import LIST
-from tests.unit.cli.test_observation import report
+from tests.unit.api.test_groups import Groups
 
 # The standard library first chooses its code for this platform. None stands for a missing module.
 WITHOUT_UNIX = """
@@ -68,7 +66,7 @@ def run(setup: str, lines: Iterable[str], directory: Path, url: str = "") -> dic
     (directory / "batch.json").write_text('{"ops": [{"get": {"key": "k"}}]}')
     done = subprocess.run(
         [sys.executable, "-c", f"{setup}\n{RUN}", *lines],
-        env={"RAFTKV_ENDPOINTS": url, "RAFTKV_TIMEOUT": "1m"},
+        env=variables(url),
         cwd=directory,
         capture_output=True,
         text=True,
@@ -87,15 +85,15 @@ def test_every_command_has_its_help(tmp_path: Path) -> None:
     assert failures(run(WITHOUT_UNIX, lines, tmp_path)) == {}
 
 
-def test_the_commands_of_a_client_work(tmp_path: Path) -> None:
-    with capture_logs(), closing(LoopThread()) as thread, closing(RestNode(thread)) as node:
-        assert failures(run(WITHOUT_UNIX, CLIENT_COMMANDS, tmp_path, url_of(node))) == {}
+def test_the_commands_of_a_client_work(node: RestNode, tmp_path: Path) -> None:
+    assert failures(run(WITHOUT_UNIX, CLIENT_COMMANDS, tmp_path, node.url)) == {}
 
 
-def test_the_commands_of_an_operator_work(tmp_path: Path) -> None:
-    with running(Stub(status=report("n1", "leader", 3, "n1"), members=LIST)) as (node,):
-        lines = ("status", "members", "member promote n4", "transfer n1")
-        assert failures(run(WITHOUT_UNIX, lines, tmp_path, node.url)) == {}
+def test_the_commands_of_an_operator_work(node: RestNode, tmp_path: Path) -> None:
+    node.service.status_report = report("n1", "leader", 3, "n1")
+    node.service.members = lambda: members(member("n1", "leader"), member("n4", "learner"))
+    lines = ("status", "members", "member promote n4", "transfer n1")
+    assert failures(run(WITHOUT_UNIX, lines, tmp_path, node.url)) == {}
 
 
 def test_the_other_commands_say_what_they_need(tmp_path: Path) -> None:
@@ -104,10 +102,10 @@ def test_the_other_commands_say_what_they_need(tmp_path: Path) -> None:
     assert sorted(path.name for path in tmp_path.iterdir()) == ["batch.json", "txn.json"]
 
 
-def test_backups_need_neither_unix_nor_a_compiled_checksum(tmp_path: Path) -> None:
-    with capture_logs(), closing(LoopThread()) as thread, closing(Groups(thread, None)) as groups:
+def test_backups_need_neither_unix_nor_a_compiled_checksum(thread: LoopThread, tmp_path: Path) -> None:
+    with closing(Groups(thread, None)) as groups:
         lines = ("put k v", "backup all.snap", "snapshot verify all.snap")
-        assert failures(run(WITHOUT_UNIX + WITHOUT_COMPILED_CRC, lines, tmp_path, url_of(groups.home))) == {}
+        assert failures(run(WITHOUT_UNIX + WITHOUT_COMPILED_CRC, lines, tmp_path, groups.home.url)) == {}
 
 
 def test_a_node_says_how_to_get_a_compiled_checksum(tmp_path: Path) -> None:

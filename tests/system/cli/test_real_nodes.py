@@ -1,79 +1,219 @@
-"""The commands against ``raftkv local`` with real nodes."""
+"""curl, the client and the command line on real nodes. ``unit/cli/test_interfaces`` has all features.
+
+A busy machine can cause an election at any time. So tests that need no peers use a cluster of one node.
+"""
 
 from __future__ import annotations
 
 import json
-import os
-import signal
+import shlex
 import subprocess
-import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
-from click.testing import CliRunner
+import pytest
 
-from raftkv.cli import main
-from raftkv.cli.admin.observation import NodeView, leader_of
-from raftkv.cli.admin.polling import look_at_all
-from raftkv.cli.options import connect
-from raftkv.launcher import free_ports
-from tests.system.cli.test_local import DEADLINE_S, ROOT, Local
+from raftkv import Client, Get, Txn
+from raftkv.errors import ChangeRefused, TooLarge
+from raftkv.testing import LocalCluster
+from tests.support.cli.run_commands import run_at
+from tests.support.waiting import DEADLINE_S, block_until
 
 KEYS = ["a/b", ".", "..", "a/../b", "//", "ke y", "100%", "é", "\udcff\udcfe", "?x=1", "#", "%2F"]
+PATIENT = ("--request-timeout-ms", "60000")
 
 
-def run(local: Local, *arguments: str, stdin: bytes | None = None) -> tuple[int, bytes]:
-    endpoints = ",".join(f"http://127.0.0.1:{local.first + n}" for n in range(3))
-    result = CliRunner().invoke(main, list(arguments), env={"RAFTKV_ENDPOINTS": endpoints}, input=stdin)
-    return result.exit_code, result.stdout_bytes
+@pytest.fixture(scope="module")
+def single() -> Iterator[LocalCluster]:
+    with LocalCluster(1, options=PATIENT) as cluster:
+        yield cluster
 
 
-def leader(local: Local) -> str | None:
-    with connect([f"http://127.0.0.1:{local.first + n}" for n in range(3)], DEADLINE_S) as client:
-        looks = look_at_all(client, client.endpoints)
-    view = leader_of([NodeView(str(look.endpoint), None, look.report, None, 0.0) for look in looks])
-    return str(view.report["node"]) if view is not None and view.report is not None else None
+@pytest.fixture
+def url(single: LocalCluster) -> str:
+    return single.endpoints
 
 
-def test_a_cluster_used_broken_and_stopped(tmp_path: Path) -> None:
-    first = free_ports(3)[0]
-    with subprocess.Popen(
-        [sys.executable, "-m", "raftkv", "local", "--port", str(first)],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
+@pytest.fixture
+def client(single: LocalCluster) -> Iterator[Client]:
+    with single.client(timeout=DEADLINE_S) as client:
+        yield client
+
+
+def curl(line: str, write_out: str = "%{http_code}") -> tuple[str, str]:
+    """What ``write_out`` asks for, and the body."""
+    command = ["curl", "-sS", "-g", "--write-out", f"\n{write_out}", *shlex.split(line)]
+    body, _, written = subprocess.check_output(command, text=True, errors="replace").rpartition("\n")
+    return written, body
+
+
+def output(endpoints: str, line: str, *, code: int = 0) -> str:
+    result = run_at(endpoints, *shlex.split(line))
+    assert result.exit_code == code, result.output
+    return result.output
+
+
+def document(endpoints: str, line: str) -> Any:
+    return json.loads(output(endpoints, f"{line} --output json"))
+
+
+# -- curl ----------------------------------------------------------------------------------------------------
+
+
+def test_curl_writes_and_reads_a_key(url: str) -> None:
+    """The content type that curl sends by default counts as none."""
+    key = f"{url}/v1/kv/curl"
+    status, body = curl(f"-X PUT -d v {key}")
+    assert status == "201"
+    assert curl(key, "%{content_type}") == ("application/octet-stream", "v")
+    assert curl(f"--head {key}")[0] == "200"
+    etag = f'"{json.loads(body)["revision"]}"'
+    assert curl(f"-H 'If-None-Match: {etag}' {key}") == ("304", "")
+    replace = f"-X PUT -H 'If-Match: {etag}' -H 'Content-Type: text/x' -d w {key}"
+    assert [curl(replace)[0] for _ in range(2)] == ["200", "412"]
+    assert curl(key, "%{content_type}") == ("text/x", "w")
+    assert curl(f"-X DELETE {key}")[0] == "200"
+    assert curl(key, "%{http_code} %{content_type}")[0] == "404 application/problem+json"
+
+
+def test_curl_sends_documents_without_their_content_type(url: str) -> None:
+    for path, body, status in (
+        ("txn", '{"then": [{"increment": {"key": "n"}}]}', "200"),
+        ("batch", '{"ops": [{"increment": {"key": "n"}}]}', "200"),
+        ("leases", '{"ttl": "1h"}', "201"),
+        ("locks/job", '{"ttl": "1h"}', "200"),
+        ("elections/cron", '{"ttl": "1h", "value": "me"}', "200"),
+        ("services/web", '{"id": "i", "address": "h:80", "ttl": "1h"}', "201"),
+        ("cluster/leader", '{"id": "n1"}', "200"),
+    ):
+        assert curl(f"{url}/v1/{path} -d '{body}'")[0] == status, path
+
+
+def test_curl_follows_a_watch(url: str, client: Client) -> None:
+    revision = client.put("watched", "v").revision
+    command = ["curl", "-sSN", f"{url}/v1/watch?key=watched&from={revision}"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
-            local = Local(process, first)
-            pids = local.pids(local.introduction())
-            for key in KEYS:
-                assert run(local, "put", key, "-", stdin=key.encode("utf-8", "surrogateescape"))[0] == 0
-            for key in KEYS:
-                assert run(local, "get", key) == (0, key.encode("utf-8", "surrogateescape"))
-            assert len(run(local, "list", "--keys-only")[1].splitlines()) == len(KEYS)
-            assert run(local, "health", "--ready")[0] == 0
-
-            dead = leader(local)
-            assert dead is not None
-            os.kill(pids[dead], signal.SIGKILL)
-            # Killed, it refuses connections: the next endpoint takes the write, and waits for the new leader.
-            assert f"{dead} (pid {pids[dead]}) was killed by SIGKILL" in local.stderr.readline()
-            assert run(local, "put", "after", "the kill", "--if-absent")[0] == 0
-            assert run(local, "get", "after") == (0, b"the kill")
-            code, output = run(local, "status", "--output", "json")
-            assert (code, sum(node["reachable"] for node in json.loads(output))) == (0, 2)
-
-            other = next(name for name in pids if name != dead)
-            os.kill(pids[other], signal.SIGKILL)
-            assert other in "".join(local.stderr.readline() for _ in range(3))
-            # A follower has nobody to hand it to (4); a leader has begun it before it steps down (3).
-            assert run(local, "put", "k", "v", "--timeout", "1s")[0] in (3, 4)
-            assert run(local, "get", "after", "--timeout", "1s")[0] == 4
-            assert run(local, "get", "after", "--consistency", "stale") == (0, b"the kill")
+            assert "event: put\n" in process.stdout
+            client.delete("watched")
+            assert "event: delete\n" in process.stdout
         finally:
-            process.send_signal(signal.SIGTERM)
-            process.wait(DEADLINE_S)
-        assert process.returncode == 0
-    for name in pids:
-        assert run(local, "wal", "verify", str(tmp_path / "raftkv-data" / name))[0] == 0
+            process.kill()
+
+
+# -- one node ------------------------------------------------------------------------------------------------
+
+
+def test_any_key_arrives_unchanged(url: str) -> None:
+    before = int(output(url, "list --count"))
+    for key in KEYS:
+        assert run_at(url, "put", key, "-", stdin=key.encode(errors="surrogateescape")).exit_code == 0
+    for key in KEYS:
+        assert run_at(url, "get", key).stdout_bytes == key.encode(errors="surrogateescape")
+    assert len(output(url, "list --keys-only").splitlines()) == before + len(KEYS)
+
+
+def test_the_default_limits(url: str, client: Client, tmp_path: Path) -> None:
+    longest, largest = "k" * 4096, bytes(1 << 20)
+    assert client.put(longest, largest).created
+    for too_much in (
+        lambda: client.put(longest + "k", "v"),
+        lambda: client.put("k", largest + b"v"),
+        lambda: client.commit(Txn(then=(Get("k"),) * 1_001)),
+        lambda: client.batch([Get("k")] * 10_001),
+    ):
+        with pytest.raises(TooLarge):
+            too_much()
+    output(url, f"put {longest}k v", code=1)
+    for command, field, count in (("txn", "then", 1_001), ("batch", "ops", 10_001)):
+        operations = json.dumps({field: [{"get": {"key": "k"}}] * count})
+        assert run_at(url, command, "-", stdin=operations).exit_code == 1
+    (tmp_path / "large").write_bytes(largest + b"v")
+    assert curl(f"-X PUT --data-binary @{tmp_path}/large {url}/v1/kv/k")[0] == "413"
+    assert curl(f"{url}/v1/kv/k?timeout=5m")[0] == "400"
+    client.delete(longest)
+
+
+def test_a_learner_is_added_moved_and_removed(
+    url: str, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The learner never runs, so it can't be promoted."""
+    assert client.add_member("n2", "127.0.0.1:1", promote=False)["n2"].role == "learner"
+    assert client.move_member("n2", "127.0.0.1:2")["n2"].address == "127.0.0.1:2"
+    with pytest.raises(ChangeRefused):
+        client.promote_member("n2")
+    assert len(client.remove_member("n2").members) == len(client.members().members) == 1
+    monkeypatch.setattr("raftkv.cli.admin.members.CONTACT_S", 0.0)
+    assert "has no vote" in output(url, "member add n3 127.0.0.1:1 --learner")
+    output(url, "member move n3 127.0.0.1:2")
+    output(url, "member promote n3", code=1)
+    output(url, "member remove n3")
+    assert len(document(url, "members")["members"]) == 1
+
+
+def test_snapshots_and_logs(single: LocalCluster, url: str, client: Client, tmp_path: Path) -> None:
+    file, own = tmp_path / "backup", single.nodes[0].data_dir
+    assert b"".join(client.backup())
+    output(url, f"backup {file}")
+    assert "intact" in output(url, f"snapshot verify {file}")
+    output(url, f"restore {file} --data-dir {tmp_path}/n1 --id n1 --cluster n1=127.0.0.1:1")
+    assert "its node has not joined a cluster so far" in output(url, f"wal verify {tmp_path}/n1", code=1)
+    output(url, f"wal verify {own}")
+    output(url, f"wal dump {own}")
+    assert client.take_snapshot().index > 0
+    assert document(url, "snapshot take")["bytes"] > 0
+
+
+def test_bench_puts_gets_and_leaves_nothing(url: str, client: Client) -> None:
+    """With more keys than it could write in its time, and than one request can delete."""
+    told = document(url, "bench --time 500ms --clients 64 --keys 1400")
+    assert (told["errors"], told["seconds"] >= 0.5) == ({}, True)
+    for found in (told["put"], told["get"]):
+        assert found["requests"] >= 1
+        assert found["per_second"] > 0
+        assert 0 < found["p50_ms"] <= found["p99_ms"] <= found["max_ms"]
+    assert list(client.scan("raftkv-bench/")) == []
+
+
+# -- three nodes ---------------------------------------------------------------------------------------------
+
+
+def test_a_cluster_that_loses_its_leader_and_then_its_majority() -> None:
+    with LocalCluster(3, options=PATIENT) as cluster, cluster.client(timeout=DEADLINE_S) as client:
+        endpoints = cluster.endpoints
+
+        def roles() -> list[str]:
+            nodes = json.loads(run_at(endpoints, "status", "--output", "json").stdout)
+            return sorted(node["role"] for node in nodes if node["reachable"])
+
+        block_until(lambda: roles() == ["follower", "follower", "leader"], "a leader")
+        block_until(lambda: client.cluster()["failures_tolerated"] == 1, "all links")
+        for node in cluster.nodes:
+            assert output(node.url, "put k v --idempotency-key once").startswith("created")
+            assert curl(f"-L {node.url}/v1/kv/k?redirect=true") == ("200", "v")
+
+        def redirections() -> set[str]:
+            return {curl(f"{node.url}/v1/kv/k?redirect=true", "%{redirect_url}")[0] for node in cluster.nodes}
+
+        leader = block_until(
+            lambda: next((node for node in cluster.nodes if f"{node.url}/v1/kv/k" in redirections()), None),
+            "a redirection to the leader",
+        )
+        leader.kill()
+        output(endpoints, "put after kill --if-absent --idempotency-key again")
+        assert output(endpoints, "get after") == "kill"
+        block_until(lambda: roles() == ["follower", "leader"], "a new leader")
+
+        alive, other = (node for node in cluster.nodes if node is not leader)
+        assert output(alive.url, "get after") == "kill"
+        other.kill()
+        block_until(lambda: curl(f"{alive.url}/readyz")[0] == "503", "the loss of the majority")
+        status, body = curl(f"{alive.url}/v1/kv/k?timeout=300ms")
+        assert (status, json.loads(body)["code"]) == ("503", "no_quorum")
+        assert run_at(endpoints, "put", "k", "v", "--timeout", "300ms").exit_code != 0
+        assert output(endpoints, "get after --consistency stale") == "kill"
+        output(alive.url, "health")
+        output(alive.url, "health --ready", code=1)
+        for node in (leader, other):
+            output(endpoints, f"wal verify {node.data_dir}")

@@ -4,27 +4,14 @@ from __future__ import annotations
 
 import os
 import signal
-import socket
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from raftkv.kv.store.locks import SERVICE, LockEntries, LockId
 from tests.support.api.node import RestNode
-from tests.support.cli.run_commands import DEADLINE_S, run, says, started, url
-from tests.support.logs import capture_logs
-from tests.support.loop_thread import LoopThread
-
-
-@pytest.fixture
-def node() -> Iterator[RestNode]:
-    thread = LoopThread()
-    node = RestNode(thread)
-    with capture_logs():
-        yield node
-    node.close()
-    thread.close()
+from tests.support.cli.holders import WEB, leases_in
+from tests.support.cli.run_commands import run, says, started
+from tests.support.waiting import DEADLINE_S
 
 
 def test_a_command_gets_the_keys_and_is_restarted(node: RestNode) -> None:
@@ -64,43 +51,23 @@ def test_exec_refuses_more_than_a_program_can_get(node: RestNode, monkeypatch: p
     assert "at most 100" in run(node, "exec", "--prefix", "config/", "--", "true").stderr
 
 
-def test_a_check_that_cannot_be_made_fails(node: RestNode) -> None:
-    with started(node, "service", "register", "web", "host:80", "--check-tcp", "a..b:80") as process:
-        assert b"health check fails" in process.stderr.readline()
-
-
-def test_a_registration_that_is_refused_is_an_error_also_with_a_check(node: RestNode) -> None:
-    with started(node, "service", "register", "w" * 5000, "host:80", "--check-command", "true") as process:
-        assert process.wait(DEADLINE_S) != 0
-
-
-def listed(node: RestNode) -> int:
-    return len(LockEntries(node.store, LockId(SERVICE, b"web")))
-
-
-@pytest.mark.parametrize("command", [(), ("--", "sleep", "600")], ids=["alone", "with a command"])
-def test_an_instance_is_listed_while_it_is_healthy(
-    node: RestNode, tmp_path: Path, command: tuple[str, ...]
+@pytest.mark.parametrize(
+    ("kind", "target", "passes"),
+    [
+        ("http", "{url}/livez", True),
+        ("http", "{url}/nothing", False),
+        ("tcp", "127.0.0.1:{port}", True),
+        ("tcp", "127.0.0.1:1", False),
+        ("tcp", "a..b:80", False),
+        ("command", "true", True),
+        ("command", "false", False),
+    ],
+)
+def test_a_health_check_decides_whether_an_instance_is_listed(
+    node: RestNode, kind: str, target: str, passes: bool
 ) -> None:
-    check = "--check-command", f"test -e {tmp_path}/ok", "--check-interval", "200ms"
-    with started(node, "service", "register", "web", "host:80", *check, *command) as process:
-        assert b"health check fails" in process.stderr.readline()
-        assert node.store.revision == 0
-        for _ in range(2):
-            (tmp_path / "ok").touch()
-            node.wait(lambda: listed(node) == 1)
-            (tmp_path / "ok").unlink()
-            node.wait(lambda: listed(node) == 0)
-
-
-@pytest.mark.parametrize("kind", ["http", "tcp"])
-def test_checks_over_the_network(node: RestNode, kind: str) -> None:
-    with socket.socket() as closed:
-        closed.bind(("127.0.0.1", 0))
-        targets = {
-            "http": (f"{url(node)}/livez", f"{url(node)}/nothing"),
-            "tcp": (f"127.0.0.1:{node.port}", f"127.0.0.1:{closed.getsockname()[1]}"),
-        }
-        for target, news in zip(targets[kind], (b"passes", b"fails"), strict=True):
-            with started(node, "service", "register", "web", "host:80", f"--check-{kind}", target) as process:
-                assert news in process.stderr.readline()
+    """The interval is also the limit of each check, so only the first one is made here."""
+    check = f"--check-{kind}", target.format(url=node.url, port=node.port), "--check-interval", "1h"
+    with started(node, "service", "register", "web", "host:80", "--ttl", "1h", *check) as process:
+        assert (b"check passes" if passes else b"check fails") in process.stderr.readline()
+        node.wait(lambda: len(leases_in(node, WEB)) == passes)

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import Client, LockHeld, NoQuorum, NotFound, NotHolder, Permission, Role, Unauthenticated, User
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.cli.stub import dead_url
+from tests.support.cli.faults import DEAD_URL
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
 from tests.unit.api.test_groups import Groups, url_of
@@ -64,7 +64,7 @@ def test_moves_are_planned_and_aborted(client: Client, groups: Groups) -> None:
 def test_a_probe_is_one_attempt_at_one_node(client: Client, groups: Groups) -> None:
     url = url_of(groups.home)
     assert client.nodes.status(url).report is not None
-    assert client.nodes.status(dead_url()).reason == "connection refused"
+    assert client.nodes.status(DEAD_URL).reason == "connection refused"
     with Client(url) as stranger:
         assert isinstance(stranger.nodes.status(url).rejection, Unauthenticated)
     groups.home.service.barrier_error = NoQuorum("no leader")

@@ -1,11 +1,7 @@
-"""``raftkv cert`` and ``raftkv local --secure``."""
+"""``raftkv cert``."""
 
 from __future__ import annotations
 
-import os
-import re
-import signal
-import subprocess
 import sys
 from pathlib import Path
 
@@ -13,10 +9,7 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
-from raftkv.launcher import free_ports
 from raftkv.transport.tls.certificates import TlsFiles, load
-from tests.support.scale import spread
-from tests.system.cli.test_local import DEADLINE_S, ROOT, Local
 
 
 def cert(*arguments: str) -> tuple[int, str]:
@@ -51,46 +44,3 @@ def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch:
     monkeypatch.setitem(sys.modules, "raftkv.cli.admin.certificates", None)
     code, output = cert(str(tmp_path))
     assert (code, "pip install 'raftkv[cert]'" in output) == (1, True)
-
-
-@pytest.mark.parametrize("option", spread(["--secure", "--client-cert-auth"], 2))
-def test_the_printed_commands_reach_a_secure_cluster(tmp_path: Path, option: str) -> None:
-    first = free_ports(1)[0]
-    with subprocess.Popen(
-        [sys.executable, "-m", "raftkv", "local", option, "--nodes", "1", "--port", str(first)],
-        cwd=tmp_path,
-        env={**os.environ, "PYTHONPATH": str(ROOT)},
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    ) as process:
-        try:
-            told = Local(process, first).introduction()
-            lines = re.findall(r"^  (curl .*)", told, re.MULTILINE)
-            outputs = [
-                subprocess.run(f"{line} -sS -f", shell=True, cwd=tmp_path, capture_output=True, check=True)
-                for line in lines
-            ]
-            assert outputs[1].stdout == b"hello"
-            only_token = re.sub(r" --(cert|key) \S+", "", lines[1])
-            answer = subprocess.run(only_token, shell=True, capture_output=True, check=True).stdout
-            assert (b"requires a client certificate" in answer) is (option == "--client-cert-auth")
-            status = re.search(r"^  (.* status) --watch(.*)", told, re.MULTILINE)
-            assert status is not None
-            done = subprocess.run(
-                f"{status[1]}{status[2]}",
-                shell=True,
-                cwd=tmp_path,
-                capture_output=True,
-                check=True,
-                text=True,
-            )
-            assert "leader" in done.stdout
-            export = "; ".join(re.findall(r"^  (export .*)", told, re.MULTILINE))
-            get = f"{export}; {sys.executable} -m raftkv get greeting"
-            assert subprocess.check_output(get, shell=True, cwd=tmp_path) == b"hello"
-        finally:
-            process.send_signal(signal.SIGTERM)
-            process.wait(DEADLINE_S)
-    result = CliRunner().invoke(main, ["local", "--nodes", "1", "--data-dir", str(tmp_path / "raftkv-data")])
-    assert (result.exit_code, "has a secured cluster: add --secure" in result.output) == (1, True)

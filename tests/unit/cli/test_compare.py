@@ -3,10 +3,7 @@
 from __future__ import annotations
 
 import json
-import os
 import re
-import subprocess
-import sys
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -99,16 +96,6 @@ def test_json_has_all_of_it() -> None:
     found: dict[str, Any] = json.loads(run("killed-leader", "--output", "json").stdout)
     assert {algorithm: each["leader"] for algorithm, each in found.items()} == {"raft": "n2", "paxos": "n2"}
     assert found["paxos"]["steps"][-1]["text"].startswith("n2 commits entry 3")
-
-
-def test_it_is_shown_also_if_the_locale_has_no_such_characters() -> None:
-    shown = subprocess.run(
-        [sys.executable, "-m", "raftkv", "compare", "killed-leader"],
-        env={**os.environ, "PYTHONIOENCODING": "latin-1"},
-        capture_output=True,
-        check=True,
-    )
-    assert "●" in shown.stdout.decode()
 
 
 def test_without_a_scenario_it_lists_them() -> None:

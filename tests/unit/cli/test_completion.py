@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-from pathlib import Path
-
 import pytest
 from click.testing import CliRunner
 
@@ -40,13 +36,3 @@ def test_all_commands_their_subcommands_options_and_choices_are_completed() -> N
     assert completed("bash", "raftkv get k --output ", 4) == ["plain,table", "plain,json"]
     assert completed("bash", "raftkv txn ", 2) == ["file,"]
     assert completed("zsh", "raftkv healt", 1)[:2] == ["plain", "health"]
-
-
-def test_bash_completes_by_the_script(tmp_path: Path) -> None:
-    command = tmp_path / "raftkv"
-    command.write_text(f'#!/bin/sh\nexec {sys.executable} -m raftkv "$@"\n')
-    command.chmod(0o755)
-    script = CliRunner().invoke(main, ["completion", "bash"]).stdout
-    asks = f"COMP_WORDS=(raftkv elec); COMP_CWORD=1; _raftkv_completion {command}; echo ${{COMPREPLY[@]}}"
-    bash = ["bash", "--norc", "-c", f"{script}\n{asks}"]
-    assert subprocess.run(bash, capture_output=True, text=True, check=True).stdout == "election\n"

@@ -3,27 +3,15 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
 
 import click
 import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
+from tests.support.cli.contexts import ALL
 
 WHOLE = re.compile(r"https?://[^\s\],)]+|(?<![\w-])--[a-z][a-z-]+")
-
-
-def commands(command: click.Command, context: click.Context) -> Iterator[click.Context]:
-    yield context
-    if isinstance(command, click.Group):
-        for name in command.list_commands(context):
-            child = command.get_command(context, name)
-            assert child is not None
-            yield from commands(child, click.Context(child, info_name=name, parent=context))
-
-
-ALL = list(commands(main, click.Context(main, info_name="raftkv")))
 
 
 @pytest.mark.parametrize("width", [78, 80])  # click uses 78 by default

@@ -6,36 +6,34 @@ import json
 from typing import Any
 
 import pytest
-from click.testing import CliRunner, Result
 
-from raftkv.cli import main
-from tests.support.cli.stub import CUT, Stub, dead_url, problem, running
+from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, Outcome, TimedOut
+from tests.support.cli.faults import CUT, DEAD_URL, Fault, FaultyNode, StartNode, page
+from tests.support.cli.reports import member, members
+from tests.support.cli.run_commands import run_at
 
 PATH = "/v1/cluster/members"
 
 
-def member_row(node: str, role: str, **more: Any) -> dict[str, Any]:
-    row = {"id": node, "address": f"{node}:9001", "role": role, "match_index": 7, "lag": 0, "healthy": True}
-    return {**row, **more}
-
-
 LIST = [
-    member_row("n1", "leader"),
-    member_row("n2", "voter", match_index=None, lag=None, healthy=False),
-    member_row("n4", "learner", match_index=3, lag=4, promote=True, replaces="n2"),
-    member_row("n5", "learner", promote=False, replaces=None),
-    member_row("n6", "learner", promote=True, replaces=None),
-    member_row("n7", "learner", promote=False, replaces=None, healthy=False),
+    member("n1", "leader"),
+    member("n2", "voter", match_index=None, lag=None, healthy=False),
+    member("n4", "learner", match_index=3, lag=4, promote=True, replaces="n2"),
+    member("n5", "learner", promote=False, replaces=None),
+    member("n6", "learner", promote=True, replaces=None),
+    member("n7", "learner", promote=False, replaces=None, healthy=False),
 ]
 
 
-def run(*arguments: str, endpoints: str) -> Result:
-    return CliRunner().invoke(main, [*arguments, "--endpoints", endpoints])
+@pytest.fixture
+def node(start_node: StartNode) -> FaultyNode:
+    node = start_node()
+    node.service.members = lambda: members(*LIST)
+    return node
 
 
-def test_the_table() -> None:
-    with running(Stub(members=LIST)) as (node,):
-        result = run("members", endpoints=f"{dead_url()},{node.url}")
+def test_the_table(node: FaultyNode) -> None:
+    result = run_at(f"{DEAD_URL},{node.url}", "members")
     assert result.exit_code == 0
     assert result.output.splitlines() == [
         "ID  ADDRESS  ROLE     LOG INDEX  LAG  HEALTHY  NOTE",
@@ -49,9 +47,9 @@ def test_the_table() -> None:
     ]
 
 
-def test_a_missing_leader_is_reported() -> None:
-    with running(Stub(members=[member_row("n1", "voter"), member_row("n2", "voter")])) as (node,):
-        result = run("members", endpoints=node.url)
+def test_a_missing_leader_is_reported(node: FaultyNode) -> None:
+    node.service.members = lambda: members(member("n1", "voter"), member("n2", "voter"))
+    result = run_at(node.url, "members")
     assert (result.exit_code, len(result.stdout.splitlines())) == (0, 3)
     assert result.stderr == (
         "No leader is known, so this list may be out of date. "
@@ -59,9 +57,8 @@ def test_a_missing_leader_is_reported() -> None:
     )
 
 
-def test_json() -> None:
-    with running(Stub(members=LIST)) as (node,):
-        result = run("members", "--output", "json", endpoints=node.url)
+def test_json(node: FaultyNode) -> None:
+    result = run_at(node.url, "members", "--output", "json")
     assert (result.exit_code, json.loads(result.output)["members"]) == (0, LIST)
 
 
@@ -93,70 +90,68 @@ CHANGES: list[tuple[tuple[str, ...], str, dict[str, Any] | None, str]] = [
 
 
 @pytest.mark.parametrize(("arguments", "asked", "body", "says"), CHANGES)
-def test_a_change(arguments: tuple[str, ...], asked: str, body: dict[str, Any] | None, says: str) -> None:
-    with running(Stub(members=LIST)) as (node,):
-        result = run("member", *arguments, endpoints=node.url)
+def test_a_change(
+    node: FaultyNode, arguments: tuple[str, ...], asked: str, body: dict[str, Any] | None, says: str
+) -> None:
+    result = run_at(node.url, "member", *arguments)
     assert result.exit_code == 0, result.output
     assert result.output.splitlines()[:2] == [says, "ID  ADDRESS  ROLE     LOG INDEX  LAG  HEALTHY  NOTE"]
-    request = node.asked[-1]
+    request = node.requests[-1]
     query = "&timeout=" if "?" in asked else "?timeout="
     assert request.startswith(asked + query)
-    assert node.bodies == ([] if body is None else [body])
+    assert list(map(json.loads, node.bodies)) == ([] if body is None else [body])
 
 
-def test_only_a_member_can_be_removed() -> None:
-    with running(Stub(members=LIST)) as (node,):
-        result = run("member", "remove", "n9", endpoints=node.url)
-        assert (result.exit_code, len(node.asked)) == (1, 1), "the list was read, and nothing was changed"
+def test_only_a_member_can_be_removed(node: FaultyNode) -> None:
+    result = run_at(node.url, "member", "remove", "n9")
+    assert (result.exit_code, len(node.requests)) == (1, 1), "the list was read, and nothing was changed"
     assert result.output == "Error: n9 is not a member. The members are n1, n2, n4, n5, n6, n7\n"
 
 
-def test_an_unknown_member_is_the_same_error_for_a_transfer() -> None:
-    with running(Stub(members=LIST)) as (node,):
-        removal = run("member", "remove", "n9", endpoints=node.url)
-        transfer = run("transfer", "n9", endpoints=node.url)
+def test_an_unknown_member_is_the_same_error_for_a_transfer(node: FaultyNode) -> None:
+    removal = run_at(node.url, "member", "remove", "n9")
+    node.service.transfer_error = BadRequest("'n9' is not a member")
+    transfer = run_at(node.url, "transfer", "n9")
     assert (transfer.exit_code, transfer.output) == (1, removal.output)
 
 
-def test_a_new_member_that_the_others_reject(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_member_that_the_others_reject(node: FaultyNode) -> None:
     reason = "n1 rejects n2: another data directory is registered for it"
-    rejected = [member_row("n1", "leader"), member_row("n2", "voter", healthy=False, rejected=reason)]
-    with running(Stub(members=rejected)) as (node,):
-        result = run("member", "add", "n2", "b:2", endpoints=node.url)
+    rejected = [member("n1", "leader"), member("n2", "voter", healthy=False, rejected=reason)]
+    node.service.members = lambda: members(*rejected)
+    result = run_at(node.url, "member", "add", "n2", "b:2")
     assert result.exit_code == 1
     assert f"rejected: {reason}" in result.output
     assert "run raftkv member remove n2" in result.output
-    monkeypatch.setattr("raftkv.cli.admin.members.CONTACT_S", 0.0)
-    with running(Stub(members=LIST)) as (node,):
-        result = run("member", "add", "n2", "b:2", endpoints=node.url)
+    node.service.members = lambda: members(*LIST)
+    result = run_at(node.url, "member", "add", "n2", "b:2")
     assert (result.exit_code, result.output.splitlines()[0][:14]) == (0, "n2 is a member"), "not started yet"
 
 
-def test_a_change_as_json() -> None:
-    with running(Stub(members=LIST)) as (node,):
-        result = run("member", "remove", "n4", "--output", "json", endpoints=node.url)
-    assert json.loads(result.output) == {"members": LIST, "index": 8}
+def test_a_change_as_json(node: FaultyNode) -> None:
+    result = run_at(node.url, "member", "remove", "n4", "--output", "json")
+    assert json.loads(result.output) == members(*LIST) | {"index": 8}
 
 
 @pytest.mark.parametrize(
     ("failure", "exit_code", "says"),
     [
-        (problem(409, "change_refused", "n4 has not caught up", "not_applied"), 1, "n4 has not caught up"),
-        (problem(503, "no_quorum", "no majority", "not_applied"), 4, "no majority"),
-        (problem(504, "timeout", "not decided in time", "unknown"), 3, "safe to run this again"),
+        (ChangeRefused("n4 has not caught up"), 1, "n4 has not caught up"),
+        (NoQuorum("no majority"), 4, "no majority"),
+        (TimedOut("not decided in time", outcome=Outcome.UNKNOWN), 3, "safe to run this again"),
         (CUT, 3, "see raftkv members"),
-        ((200, b"<html>"), 3, "may not be a raftkv node"),
+        (page(200, b"<html>"), 3, "may not be a raftkv node"),
     ],
     ids=["refused", "no quorum", "unknown", "cut", "no node"],
 )
-def test_exit_codes(failure: Any, exit_code: int, says: str) -> None:
-    with running(Stub(fail=failure)) as (node,):
-        result = run("member", "promote", "n4", "--timeout", "1s", endpoints=node.url)
+def test_exit_codes(start_node: StartNode, failure: Fault, exit_code: int, says: str) -> None:
+    node = start_node(failure)
+    result = run_at(node.url, "member", "promote", "n4", "--timeout", "1s")
     assert result.exit_code == exit_code, result.output
     assert says in result.output
     assert len(result.output.splitlines()) == 1
 
 
-def test_usage() -> None:
+def test_usage(node: FaultyNode) -> None:
     for arguments in (("add", "n4"), ("replace", "n2", "n4"), ("move", "n4"), ("demote", "n4")):
-        assert run("member", *arguments, endpoints="http://127.0.0.1:1").exit_code == 2
+        assert run_at(node.url, "member", *arguments).exit_code == 2

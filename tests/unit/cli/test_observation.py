@@ -10,16 +10,7 @@ from rich.console import Console
 
 from raftkv.cli.admin.observation import ClusterObserver, NodeView, lag, leader_of
 from raftkv.cli.admin.status_table import live_view, plain_table, summary
-
-NODES = ("n1", "n2", "n3")
-
-
-def report(
-    node: str, role: str, term: int, leader: str | None, commit: int = 10, **more: Any
-) -> dict[str, Any]:
-    links = {other: {"connected": True} for other in NODES if other != node}
-    indexes = {"commit_index": commit, "last_applied": commit, "last_index": commit, "revision": commit - 1}
-    return {"node": node, "role": role, "term": term, "leader": leader, **indexes, "links": links, **more}
+from tests.support.cli.reports import NODES, report
 
 
 class Scene:

@@ -1,28 +1,14 @@
-"""``raftkv partitions`` on a node's real REST server."""
+"""``raftkv partitions``."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
 
-import pytest
-
-from raftkv import Client
+from raftkv import AsyncClient, Client
 from raftkv.base.text import ranges
 from tests.support.api.node import RestNode
-from tests.support.cli.run_commands import DEADLINE_S, run, says, started, url
-from tests.support.logs import capture_logs
-from tests.support.loop_thread import LoopThread
-
-
-@pytest.fixture
-def node() -> Iterator[RestNode]:
-    thread = LoopThread()
-    node = RestNode(thread)
-    with capture_logs():
-        yield node
-    node.close()
-    thread.close()
+from tests.support.cli.run_commands import run
+from tests.support.virtual_time import MemoryLoop, advance
 
 
 def test_workers_and_their_partitions(node: RestNode) -> None:
@@ -31,7 +17,7 @@ def test_workers_and_their_partitions(node: RestNode) -> None:
         1,
         "Error: 'jobs' has no partitions: no worker has joined yet\n",
     )
-    with Client(url(node), learn=False) as client, client.partitions("jobs", 4, value="a\tb") as partitions:
+    with Client(node.url, learn=False) as client, client.partitions("jobs", 4, value="a\tb") as partitions:
         assert next(partitions.rounds()).keys() == {0, 1, 2, 3}
         assert run(node, "partitions", "jobs").output == (
             "WORKER  LEASE  COUNT  PARTITIONS\na\\tb    1      4      0-3\n"
@@ -54,16 +40,20 @@ def test_workers_and_their_partitions(node: RestNode) -> None:
     assert (result.exit_code, result.output) == (1, f"Error: partition {number} has no owner\n")
 
 
-def test_changes_are_followed(node: RestNode) -> None:
-    with started(node, "partitions", "jobs", "--watch", "--limit", "2") as process:
-        with (
-            Client(url(node), learn=False) as client,
-            client.partitions("jobs", 1, value="one") as partitions,
+def test_changes_are_followed(loop: MemoryLoop, node: RestNode) -> None:
+    async def work_for_a_while() -> int:
+        async with (
+            AsyncClient(node.url, learn=False) as client,
+            client.partitions("jobs", 1, value="one") as own,
         ):
-            (token,) = next(partitions.rounds()).values()
-            assert says(process) == f"gained\t0\tone\t1\t{token}\n".encode()
-        assert says(process) == f"lost\t0\tone\t1\t{token}\n".encode()
-        assert process.wait(DEADLINE_S) == 0
+            (token,) = (await anext(own.rounds())).values()
+            await advance(1_000)
+            return token
+
+    working = loop.start(work_for_a_while())
+    result = run(node, "partitions", "jobs", "--watch", "--limit", "2")
+    token = working.result()
+    assert (result.exit_code, result.output) == (0, f"gained\t0\tone\t1\t{token}\nlost\t0\tone\t1\t{token}\n")
     result = run(node, "partitions", "jobs", "--watch", "--limit", "1", "--output", "json")
     assert json.loads(result.output) == {"workers": [], "partitions": [{"partition": 0, "owner": None}]}
 

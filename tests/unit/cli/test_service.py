@@ -1,38 +1,27 @@
-"""``raftkv service`` on a node's real REST server."""
+"""``raftkv service`` in virtual time."""
 
 from __future__ import annotations
 
 import json
-import signal
-from collections.abc import Iterator
+import time
+from types import SimpleNamespace
 
 import pytest
 
+from raftkv import AsyncClient
 from raftkv.cli import output
+from raftkv.cli.coordination.health_check import HealthCheck
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.locks import SERVICE, LockEntries, LockId
 from tests.support.api.node import RestNode
-from tests.support.cli.run_commands import DEADLINE_S, run, says, started
+from tests.support.cli.holders import WEB, leases_in
+from tests.support.cli.in_memory import FakeChildren
+from tests.support.cli.run_commands import run
 from tests.support.kv.encoded import encode_revoke
-from tests.support.logs import capture_logs
-from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop, advance
+from tests.support.waiting import until
 
-WEB = LockId(SERVICE, b"web")
 LISTED = "ID  ADDRESS  LEASE  META\n"
-
-
-@pytest.fixture
-def node() -> Iterator[RestNode]:
-    thread = LoopThread()
-    node = RestNode(thread)
-    with capture_logs():
-        yield node
-    node.close()
-    thread.close()
-
-
-def instances(node: RestNode) -> int:
-    return len(list(LockEntries(node.store, WEB)))
+REGISTER = ("service", "register", "web", "h:80")
 
 
 def test_an_instance_is_listed_until_it_is_removed(node: RestNode) -> None:
@@ -64,59 +53,114 @@ def test_an_instance_goes_with_a_lease_that_is_there(node: RestNode) -> None:
     result = run(node, "service", "register", "web", "h:80", "--lease", "7", "--output", "json")
     assert json.loads(result.output)["lease"] == 7
     assert run(node, "lease", "revoke", "7").exit_code == 0
-    assert instances(node) == 0
+    assert leases_in(node, WEB) == []
     assert run(node, "service", "register", "web", "h:80", "--lease", "7").exit_code == 1
 
 
-def test_it_is_listed_while_its_command_runs_and_again_when_it_was_taken_for_dead(node: RestNode) -> None:
-    command = (
-        "--ttl",
-        "500ms",
-        "--id",
-        "i1",
-        "--relist",
-        "--",
-        "sh",
-        "-c",
-        "trap 'exit 7' TERM; echo runs; while :; do sleep 0.02; done",
-    )
-    with started(node, "service", "register", "web", "h:80", *command) as process:
-        assert says(process) == b"runs\n"
-        assert [place.lease for place in list(LockEntries(node.store, WEB))] == [1]
-        node.run(node.service.propose(encode_revoke(1)))
-        node.wait(lambda: [place.lease for place in list(LockEntries(node.store, WEB))] == [2])
-        process.send_signal(signal.SIGTERM)
-        assert process.communicate(timeout=DEADLINE_S)[0] == b""
-        assert process.returncode == 7
-    assert (instances(node), len(node.service.machine.leases)) == (0, 0)
+@pytest.mark.parametrize("relists", [False, True])
+def test_a_lost_lease_stops_the_command_or_is_replaced(
+    node: RestNode, children: FakeChildren, relists: bool
+) -> None:
+    async def program() -> int:
+        assert leases_in(node, WEB) == [1]
+        await node.service.propose(encode_revoke(1))
+        await until(lambda: leases_in(node, WEB) == [2])
+        return 7
+
+    children.program = program
+    result = run(node, *REGISTER, "--ttl", "500ms", *["--relist"] * relists, "--", "work")
+    assert result.exit_code == (7 if relists else 1)
+    assert ("lease 1 has ended, so the command was stopped" in result.stderr) != relists
+    assert (leases_in(node, WEB), len(node.service.machine.leases)) == ([], 0)
 
 
-def test_how_it_ends_without_a_cluster_or_a_command(node: RestNode) -> None:
+def test_how_it_ends_without_a_cluster(node: RestNode) -> None:
     node.service.propose_error = NoQuorum("no leader")
-    register = ("service", "register", "web", "h:80")
-    assert run(node, *register, "--timeout", "2s", "--", "true").exit_code == 4
-    assert run(node, *register, "--timeout", "2s").exit_code == 4
+    assert run(node, *REGISTER, "--timeout", "2s", "--", "true").exit_code == 4
+    assert run(node, *REGISTER, "--timeout", "2s").exit_code == 4
     node.service.propose_error = RuntimeError("who knows")
-    assert run(node, *register).exit_code == 3
-    node.service.propose_error = None
-    assert run(node, *register, "--", "./nothing-here").exit_code == 127
-    assert instances(node) == 0
-    assert run(node, *register, "--meta", "{").exit_code == 2
-    assert run(node, *register, "--lease", "7", "--", "true").exit_code == 2
+    assert run(node, *REGISTER).exit_code == 3
     node.service.barrier_error = NoQuorum("no leader")
     assert run(node, "service", "list", "--timeout", "1s").exit_code == 4
 
 
-def test_changes_are_followed(node: RestNode) -> None:
-    assert run(node, "service", "register", "web", "h:80", "--id", "i1").exit_code == 0
-    with started(node, "service", "watch", "web", "--limit", "4") as process:
-        assert says(process) == b"added\ti1\th:80\t1\t\n"
-        assert run(node, "service", "register", "web", "h:82", "--id", "i2", "--meta", "[2]").exit_code == 0
-        assert says(process) == b"added\ti2\th:82\t2\t[2]\n"
-        assert run(node, "service", "register", "web", "h:81", "--id", "i1").exit_code == 0
-        assert says(process) == b"changed\ti1\th:81\t3\t\n"
-        assert run(node, "service", "remove", "web", "i2").exit_code == 0
-        assert process.communicate(timeout=DEADLINE_S) == (b"removed\ti2\th:82\t2\t[2]\n", b"")
-        assert process.returncode == 0
+def test_usage(node: RestNode) -> None:
+    assert run(node, *REGISTER, "--meta", "{").exit_code == 2
+    assert run(node, *REGISTER, "--lease", "7", "--", "true").exit_code == 2
+
+
+def test_changes_are_followed(loop: MemoryLoop, node: RestNode) -> None:
+    async def change() -> None:
+        async with AsyncClient(node.url, learn=False) as client:
+            await advance(1_000)
+            await client.add_instance("web", id="i2", address="h:82", meta=[2], ttl=10)
+            await advance(1_000)
+            await client.add_instance("web", id="i1", address="h:81", ttl=10)
+            await advance(1_000)
+            await client.deregister("web", "i2")
+
+    assert run(node, *REGISTER, "--id", "i1").exit_code == 0
+    loop.start(change())
+    result = run(node, "service", "watch", "web", "--limit", "4")
+    assert result.exit_code == 0
+    assert result.output.splitlines() == [
+        "added\ti1\th:80\t1\t",
+        "added\ti2\th:82\t2\t[2]",
+        "changed\ti1\th:81\t3\t",
+        "removed\ti2\th:82\t2\t[2]",
+    ]
     event = json.loads(run(node, "service", "watch", "web", "--limit", "1", "--output", "json").output)
     assert [each["address"] for each in event["instances"]] == ["h:81"]
+
+
+# -- health checks -------------------------------------------------------------------------------------------
+
+
+def test_a_check_is_repeated_and_says_when_its_result_changes(
+    command_loop: MemoryLoop, capsys: pytest.CaptureFixture[str]
+) -> None:
+    errors, probes = [None, None, OSError("refused"), ValueError("again"), None, SystemExit()], []
+
+    def probe(timeout_s: float) -> None:
+        probes.append((round(time.monotonic() - began_s), timeout_s))
+        command_loop.skip(1)
+        if error := errors.pop(0):
+            raise error
+
+    began_s = time.monotonic()
+    assert HealthCheck(probe, 5).is_healthy
+    assert probes == [(at_s, 5) for at_s in range(0, 30, 5)]
+    assert capsys.readouterr().err.splitlines() == [
+        "the health check passes",
+        "the health check fails, so the instance isn't listed: refused",
+        "the health check passes",
+    ]
+
+
+@pytest.fixture
+def check(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """The result of any health check."""
+    check = SimpleNamespace(is_healthy=False)
+    monkeypatch.setattr("raftkv.cli.coordination.service.HealthCheck", lambda *_: check)
+    return check
+
+
+def test_an_instance_is_listed_while_it_is_healthy(
+    node: RestNode, children: FakeChildren, check: SimpleNamespace
+) -> None:
+    async def program() -> None:
+        await advance(2_000)
+        assert node.store.revision == 0
+        for check.is_healthy in (True, False, True, False):
+            await advance(2_000)
+            assert len(leases_in(node, WEB)) == check.is_healthy
+
+    children.program = program
+    assert run(node, *REGISTER, "--check-command", "true", "--", "work").exit_code == 0
+
+
+def test_a_registration_that_is_refused_is_an_error_also_with_a_check(
+    node: RestNode, check: SimpleNamespace
+) -> None:
+    check.is_healthy = True
+    assert run(node, "service", "register", "w" * 5000, "h:80", "--check-command", "true").exit_code != 0

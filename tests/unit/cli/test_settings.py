@@ -9,7 +9,8 @@ from click.testing import CliRunner, Result
 
 from raftkv import __version__
 from raftkv.cli import main
-from tests.support.cli.stub import Stub, dead_url, running
+from tests.support.cli.faults import DEAD_URL, StartNode
+from tests.support.cli.reports import members
 
 
 def run(*arguments: str, **environment: str) -> Result:
@@ -31,44 +32,49 @@ def test_help_names_every_command_and_the_exit_codes() -> None:
         assert word in output
 
 
-def test_the_command_line_wins_over_the_environment_and_that_over_the_file(file: Path) -> None:
-    with running(Stub(), Stub(), Stub()) as (one, two, three):
-        file.write_text(f'endpoints = "{three.url}"\n')
-        config = ("--config", str(file))
-        assert run(*config, "health", "--endpoints", one.url, RAFTKV_ENDPOINTS=two.url).exit_code == 0
-        assert run(*config, "health", RAFTKV_ENDPOINTS=two.url).exit_code == 0
-        assert run(*config, "health").exit_code == 0
-        assert [len(node.asked) for node in (one, two, three)] == [1, 1, 1]
+def test_the_command_line_wins_over_the_environment_and_that_over_the_file(
+    start_node: StartNode, file: Path
+) -> None:
+    one, two, three = start_node(), start_node(), start_node()
+    file.write_text(f'endpoints = "{three.url}"\n')
+    config = ("--config", str(file))
+    assert run(*config, "health", "--endpoints", one.url, RAFTKV_ENDPOINTS=two.url).exit_code == 0
+    assert run(*config, "health", RAFTKV_ENDPOINTS=two.url).exit_code == 0
+    assert run(*config, "health").exit_code == 0
+    assert [len(node.requests) for node in (one, two, three)] == [1, 1, 1]
 
 
 @pytest.mark.parametrize("where", ["group", "command", "environment"])
-def test_config_can_stand_in_three_places(file: Path, where: str) -> None:
-    with running(Stub()) as (node,):
-        file.write_text(f'endpoints = ["{dead_url()}", "{node.url}"]\n[put]\nif-absent = true\n')
-        put, config = ("put", "k", "v"), ("--config", str(file))
-        arguments = {"group": (*config, *put), "command": (*put, *config), "environment": put}[where]
-        environment = {"RAFTKV_CONFIG": str(file)} if where == "environment" else {}
-        assert run(*arguments, **environment).exit_code == 0
-        assert run(*arguments, **environment).exit_code == 1
-        assert "if_absent=true" in node.asked[0]
+def test_config_can_stand_in_three_places(start_node: StartNode, file: Path, where: str) -> None:
+    node = start_node()
+    file.write_text(f'endpoints = ["{DEAD_URL}", "{node.url}"]\n[put]\nif-absent = true\n')
+    put, config = ("put", "k", "v"), ("--config", str(file))
+    arguments = {"group": (*config, *put), "command": (*put, *config), "environment": put}[where]
+    environment = {"RAFTKV_CONFIG": str(file)} if where == "environment" else {}
+    assert run(*arguments, **environment).exit_code == 0
+    assert run(*arguments, **environment).exit_code == 1
+    assert "if_absent=true" in node.requests[0]
 
 
-def test_the_config_of_a_nested_command(file: Path) -> None:
-    with running(Stub()) as (node,):
-        file.write_text(f'[member.promote]\nendpoints = "{node.url}"\nforce = true\n')
-        arguments = ["member", "promote", "n4", "--config", str(file)]
-        assert CliRunner().invoke(main, arguments, prog_name="python -m raftkv").exit_code == 0
-        assert "force=true" in node.asked[0]
+def test_the_config_of_a_nested_command(start_node: StartNode, file: Path) -> None:
+    node = start_node()
+    node.service.members = members
+    file.write_text(f'[member.promote]\nendpoints = "{node.url}"\nforce = true\n')
+    arguments = ["member", "promote", "n4", "--config", str(file)]
+    assert CliRunner().invoke(main, arguments, prog_name="python -m raftkv").exit_code == 0
+    assert "force=true" in node.requests[0]
 
 
-def test_a_command_table_wins_over_the_top_and_its_config_over_the_groups(file: Path, tmp_path: Path) -> None:
+def test_a_command_table_wins_over_the_top_and_its_config_over_the_groups(
+    start_node: StartNode, file: Path, tmp_path: Path
+) -> None:
     other = tmp_path / "other.toml"
-    with running(Stub(), Stub()) as (one, two):
-        file.write_text(f'endpoints = "{dead_url()}"\n[health]\nendpoints = "{one.url}"\n')
-        other.write_text(f'endpoints = "{two.url}"\n')
-        assert run("--config", str(file), "health").exit_code == 0
-        assert run("health", "--config", str(other), RAFTKV_CONFIG=str(file)).exit_code == 0
-        assert [len(node.asked) for node in (one, two)] == [1, 1]
+    one, two = start_node(), start_node()
+    file.write_text(f'endpoints = "{DEAD_URL}"\n[health]\nendpoints = "{one.url}"\n')
+    other.write_text(f'endpoints = "{two.url}"\n')
+    assert run("--config", str(file), "health").exit_code == 0
+    assert run("health", "--config", str(other), RAFTKV_CONFIG=str(file)).exit_code == 0
+    assert [len(node.requests) for node in (one, two)] == [1, 1]
 
 
 @pytest.mark.parametrize(

@@ -4,65 +4,53 @@ from __future__ import annotations
 
 import json
 
-from click.testing import CliRunner, Result
+import pytest
 
-from raftkv.cli import main
-from tests.support.cli.stub import CUT, Stub, dead_url, problem, running
-
-
-def transfer(*arguments: str, endpoints: str) -> Result:
-    return CliRunner().invoke(main, ["transfer", *arguments, "--endpoints", endpoints])
+from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, TimedOut
+from tests.support.cli.faults import CUT, DEAD_URL, Fault, StartNode, page
+from tests.support.cli.run_commands import run_at
 
 
-def test_to_a_node_and_to_any() -> None:
-    with running(Stub()) as (node,):
-        result = transfer("n2", endpoints=f"{dead_url()},{node.url}")
-        assert (result.exit_code, result.output) == (0, "n2 is the leader (term 7)\n")
-        result = transfer("--output", "json", endpoints=node.url)
-        assert (result.exit_code, json.loads(result.output)) == (0, {"leader": "n3", "term": 7})
-        assert node.bodies == [{"id": "n2"}, {}]
+def test_to_a_node_and_to_any(start_node: StartNode) -> None:
+    node = start_node()
+    result = run_at(f"{DEAD_URL},{node.url}", "transfer", "n2")
+    assert (result.exit_code, result.output) == (0, "n2 is the leader (term 7)\n")
+    result = run_at(node.url, "transfer", "--output", "json")
+    assert (result.exit_code, json.loads(result.output)) == (0, {"leader": "n3", "term": 7})
+    assert list(map(json.loads, node.bodies)) == [{"id": "n2"}, {}]
 
 
-def test_a_bad_request_is_not_sent_to_other_nodes() -> None:
-    bad = problem(400, "bad_request", "this port expects TLS", "not_applied")
-    with running(Stub(fail=bad), Stub()) as (one, two):
-        result = transfer("n2", endpoints=f"{one.url},{two.url}")
-        assert (result.exit_code, result.output) == (2, "Error: this port expects TLS\n")
-        assert two.asked == []
+def test_a_bad_request_is_not_sent_to_other_nodes(start_node: StartNode) -> None:
+    one, two = start_node(BadRequest("this port expects TLS")), start_node()
+    result = run_at(f"{one.url},{two.url}", "transfer")
+    assert (result.exit_code, result.output, two.requests) == (2, "Error: this port expects TLS\n", [])
 
 
-def test_nobody_could_try() -> None:
-    nobody = problem(503, "no_quorum", "no leader is known", "not_applied")
-    with running(Stub(fail=nobody), Stub(fail=nobody)) as (one, two):
-        result = transfer("--timeout", "2s", endpoints=f"{one.url},{two.url}")
-        assert result.exit_code == 4
-        assert "no leader is known" in result.output
-        assert one.asked
-        assert two.asked
+def test_no_node_knows_a_leader(start_node: StartNode) -> None:
+    one, two = (start_node(NoQuorum("no leader is known")) for _ in range(2))
+    result = run_at(f"{one.url},{two.url}", "transfer", "--timeout", "2s")
+    assert (result.exit_code, "no leader is known" in result.output) == (4, True)
+    assert one.requests
+    assert two.requests
 
 
-def test_no_other_node_can_lead() -> None:
+def test_no_other_node_can_lead(start_node: StartNode) -> None:
     """That is no reason to ask again, and no sign of a missing quorum."""
-    alone = problem(503, "no_successor", "n2 has not caught up", "not_applied")
-    with running(Stub(fail=alone)) as (node,):
-        assert transfer(endpoints=node.url).exit_code == 1
-        assert len(node.asked) == 1
+    node = start_node(NoSuccessor("n2 has not caught up"))
+    assert (run_at(node.url, "transfer").exit_code, len(node.requests)) == (1, 1)
 
 
-def test_tried_and_not_done_in_time() -> None:
-    late = problem(504, "timeout", "n2 did not take over in time", "unknown")
-    for failure in (late, CUT):
-        with running(Stub(fail=failure), Stub()) as (one, two):
-            result = transfer("n2", endpoints=f"{one.url},{two.url}")
-            assert result.exit_code == 3
-            assert result.output.startswith("Error: outcome unknown: ")
-            assert result.output.endswith(". It may still happen: see raftkv status\n")
-            assert "write" not in result.output
-            assert two.asked == [], "tried once: it holds up the writes"
+@pytest.mark.parametrize("fault", [TimedOut("n2 did not take over", outcome=Outcome.UNKNOWN), CUT], ids=str)
+def test_tried_and_not_done_in_time(start_node: StartNode, fault: Fault) -> None:
+    one, two = start_node(fault), start_node()
+    result = run_at(f"{one.url},{two.url}", "transfer", "n2")
+    assert result.exit_code == 3
+    assert result.output.startswith("Error: outcome unknown: ")
+    assert result.output.endswith(". It may still happen: see raftkv status\n")
+    assert "write" not in result.output
+    assert two.requests == [], "tried once: it holds up the writes"
 
 
-def test_who_answers_is_no_node() -> None:
-    with running(Stub(fail=(200, b"<html>"))) as (node,):
-        result = transfer(endpoints=node.url)
-        assert result.exit_code == 3
-        assert "may not be a raftkv node" in result.output
+def test_another_server_answers(start_node: StartNode) -> None:
+    result = run_at(start_node(page(200, b"<html>")).url, "transfer")
+    assert (result.exit_code, "may not be a raftkv node" in result.output) == (3, True)

@@ -10,39 +10,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from click.testing import CliRunner, Result
 
-from raftkv.cli import main
 from raftkv.kv.commands.cost import OPERATION, RANGE
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.support.api.node import RestNode
-from tests.support.cli.stub import Stub, running
-from tests.support.kv.encoded import encode_level
-from tests.support.logs import capture_logs
-from tests.support.loop_thread import LoopThread
+from tests.support.cli.faults import StartNode, page
+from tests.support.cli.run_commands import run, run_at
 
 LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
-
-
-@pytest.fixture(scope="module")
-def thread() -> Iterator[LoopThread]:
-    thread = LoopThread()
-    yield thread
-    thread.close()
-
-
-@pytest.fixture
-def node(thread: LoopThread) -> Iterator[RestNode]:
-    node = RestNode(thread)
-    thread.run(node.service.propose(encode_level(FEATURE_LEVEL)))
-    with capture_logs():  # they would stand in the commands' output
-        yield node
-    node.close()
-
-
-def run(node: RestNode, *arguments: str, stdin: str | bytes | None = None) -> Result:
-    endpoints = f"http://127.0.0.1:{node.port}"
-    return CliRunner().invoke(main, [*arguments, "--endpoints", endpoints], input=stdin)
 
 
 def test_a_transaction_from_a_file_and_from_a_pipe(node: RestNode, tmp_path: Path) -> None:
@@ -61,10 +35,10 @@ def test_a_transaction_from_a_file_and_from_a_pipe(node: RestNode, tmp_path: Pat
 
 
 @pytest.mark.parametrize(("command", "exit_code"), [("txn", 0), ("batch", 3)])
-def test_results_that_were_not_kept(command: str, exit_code: int) -> None:
+def test_results_that_were_not_kept(start_node: StartNode, command: str, exit_code: int) -> None:
     response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
-    with running(Stub(fail=(200, response))) as (stub,):
-        done = CliRunner().invoke(main, [command, "-", "--endpoints", stub.url], input="{}")
+    node = start_node(page(200, json.dumps(response).encode()))
+    done = run_at(node.url, command, "-", stdin="{}")
     assert (done.exit_code, done.stderr) == (exit_code, "the results were too large\n")
     assert "revision 7" in done.stdout
 

@@ -2,194 +2,172 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import CliRunner
 
 from raftkv.cli import main
-from tests.support.cli.stub import CUT, CUT_LATE, GARBAGE, HALF, HANG, HASTY, Stub, dead_url, problem, running
+from raftkv.errors import (
+    NoQuorum,
+    NotANumber,
+    Outcome,
+    QuotaExceeded,
+    ShuttingDown,
+    TimedOut,
+    TooLarge,
+    TooManyRequests,
+)
+from tests.support.api.node import RestNode
+from tests.support.cli.faults import (
+    CUT,
+    CUT_LATE,
+    DEAD_URL,
+    GARBAGE,
+    HALF,
+    HANG,
+    OTHER_DEAD_URL,
+    Fault,
+    StartNode,
+    page,
+)
+from tests.support.cli.run_commands import run, run_at
 
-NO_LEADER = problem(503, "no_quorum", "no leader in 2000 ms", "not_applied")
-STOPPING = problem(503, "shutting_down", "this node is stopping", "not_applied")
-LEFT = problem(503, "no_quorum", "forwarded, then the leader was lost", "unknown")
-LATE = problem(504, "timeout", "no answer in time", "unknown")
+NO_LEADER = NoQuorum("no leader in 2000 ms")
+LEFT = NoQuorum("forwarded, then the leader was lost", outcome=Outcome.UNKNOWN)
+LATE = TimedOut("no answer in time", outcome=Outcome.UNKNOWN)
+BAD_GATEWAY = page(502, b"<html>bad gateway</html>")
+
+each_write = pytest.mark.parametrize("write", [("put", "k", "v"), ("delete", "k")], ids=["put", "delete"])
 
 
-def run(*arguments: str, endpoints: str, timeout: str = "5s", **more: Any) -> Result:
-    return CliRunner().invoke(main, [*arguments, "--endpoints", endpoints, "--timeout", timeout], **more)
-
-
-def test_a_write_is_done_by_the_first_endpoint_that_takes_it() -> None:
-    with running(Stub("n1"), Stub("n2")) as (one, two):
-        result = run("put", "a/b", "hello", endpoints=f"{one.url},{two.url}")
-        assert (result.exit_code, result.output) == (0, "created a/b (revision 1, version 1)\n")
-        assert one.values == {b"a/b": (b"hello", 1, 1)}
-        assert two.asked == []
-
-
-def test_a_refused_connection_moves_on() -> None:
-    with running(Stub()) as (node,):
-        result = run("put", "k", "v", endpoints=f"{dead_url()},{dead_url()},{node.url}")
-        assert result.exit_code == 0
-        assert node.values[b"k"][0] == b"v"
+def test_a_write_is_done_by_the_first_endpoint_that_takes_it(start_node: StartNode) -> None:
+    one, two = start_node(), start_node()
+    result = run_at(f"{DEAD_URL},{OTHER_DEAD_URL},{one.url},{two.url}", "put", "a/b", "hello")
+    assert (result.exit_code, result.output) == (0, "created a/b (revision 1, version 1)\n")
+    assert one.store.get(b"a/b").value == b"hello"
+    assert two.requests == []
 
 
 @pytest.mark.parametrize(
-    "answer",
+    "error",
     [
         NO_LEADER,
-        STOPPING,
-        problem(429, "too_many_requests", "10000 wait here", "not_applied", retry_after_ms=50),
-        problem(504, "timeout", "never left this node", "not_applied"),
+        ShuttingDown("this node is stopping"),
+        TooManyRequests("10000 wait here", retry_after_ms=50),
+        TimedOut("never left this node", outcome=Outcome.NOT_APPLIED),
     ],
-    ids=["no leader", "stopping", "429", "504"],
-)
-@pytest.mark.parametrize("arguments", [("put", "k", "v"), ("delete", "k")], ids=["put", "delete"])
-def test_what_was_not_applied_moves_on(answer: Any, arguments: tuple[str, ...]) -> None:
-    with running(Stub(fail=answer), Stub()) as (one, two):
-        result = run(*arguments, endpoints=f"{one.url},{two.url}")
-        assert result.exit_code == 0
-        assert len(one.asked) == len(two.asked) == 1
-
-
-AMBIGUOUS: list[Any] = [
-    CUT, CUT_LATE, HALF, GARBAGE, HANG, LEFT, LATE,
-    (500, {"code": "internal", "detail": "a mistake", "outcome": "unknown"}),
-    (502, b"<html>bad gateway</html>"),
-    (503, b"<html>unavailable</html>"),
-    (200, b"<html>hello</html>"),
-]  # fmt: skip
-
-
-@pytest.mark.parametrize("fail", AMBIGUOUS, ids=str)
-@pytest.mark.parametrize("arguments", [("put", "k", "v"), ("delete", "k")], ids=["put", "delete"])
-def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
-    fail: Any, arguments: tuple[str, ...]
-) -> None:
-    with running(Stub(fail=fail), Stub()) as (one, two):
-        result = run(*arguments, endpoints=f"{one.url},{two.url}", timeout="2s" if fail == HANG else "30s")
-        assert result.exit_code == 3, result.output
-        assert "may have happened" in result.stderr
-        assert result.stdout == ""
-        assert len(one.asked) == 1
-        assert two.asked == []
-
-
-@pytest.mark.parametrize(
-    "fail",
-    [
-        problem(413, "too_large", "the value has 2 bytes; at most 1 are allowed", "not_applied"),
-        problem(409, "not_a_number", "the value is not a number", "not_applied"),
-    ],
-    ids=["413", "409"],
-)
-def test_a_refusal_is_not_taken_elsewhere(fail: tuple[int, dict[str, Any]]) -> None:
-    with running(Stub(fail=fail), Stub()) as (one, two):
-        result = run("put", "k", "v", endpoints=f"{one.url},{two.url}")
-        assert result.exit_code == 1
-        assert fail[1]["detail"] in result.stderr
-        assert two.asked == []
-
-
-def test_no_quorum_anywhere_is_4() -> None:
-    with running(Stub(fail=NO_LEADER), Stub(fail=NO_LEADER)) as (one, two):
-        dead = dead_url()
-        result = run("put", "k", "v", endpoints=f"{one.url},{dead},{two.url}", timeout="2s")
-        assert result.exit_code == 4
-        assert result.stderr == (
-            "Error: no leader in 2000 ms. Nothing was changed. To see which nodes are missing, run "
-            f"raftkv status --endpoints {one.url},{dead},{two.url}\n"
-        )
-        read = run("get", "k", endpoints=one.url, timeout="300ms")
-        assert "Nothing was changed" not in read.stderr
-
-
-def test_nobody_there_is_1_and_says_who_was_asked() -> None:
-    endpoints = [dead_url(), dead_url()]
-    result = run("put", "k", "v", endpoints=",".join(endpoints))
-    assert result.exit_code == 1
-    assert f"{', '.join(endpoints)} (connection refused)" in result.stderr
-
-
-def test_conditions() -> None:
-    with running(Stub()) as (node,):
-        assert run("put", "k", "1", "--if-absent", endpoints=node.url).exit_code == 0
-        again = run("put", "k", "2", "--if-absent", endpoints=node.url)
-        assert (again.exit_code, again.stderr) == (1, "Error: the key is at revision 1\n")
-        assert run("put", "k", "3", "--if-revision", "1", endpoints=node.url).exit_code == 0
-        assert run("put", "k", "4", "--if-revision", "1", endpoints=node.url).exit_code == 1
-        assert node.values[b"k"][0] == b"3"
-        both = run("put", "k", "5", "--if-revision", "1", "--if-absent", endpoints=node.url)
-        assert both.exit_code == 2
-
-
-def test_the_node_is_told_a_shorter_timeout_than_we_wait() -> None:
-    with running(Stub(fail=NO_LEADER), Stub()) as (one, two):
-        run("put", "k", "v", endpoints=f"{one.url},{two.url}", timeout="4s")
-        first, second = (int(s.asked[0].split("timeout=")[1].removesuffix("ms")) for s in (one, two))
-        assert 1_500 <= first <= 1_600  # half of the time, less what its answer may take
-        assert 1_500 <= second <= 1_600  # again half
-
-
-def test_a_large_body_refused_while_it_is_sent_is_no_unknown() -> None:
-    with running(Stub(fail=HASTY)) as (node,):
-        result = run("put", "k", "-", endpoints=node.url, input=b"x" * (32 << 20))
-        assert (result.exit_code, result.stderr) == (1, "Error: at most 1 MiB\n")
-
-
-@pytest.mark.parametrize("fail", [CUT, CUT_LATE, LEFT, LATE, (502, b"<html>bad gateway</html>")], ids=str)
-@pytest.mark.parametrize("arguments", [("put", "k", "v"), ("delete", "k")], ids=["put", "delete"])
-def test_with_an_idempotency_key_it_goes_on(fail: Any, arguments: tuple[str, ...]) -> None:
-    with running(Stub(fail=fail), Stub()) as (one, two):
-        result = run(*arguments, "--idempotency-key", "t", endpoints=f"{one.url},{two.url}")
-        assert result.exit_code == 0
-        assert len(one.asked) == len(two.asked) == 1
-
-
-@pytest.mark.parametrize(
-    ("last", "code"),
-    [(None, 0), (NO_LEADER, 3), (problem(507, "quota_exceeded", "full", "not_applied"), 3), (LATE, 3)],
     ids=str,
 )
-def test_and_is_unknown_where_nobody_says_what_became_of_it(last: Any, code: int) -> None:
-    with running(Stub(fail=CUT_LATE), Stub(fail=last)) as (one, two):
-        endpoints = f"{one.url},{two.url}"
-        result = run("put", "k", "v", "--idempotency-key", "t", endpoints=endpoints, timeout="1s")
-        assert result.exit_code == code
-    with running(Stub(fail=CUT_LATE)) as (one,):
-        endpoints = f"{one.url},{dead_url()}"
-        assert (
-            run("put", "k", "v", "--idempotency-key", "t", endpoints=endpoints, timeout="1s").exit_code == 3
-        )
+@each_write
+def test_what_was_not_applied_moves_on(start_node: StartNode, error: Fault, write: tuple[str, ...]) -> None:
+    one, two = start_node(error), start_node()
+    assert run_at(f"{one.url},{two.url}", *write).exit_code == 0
+    assert len(one.requests) == len(two.requests) == 1
 
 
-def test_what_excludes_each_other() -> None:
+AMBIGUOUS = [
+    *(CUT, CUT_LATE, HALF, GARBAGE, HANG, LEFT, LATE, RuntimeError("a mistake")),
+    *(BAD_GATEWAY, page(503, b"<html>unavailable</html>"), page(200, b"<html>hello</html>")),
+]
+
+
+@pytest.mark.parametrize("fault", AMBIGUOUS, ids=str)
+@each_write
+def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
+    start_node: StartNode, fault: Fault, write: tuple[str, ...]
+) -> None:
+    one, two = start_node(fault), start_node()
+    result = run_at(f"{one.url},{two.url}", *write)
+    assert (result.exit_code, result.stdout) == (3, ""), result.output
+    assert "may have happened" in result.stderr
+    assert (len(one.requests), two.requests) == (1, [])
+
+
+@pytest.mark.parametrize("error", [TooLarge("at most 1 byte"), NotANumber("it is not a number")], ids=str)
+def test_a_refusal_is_not_taken_elsewhere(start_node: StartNode, error: Fault) -> None:
+    one, two = start_node(error), start_node()
+    result = run_at(f"{one.url},{two.url}", "put", "k", "v")
+    assert (result.exit_code, result.stderr, two.requests) == (1, f"Error: {error}\n", [])
+
+
+def test_no_quorum_anywhere_is_4(start_node: StartNode) -> None:
+    endpoints = f"{start_node(NO_LEADER).url},{DEAD_URL},{start_node(NO_LEADER).url}"
+    result = run_at(endpoints, "put", "k", "v", "--timeout", "2s")
+    assert result.exit_code == 4
+    assert result.stderr == (
+        "Error: no leader in 2000 ms. Nothing was changed. To see which nodes are missing, run "
+        f"raftkv status --endpoints {endpoints}\n"
+    )
+    assert "Nothing was changed" not in run_at(endpoints, "get", "k", "--timeout", "300ms").stderr
+
+
+@pytest.mark.usefixtures("command_loop")
+def test_no_node_is_1_and_names_the_endpoints() -> None:
+    result = run_at(f"{DEAD_URL},{OTHER_DEAD_URL}", "put", "k", "v")
+    assert result.exit_code == 1
+    assert f"{DEAD_URL}, {OTHER_DEAD_URL} (connection refused)" in result.stderr
+
+
+def test_conditions(node: RestNode) -> None:
+    assert run(node, "put", "k", "1", "--if-absent").exit_code == 0
+    again = run(node, "put", "k", "2", "--if-absent")
+    assert (again.exit_code, "at revision 1" in again.stderr) == (1, True)
+    assert run(node, "put", "k", "3", "--if-revision", "1").exit_code == 0
+    assert run(node, "put", "k", "4", "--if-revision", "1").exit_code == 1
+    assert run(node, "put", "k", "5", "--if-revision", "1", "--if-absent").exit_code == 2
+    assert run(node, "delete", "k", "--if-revision", "1").exit_code == 1
+    assert node.store.get(b"k").value == b"3"
+    assert run(node, "delete", "k", "--if-revision", "2").exit_code == 0
+    assert node.store.get(b"k") is None
+
+
+def test_the_node_is_told_a_shorter_timeout_than_we_wait(start_node: StartNode) -> None:
+    """Each node gets half of the time, less what its answer may take."""
+    one, two = start_node(NO_LEADER), start_node()
+    run_at(f"{one.url},{two.url}", "put", "k", "v", "--timeout", "4s")
+    for node in (one, two):
+        assert 1_500 <= int(node.requests[0].split("timeout=")[1].removesuffix("ms")) <= 1_600
+
+
+@pytest.mark.parametrize("fault", [CUT, CUT_LATE, LEFT, LATE, BAD_GATEWAY], ids=str)
+@each_write
+def test_with_an_idempotency_key_it_goes_on(
+    start_node: StartNode, fault: Fault, write: tuple[str, ...]
+) -> None:
+    one, two = start_node(fault), start_node()
+    assert run_at(f"{one.url},{two.url}", *write, "--idempotency-key", "t").exit_code == 0
+    assert len(one.requests) == len(two.requests) == 1
+
+
+@pytest.mark.parametrize("last", [NO_LEADER, QuotaExceeded("full"), LATE, DEAD_URL], ids=str)
+def test_a_retried_write_is_unknown_if_no_node_tells_its_outcome(start_node: StartNode, last: Fault) -> None:
+    endpoints = f"{start_node(CUT_LATE).url},{last if last == DEAD_URL else start_node(last).url}"
+    assert run_at(endpoints, "put", "k", "v", "--idempotency-key", "t", "--timeout", "1s").exit_code == 3
+
+
+def test_what_excludes_each_other(node: RestNode) -> None:
     for arguments in (
         ("delete", "k", "--prefix", "--end", "l"),
         ("delete", "k", "--prefix", "--if-revision", "1"),
         ("delete", "k", "--end", "l", "--if-revision", "1"),
         ("list", "k", "--start", "a"),
     ):
-        assert run(*arguments, endpoints=dead_url()).exit_code == 2
+        assert run(node, *arguments).exit_code == 2
 
 
-def test_a_value_that_is_missing_is_not_read_from_standard_input() -> None:
+def test_a_value_that_is_missing_is_not_read_from_standard_input(node: RestNode) -> None:
     """``raftkv put key $UNSET </dev/null`` must not erase the value."""
-    with running(Stub(values={b"k": (b"precious", 1, 1)})) as (node,):
-        result = run("put", "k", endpoints=node.url, input="")
-        assert (result.exit_code, node.values[b"k"][0]) == (2, b"precious")
-        assert "Missing argument 'VALUE'" in result.stderr
+    node.store.put(b"k", b"precious", None)
+    result = run(node, "put", "k", stdin="")
+    assert (result.exit_code, node.store.get(b"k").value) == (2, b"precious")
+    assert "Missing argument 'VALUE'" in result.stderr
 
 
-def test_a_value_that_looks_like_an_option() -> None:
+def test_a_value_that_looks_like_an_option(node: RestNode) -> None:
     for arguments in (("put", "k", "-5"), ("get", "-k"), ("delete", "--k--"), ("lease", "grant", "-5s")):
-        result = run(*arguments, endpoints=dead_url())
+        result = run(node, *arguments)
         assert result.exit_code == 2
         assert 'Write "--" before a value that begins with a dash' in result.stderr
-    with running(Stub()) as (node,):
-        done = CliRunner().invoke(main, ["put", "--endpoints", node.url, "k", "--", "-5"])
-        assert (done.exit_code, node.values[b"k"][0]) == (0, b"-5")
+    assert (run(node, "put", "k", "--", "-5").exit_code, node.store.get(b"k").value) == (0, b"-5")
 
 
 def test_hints_for_unknown_options_fit_the_command() -> None:
@@ -197,16 +175,6 @@ def test_hints_for_unknown_options_fit_the_command() -> None:
     assert CliRunner().invoke(main, ["serve", "--xyzzy"]).stderr.endswith("No such option '--xyzzy'.\n")
 
 
-def test_https_without_a_proxy() -> None:
-    with running(Stub()) as (node,):
-        result = run("put", "k", "v", endpoints=node.url.replace("http:", "https:"))
-        assert result.exit_code == 1
-        assert "this node doesn't use TLS: write http:// instead of https://" in result.stderr
-
-
-def test_what_a_node_calls_a_bad_request_is_a_usage_error() -> None:
-    with running(Stub(fail=problem(400, "bad_request", "ttl must be at least 100ms", "not_applied"))) as (
-        node,
-    ):
-        result = run("put", "k", "v", "--ttl", "1ms", endpoints=node.url)
-        assert (result.exit_code, result.stderr) == (2, "Error: ttl must be at least 100ms\n")
+def test_what_a_node_calls_a_bad_request_is_a_usage_error(node: RestNode) -> None:
+    result = run(node, "put", "k", "v", "--ttl", "1ms")
+    assert (result.exit_code, "100ms" in result.stderr, result.stderr.count("\n")) == (2, True, 1)

@@ -1,0 +1,21 @@
+"""The context of every command and subcommand."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import click
+
+from raftkv.cli import main
+
+
+def commands(command: click.Command, context: click.Context) -> Iterator[click.Context]:
+    yield context
+    if isinstance(command, click.Group):
+        for name in command.list_commands(context):
+            child = command.get_command(context, name)
+            assert child is not None
+            yield from commands(child, click.Context(child, info_name=name, parent=context))
+
+
+ALL = list(commands(main, click.Context(main, info_name="raftkv")))

@@ -1,0 +1,94 @@
+"""The real REST server behind a relay, which records the requests and injects faults. For both tiers."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from typing import Any
+
+from tests.support.api.node import RestNode
+
+# Unlike a free port, these can't be given to another test in the meantime.
+DEAD_URL, OTHER_DEAD_URL = "http://127.0.0.1:1", "http://127.0.0.1:2"
+
+CUT = "closes the connection instead of executing the request"
+CUT_LATE = "closes the connection after executing the request"
+HALF = "closes the connection within the response"
+HANG = "never responds"
+HASTY = "passes on only the headers, and closes the connection after the response"
+GARBAGE = b"SSH-2.0-OpenSSH_9.2\r\n"
+
+Fault = str | bytes | Exception | None
+"""One of the faults above, bytes that the relay sends instead of the node's response, or an error that the
+node's service raises."""
+
+
+def page(status: int, body: bytes, *, missing_bytes: int = 0) -> bytes:
+    """A response of another server, such as a proxy."""
+    head = f"HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {len(body) + missing_bytes}\r\n\r\n"
+    return head.encode() + body
+
+
+class FaultyNode:
+    """A node at ``url``, whose responses end: it can't serve watches.
+
+    Attributes:
+        requests: The requests so far, such as ``PUT /v1/kv/a?timeout=1s``.
+        bodies: Their bodies, unless they are empty.
+    """
+
+    def __init__(self, node: RestNode, fault: Fault = None) -> None:
+        self.node, self.service, self.store = node, node.service, node.store
+        self.fault = fault
+        self.requests: list[str] = []
+        self.bodies: list[bytes] = []
+        if isinstance(fault, Exception):
+            for call in ("propose", "barrier", "transfer", "change", "backup"):
+                setattr(self.service, f"{call}_error", fault)
+        self._server = node.run(asyncio.start_server(self._relay, "127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self._server.sockets[0].getsockname()[1]}"
+
+    def close(self) -> None:
+        async def close() -> None:
+            self._server.close()
+
+        self.node.run(close())
+        self.node.close()
+
+    async def _relay(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        with closing(writer), suppress(ConnectionError, asyncio.IncompleteReadError):
+            head = await reader.readuntil(b"\r\n\r\n")
+            length = re.search(rb"(?i)\ncontent-length: (\d+)", head)
+            body = await reader.readexactly(int(length[1])) if length and self.fault != HASTY else b""
+            self.requests.append(head.partition(b" HTTP/")[0].decode())
+            self.bodies += [body] if body else []
+            if self.fault == HANG:
+                await reader.read()
+            elif isinstance(self.fault, bytes):
+                writer.write(self.fault)
+            elif self.fault != CUT:
+                response = await self._response(head, body)
+                if self.fault != CUT_LATE:
+                    writer.write(response[:-1] if self.fault == HALF else response)
+
+    async def _response(self, head: bytes, body: bytes) -> bytes:
+        """The node's response, which says that the connection ends."""
+        head = re.sub(rb"(?i)\r\nconnection:[^\r]*", b"", head)
+        reader, writer = await asyncio.open_connection("127.0.0.1", self.node.port)
+        with closing(writer):
+            writer.write(head.replace(b"\r\n", b"\r\nConnection: close\r\n", 1) + body)
+            head = await reader.readuntil(b"\r\n\r\n")
+            length = re.search(rb"(?i)\ncontent-length: (\d+)", head)
+            return head + await (reader.readexactly(int(length[1])) if length else reader.read())
+
+
+StartNode = Callable[..., FaultyNode]
+
+
+@contextmanager
+def faulty_nodes(loop: Any, *faults: Fault) -> Iterator[list[FaultyNode]]:
+    """Start a node for each fault. Each has its own store. ``loop`` is passed to ``RestNode``."""
+    with ExitStack() as stack:
+        yield [stack.enter_context(closing(FaultyNode(RestNode(loop), fault))) for fault in faults]

@@ -1,0 +1,20 @@
+"""Other clients that hold a lock or lead an election, and those that wait for them."""
+
+from __future__ import annotations
+
+from raftkv.database import AcquireRequest
+from raftkv.kv.store.locks import ELECTION, LOCK, SERVICE, LockEntries, LockId
+from tests.support.api.node import RestNode
+
+JOB, CRON, WEB = LockId(LOCK, b"job"), LockId(ELECTION, b"cron"), LockId(SERVICE, b"web")
+
+
+async def hold(node: RestNode, lock: LockId, value: bytes = b"") -> int:
+    """Let another client acquire ``lock``. Returns its lease."""
+    request = AcquireRequest(value, ttl_ms=10**6)
+    return (await node.service.database.locks.acquire(lock, request, wait_ms=0, timeout_ms=1000)).lease
+
+
+def leases_in(node: RestNode, lock: LockId) -> list[int]:
+    """The leases that hold ``lock`` or wait for it, in order."""
+    return [entry.lease for entry in list(LockEntries(node.store, lock))]

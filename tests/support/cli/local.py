@@ -1,0 +1,77 @@
+"""Runs ``raftkv local`` with real nodes. As a program, this is ``raftkv`` with other time limits.
+
+``START_S`` in the environment is how long it waits for a leader. ``NODE_SCRIPT`` is shell code that runs
+before each node, in the same process: ``$*`` is the node's command.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from unittest.mock import patch
+
+from raftkv import launcher
+from raftkv.cli import main
+from tests.support.waiting import DEADLINE_S
+
+ROOT = Path(__file__).resolve().parents[3]
+
+
+class Local:
+    """A running ``raftkv local``; ``first`` is its first port."""
+
+    def __init__(self, process: subprocess.Popen[str], first: int) -> None:
+        self.process = process
+        self.first = first
+        assert process.stdout is not None
+        assert process.stderr is not None
+        self.stdout, self.stderr = process.stdout, process.stderr
+
+    def introduction(self) -> str:
+        lines = []
+        for line in self.stdout:
+            lines.append(line)
+            if line.startswith("Ctrl-C"):
+                return "".join(lines)
+        raise AssertionError(f"it ended: {self.finish()}")
+
+    def pids(self, introduction: str) -> dict[str, int]:
+        found = re.findall(r"^(n\d)\s+\w+\s+\S+\s+\d+\s+(\d+)", introduction, re.MULTILINE)
+        return {name: int(pid) for name, pid in found}
+
+    def finish(self) -> tuple[int, str]:
+        stderr = self.stderr.read()
+        return self.process.wait(), stderr
+
+
+@contextmanager
+def running(directory: Path, *arguments: str, **environment: str) -> Iterator[Local]:
+    first = launcher.free_ports(3)[0]
+    with subprocess.Popen(
+        [sys.executable, "-m", __name__, "local", "--port", str(first), *arguments],
+        cwd=directory,
+        env={**os.environ, "PYTHONPATH": str(ROOT), **environment},
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        process_group=0,
+    ) as process:
+        try:
+            yield Local(process, first)
+        finally:
+            process.terminate()
+            process.communicate(timeout=DEADLINE_S)
+
+
+if __name__ == "__main__":
+    if script := os.environ.get("NODE_SCRIPT"):
+        launcher.PROGRAM = ("sh", "-c", f'{script}\nexec "$@"', "sh", *launcher.PROGRAM)
+    start_s = float(os.environ.get("START_S", DEADLINE_S))
+    with patch.multiple("raftkv.cli.node.local", START_S=start_s, STOP_S=DEADLINE_S):
+        main(prog_name="raftkv")

@@ -1,0 +1,31 @@
+"""What commands make of real connections that break. The other failures are tested in memory."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.cli.faults import CUT, CUT_LATE, DEAD_URL, GARBAGE, HALF, HASTY, Fault, faulty_nodes
+from tests.support.cli.run_commands import run_at
+
+
+@pytest.mark.parametrize("fault", [CUT, CUT_LATE, HALF, GARBAGE], ids=str)
+def test_a_read_goes_on_and_a_write_is_unknown(thread: LoopThread, fault: Fault) -> None:
+    with faulty_nodes(thread, fault, None) as (one, two):
+        two.store.put(b"k", b"v", None)
+        endpoints = f"{DEAD_URL},{one.url},{two.url}"
+        assert run_at(endpoints, "get", "k").stdout == "v"
+        assert run_at(endpoints, "put", "k", "w").exit_code == 3
+        assert (len(one.requests), len(two.requests)) == (2, 1)
+
+
+def test_a_large_body_refused_while_it_is_sent_is_no_unknown(thread: LoopThread) -> None:
+    with faulty_nodes(thread, HASTY) as (node,):
+        result = run_at(node.url, "put", "k", "-", stdin=b"x" * (32 << 20))
+    assert (result.exit_code, "at most" in result.stderr) == (1, True), result.stderr
+
+
+def test_https_without_a_proxy(node: RestNode) -> None:
+    result = run_at(node.url.replace("http:", "https:"), "put", "k", "v")
+    assert result.exit_code == 1
+    assert "this node doesn't use TLS: write http:// instead of https://" in result.stderr

@@ -1,0 +1,39 @@
+"""Commands that follow changes print them at once, also into a pipe, and end on a signal."""
+
+from __future__ import annotations
+
+import signal
+
+import pytest
+
+from tests.support.api.node import LoopThread, RestNode
+from tests.support.cli.faults import CUT, faulty_nodes
+from tests.support.cli.reports import report
+from tests.support.cli.run_commands import run, says, started
+from tests.support.waiting import DEADLINE_S
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM], ids=["SIGINT", "SIGTERM"])
+def test_status_tells_events_until_it_is_stopped(thread: LoopThread, number: signal.Signals) -> None:
+    with faulty_nodes(thread, None, None) as (one, two):
+        one.service.status_report = report("n1", "leader", 3, "n1")
+        two.service.status_report = report("n2", "follower", 3, "n1")
+        with started(one.node, "status", "--watch", "--endpoints", f"{one.url},{two.url}") as process:
+            assert says(process).endswith(b"n1 is the leader, term 3\n")
+            two.service.status_report = report("n2", "leader", 4, "n2")
+            assert b"n2 is the leader, term 4 (n1 was last seen" in says(process)
+            one.fault = CUT
+            assert b"n1 doesn't respond: the connection was closed" in says(process)
+            process.send_signal(number)
+            assert process.communicate(timeout=DEADLINE_S) == (b"", b"")
+            assert process.returncode == 0
+
+
+def test_watch_prints_changes_until_ctrl_c(node: RestNode) -> None:
+    with started(node, "watch", "--from", "1") as process:
+        for revision in (1, 2):
+            run(node, "put", "a", "v")
+            assert says(process) == b"%d\tput\ta\tv\n" % revision
+        process.send_signal(signal.SIGINT)
+        assert process.communicate(timeout=DEADLINE_S) == (b"", b"")
+        assert process.returncode == 0

@@ -1,0 +1,28 @@
+"""The commands that scripts and health checks run often start quickly."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.api.node import RestNode
+from tests.support.cli.run_commands import variables
+
+SLOW = {"aiohttp", "msgpack", "raftkv.consensus", "raftkv.kv.machine.machine", "rich", "structlog", "tomllib"}
+RUN = """
+import json, sys
+from raftkv.cli import main
+main(sys.argv[1:], standalone_mode=False)
+print(json.dumps(list(sys.modules)), file=sys.stderr)
+"""
+
+
+@pytest.mark.parametrize("command", ["health", "put k v", "get k", "list"])
+def test_what_takes_long_to_import_is_not_imported(node: RestNode, command: str) -> None:
+    node.store.put(b"k", b"v", None)
+    line = [sys.executable, "-c", RUN, *command.split()]
+    done = subprocess.run(line, env=variables(node.url), capture_output=True, text=True, check=True)
+    assert SLOW & set(json.loads(done.stderr)) == set()

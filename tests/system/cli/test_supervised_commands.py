@@ -1,0 +1,131 @@
+"""Exit codes, variables and signals of real commands under ``lock``, ``election``, ``service`` and ``cron``.
+
+No lease can run out here. What happens when one does is tested in ``unit/cli``.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import sys
+from pathlib import Path
+
+import pytest
+
+from raftkv import Run
+from raftkv.cli.coordination.holding import CommandPrevented
+from tests.support.api.node import RestNode
+from tests.support.cli.holders import CRON, JOB, WEB, hold, leases_in
+from tests.support.cli.run_commands import run, says, started
+from tests.support.waiting import DEADLINE_S
+
+LOCK = ("lock", "job", "--ttl", "1h", "--")
+CAMPAIGN = ("election", "campaign", "cron", "--ttl", "1h", "--")
+REGISTER = ("service", "register", "web", "h:80", "--ttl", "1h", "--")
+
+
+@pytest.mark.parametrize(
+    ("command", "code", "said"),
+    [
+        (["sh", "-c", "exit 7"], 7, ""),
+        (["sh", "-c", "kill -9 $$"], 137, ""),
+        (["./nothing-here"], 127, "Error: ./nothing-here: no such file or directory\n"),
+        (["/"], 126, "Error: /: permission denied\n"),
+    ],
+)
+def test_how_the_command_ends_is_said(
+    node: RestNode, command: list[str], code: int, said: str, capfd: pytest.CaptureFixture[str]
+) -> None:
+    for holder, queue in ((LOCK, JOB), (REGISTER, WEB)):
+        result = run(node, *holder, *command)
+        assert (result.exit_code, result.output, capfd.readouterr().err) == (code, "", said)
+        assert leases_in(node, queue) == []
+
+
+def test_the_environment_of_the_command(node: RestNode, capfd: pytest.CaptureFixture[str]) -> None:
+    assert run(node, *LOCK, "env").exit_code == 0
+    expected = {"RAFTKV_FENCING_TOKEN=1", "RAFTKV_HELD_LEASE=1", f"PATH={os.environ['PATH']}"}
+    assert expected <= set(capfd.readouterr().out.splitlines())
+
+
+def test_what_the_command_puts_stays_when_the_lock_is_released(node: RestNode) -> None:
+    """Its variables must not be taken for options of commands that it runs itself."""
+    assert run(node, *LOCK, sys.executable, "-m", "raftkv", "put", "k", "v").exit_code == 0
+    assert node.store.get(b"k").lease == 0
+
+
+@pytest.mark.parametrize("holder", [LOCK, CAMPAIGN, REGISTER], ids=lambda holder: holder[0])
+def test_sigterm_is_passed_on_and_ends_the_lease(node: RestNode, holder: tuple[str, ...]) -> None:
+    script = "trap 'echo told; exit 7' TERM; echo runs; while :; do sleep 0.02; done"
+    with started(node, *holder, "sh", "-c", script) as process:
+        assert says(process) == b"runs\n"
+        assert len(node.service.machine.leases) == 1
+        process.terminate()
+        assert (process.communicate(timeout=DEADLINE_S)[0], process.returncode) == (b"told\n", 7)
+    assert len(node.service.machine.leases) == 0
+
+
+def test_sigterm_ends_the_wait_for_a_lock(node: RestNode) -> None:
+    node.run(hold(node, JOB))
+    with started(node, *LOCK, "true") as process:
+        node.wait(lambda: leases_in(node, JOB) == [1, 2])
+        process.terminate()
+        assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
+    assert leases_in(node, JOB) == [1]
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_a_lease_leaves_the_queue_when_its_campaign_is_stopped(node: RestNode, number: int) -> None:
+    node.run(hold(node, CRON))
+    run(node, "lease", "grant", "1h", "--id", "7")
+    with started(node, "election", "campaign", "cron", "--lease", "7") as process:
+        node.wait(lambda: leases_in(node, CRON) == [1, 7])
+        process.send_signal(number)
+        assert process.wait(DEADLINE_S) != 0
+    assert leases_in(node, CRON) == [1]
+
+
+def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path) -> None:
+    script = f"echo $RAFTKV_DUE; test -e {tmp_path}/ran && exec sleep 600; touch {tmp_path}/ran; exit 7"
+    with started(
+        node,
+        "cron",
+        "job",
+        "* * * * * *",
+        "--ttl",
+        "1h",
+        "--timezone",
+        "Asia/Kolkata",
+        "--",
+        "sh",
+        "-c",
+        script,
+    ) as process:
+        dues = [says(process).decode().strip() for _ in range(2)]
+        process.terminate()
+        assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
+        assert b"has failed: exit code 7" in process.stderr.read()
+    assert dues[0] < dues[1]
+    assert dues[0].endswith("+05:30")
+    runs = json.loads(run(node, "cron", "job", "--show", "--output", "json").stdout)["runs"]
+    assert [each["due"] for each in runs] == dues[::-1]
+    assert (runs[1]["status"], runs[1]["error"]) == ("failed", "exit code 7")
+    assert run(node, "cron", "job", "--show").exit_code == 0
+
+
+def test_cron_retries_a_command_that_it_has_stopped(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It is stopped before the lease ends, and a late renewal may still save that."""
+    dues = []
+
+    def run_while_valid(claimed: Run, *_: object) -> None:
+        dues.append(claimed.due)
+        if len(dues) == 2:
+            sys.exit(0)
+        raise CommandPrevented
+
+    monkeypatch.setattr("raftkv.cli.coordination.cron.run_while_valid", run_while_valid)
+    monkeypatch.setattr("raftkv.cli.coordination.cron.end_on_sigterm", lambda: None)
+    assert run(node, "cron", "job", "* * * * * *", "--retry", "--ttl", "1h", "--", "true").exit_code == 0
+    assert dues[0] == dues[1]
+    assert node.service.machine.numbered_keys.rows()  # so its writes can be retried

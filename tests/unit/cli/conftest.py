@@ -1,0 +1,46 @@
+"""Fixtures for commands that run in virtual time."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, closing
+
+import pytest
+
+from tests.support.api.node import RestNode
+from tests.support.cli.faults import Fault, FaultyNode, StartNode
+from tests.support.cli.in_memory import FakeChildren, block_on
+from tests.support.logs import capture_logs
+from tests.support.virtual_time import MemoryLoop
+
+
+@pytest.fixture
+def command_loop(loop: MemoryLoop) -> Iterator[MemoryLoop]:
+    """The loop on which commands run. The logs of its nodes stay out of their output."""
+    with pytest.MonkeyPatch.context() as patch, capture_logs():
+        block_on(loop, patch)
+        yield loop
+
+
+@pytest.fixture
+def node(command_loop: MemoryLoop) -> Iterator[RestNode]:
+    with closing(RestNode(command_loop)) as node:
+        yield node
+
+
+@pytest.fixture
+def start_node(command_loop: MemoryLoop) -> Iterator[StartNode]:
+    """Starts a node that records its requests, with a fault or without."""
+
+    def start(fault: Fault = None) -> FaultyNode:
+        return stack.enter_context(closing(FaultyNode(RestNode(command_loop), fault)))
+
+    with ExitStack() as stack:
+        yield start
+
+
+@pytest.fixture
+def children(command_loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> FakeChildren:
+    children = FakeChildren(command_loop)
+    monkeypatch.setattr("raftkv.cli.coordination.child.child", children.start)
+    return children
