@@ -23,7 +23,7 @@ from tests.support.api.node import LIMITS, RestNode
 from tests.support.archive.archived import START_MS
 from tests.support.kv.encoded import encode_put
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_groups import Groups
+from tests.unit.api.sharding.test_groups import Groups
 
 
 class Store:

@@ -22,7 +22,7 @@ from raftkv.errors import QuotaExceeded
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.unit.api.test_groups import url_of
+from tests.unit.api.sharding.test_groups import url_of
 from tests.unit.api.test_history import Store, single, store  # noqa: F401 - a fixture
 
 SEMAPHORE_FLAGS = 16210313421097356768

@@ -25,7 +25,7 @@ from tests.support.cli.run_commands import DEADLINE_S, run, says, started
 from tests.support.client.stub import Answer, Stub, problem
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.unit.api.test_groups import Groups, url_of
+from tests.unit.api.sharding.test_groups import Groups, url_of
 
 WIDTH = 55  # of all columns but the nodes
 

@@ -10,7 +10,7 @@ import pytest
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.node import FakeService
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_groups import Groups
+from tests.unit.api.sharding.test_groups import Groups
 
 
 @dataclass

@@ -18,7 +18,7 @@ from tests.support.api.stream import Stream
 from tests.support.kv.encoded import encode_put, encode_step
 from tests.support.virtual_time import MemoryLoop
 from tests.support.waiting import DEADLINE_S
-from tests.unit.api.test_groups import KEY, SHARD, Groups, url_of
+from tests.unit.api.sharding.test_groups import KEY, SHARD, Groups, url_of
 
 
 @pytest.fixture

@@ -18,8 +18,8 @@ from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_groups import KEY, Groups, url_of
-from tests.unit.api.test_other_group import hold_back
+from tests.unit.api.sharding.test_groups import KEY, Groups, url_of
+from tests.unit.api.sharding.test_other_group import hold_back
 
 BATCH = {"ops": [{"put": {"key": KEY, "value": ""}}]}
 REQUESTS: list[tuple[str, str, Any]] = [

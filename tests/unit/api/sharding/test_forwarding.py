@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.errors import TimedOut
 from tests.support.api.client import Connection, request_bytes
-from tests.unit.api.test_groups import KEY, Groups, groups  # noqa: F401 - a fixture
+from tests.unit.api.sharding.test_groups import KEY, Groups, groups  # noqa: F401 - a fixture
 
 VALUE = bytes(range(256)) * 4096
 

@@ -23,8 +23,8 @@ from tests.support.api.stream import Stream
 from tests.support.kv.encoded import encode_step
 from tests.support.scale import spread_rows
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_groups import JSON, KEY, SHARD, Groups
-from tests.unit.api.test_groups import groups as groups  # noqa: PLC0414 - a fixture
+from tests.unit.api.sharding.test_groups import JSON, KEY, SHARD, Groups
+from tests.unit.api.sharding.test_groups import groups as groups  # noqa: PLC0414 - a fixture
 
 QUEUES = {"locks": LockId(LOCK, KEY.encode()), "elections": LockId(ELECTION, KEY.encode())}
 DOWN = NoQuorum("no leader")

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.database.auth.permissions import Action, Permission
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_groups import KEY, Groups, url_of
+from tests.unit.api.sharding.test_groups import KEY, Groups, url_of
 
 
 class Clusters(Groups):

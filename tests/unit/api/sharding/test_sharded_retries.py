@@ -24,7 +24,7 @@ from tests.support.kv.driven import restored
 from tests.support.kv.encoded import encode_batch_of, encode_increment
 from tests.support.scale import spread
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_groups import KEY, Groups
+from tests.unit.api.sharding.test_groups import KEY, Groups
 
 KEYS = ["payment", numbered_key("0" * 32, 1, 1), numbered_key("0" * 32, 5_000, 1)]
 
