@@ -43,7 +43,8 @@ class AiohttpTransport:
     ends, or when it is garbage-collected.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, uses_proxies: bool = True) -> None:
+        self._uses_proxies = uses_proxies
         self._sessions: _Sessions = {}
         self._sockets: weakref.WeakSet[socket.socket] = weakref.WeakSet()
         self._responses: weakref.WeakSet[aiohttp.ClientResponse] = weakref.WeakSet()
@@ -56,7 +57,7 @@ class AiohttpTransport:
     ) -> Response:
         session = self._sessions.get(request.repeatable) or await self._open(reuses=request.repeatable)
         if endpoint not in self._proxies:
-            self._proxies[endpoint] = proxy_for(endpoint)
+            self._proxies[endpoint] = proxy_for(endpoint) if self._uses_proxies else None
         body, proxy = request.body, self._proxies[endpoint]
         try:
             response = await session.request(

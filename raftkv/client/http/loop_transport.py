@@ -20,9 +20,10 @@ class OwnNetwork(Protocol):
 
 
 class LoopTransport:
-    """A ``transport.Transport``."""
+    """A ``transport.Transport``. ``uses_proxies``: those that the environment names."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, uses_proxies: bool = True) -> None:
+        self._uses_proxies = uses_proxies
         self._loop: asyncio.AbstractEventLoop | None = None
         self._process = 0
         self._transport: Transport | None = None
@@ -37,7 +38,7 @@ class LoopTransport:
                     "this AsyncClient is in use on another event loop: make one for each, or use a "
                     "raftkv.Client, which all threads may share"
                 )
-            self._loop, self._process, self._transport = loop, os.getpid(), _transport_of(loop)
+            self._loop, self._process, self._transport = loop, os.getpid(), self._transport_of(loop)
         return await self._transport.send(request, endpoint, tls, progress)
 
     async def close(self) -> None:
@@ -48,8 +49,7 @@ class LoopTransport:
     def _is_in_use(self) -> bool:
         return self._loop is not None and self._loop.is_running() and self._process == os.getpid()
 
-
-def _transport_of(loop: asyncio.AbstractEventLoop) -> Transport:
-    if isinstance(loop, OwnNetwork):
-        return loop.client_transport()
-    return AiohttpTransport()
+    def _transport_of(self, loop: asyncio.AbstractEventLoop) -> Transport:
+        if isinstance(loop, OwnNetwork):
+            return loop.client_transport()
+        return AiohttpTransport(uses_proxies=self._uses_proxies)

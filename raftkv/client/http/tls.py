@@ -14,6 +14,7 @@ from raftkv.errors import BadRequest
 CA_VARIABLE = "RAFTKV_CA"
 CERT_VARIABLE = "RAFTKV_CERT"
 KEY_VARIABLE = "RAFTKV_CERT_KEY"
+CA_ADVICE = ". To trust its CA, use --ca, or ca= in Python"
 _NOT_VALID_NOW = (9, 10)  # OpenSSL's X509_V_ERR_CERT_NOT_YET_VALID and _HAS_EXPIRED
 
 File = str | os.PathLike[str]
@@ -94,7 +95,7 @@ def _no_password() -> str:
 def why_no_tls(error: ssl.SSLError) -> str:
     """Why a connection with TLS could not be made."""
     if isinstance(error, ssl.SSLCertVerificationError):
-        advice = ". To trust its CA, use --ca, or ca= in Python"
+        advice = CA_ADVICE
         if "mismatch" in error.verify_message:
             advice = ""
         elif error.verify_code in _NOT_VALID_NOW:

@@ -30,6 +30,7 @@ from raftkv.base.cluster_id import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUS
 from raftkv.client.errors import MAYBE_DONE
 from raftkv.client.http.credentials import HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
+from raftkv.client.http.transport import NoReply, NotSent, Response
 from raftkv.client.requests import Reply, read_error
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.database.types import GroupApi
@@ -44,7 +45,7 @@ from raftkv.errors import (
     Unauthenticated,
 )
 from raftkv.kv.machine.sharding.owners import GroupIdentity
-from raftkv.server.sharding.group_connections import Connections, NoReply, NotSent, Response
+from raftkv.server.sharding.group_connections import Connections
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}
@@ -297,7 +298,7 @@ def _responder(headers: Mapping[str, str]) -> GroupIdentity | None:
 
 async def _pieces(node: _Node, request: Forwarded, response: Response) -> AsyncIterator[bytes]:
     try:
-        async for piece in response.pieces():
+        async for piece in response.pieces:
             yield piece
     except NoReply as error:
         node.fail(error)

@@ -61,8 +61,9 @@ class SimulatedTransport:
 
         async def pieces() -> AsyncGenerator[bytes]:
             nonlocal is_complete
-            async for piece in _body(connection, status, headers):
-                yield piece
+            if request.method != "HEAD":
+                async for piece in _body(connection, status, headers):
+                    yield piece
             is_complete = True
 
         def close() -> None:
