@@ -21,6 +21,7 @@ from raftkv.kv.machine.shards import Holding, Stage
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.groups import KEY, SHARD, Groups, url_of
 from tests.support.api.node import BACKED_UP, OWNER, FakeService, RestNode
 from tests.support.backup.commands import backup, restore, run
 from tests.support.backup.files import started, tar_file
@@ -28,7 +29,6 @@ from tests.support.database.sharded import ShardedStore
 from tests.support.loop_thread import LoopThread
 from tests.support.pipes import piped
 from tests.support.waiting import DEADLINE_S
-from tests.unit.api.test_groups import KEY, SHARD, Groups, url_of
 
 STAYS = "stays"  # a key of a shard that doesn't move
 

@@ -12,12 +12,12 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
+from tests.support.api.groups import Groups
 from tests.support.api.node import RestNode
 from tests.support.cli.contexts import ALL
 from tests.support.cli.reports import member, members, report
 from tests.support.cli.run_commands import variables
 from tests.support.loop_thread import LoopThread
-from tests.unit.api.test_groups import Groups
 
 # The standard library first chooses its code for this platform. None stands for a missing module.
 WITHOUT_UNIX = """

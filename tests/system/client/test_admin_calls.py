@@ -10,10 +10,10 @@ import pytest
 
 from raftkv import Client, LockHeld, NoQuorum, NotFound, NotHolder, Permission, Role, Unauthenticated, User
 from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.groups import Groups, url_of
 from tests.support.cli.faults import DEAD_URL
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.unit.api.sharding.test_groups import Groups, url_of
 
 
 @pytest.fixture

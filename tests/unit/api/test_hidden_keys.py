@@ -77,7 +77,7 @@ REQUESTS: st.SearchStrategy[Sent] = st.one_of(
 )
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def node(loop: MemoryLoop) -> Iterator[RestNode]:
     node = RestNode(loop, root_token=ROOT_TOKEN)
     node.run(fill(node))
@@ -98,7 +98,7 @@ async def fill(node: RestNode) -> None:
     await database.accounts.put_user("ada", roles=["own"], password=None, deadline=inf)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def headers(node: RestNode) -> Headers:
     accounts = node.service.database.accounts
     return bearer(node.run(accounts.create_token("ada", ttl_s=None, description="", deadline=inf))[1])

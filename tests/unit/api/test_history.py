@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
-from urllib.parse import urlencode
 
 import pytest
 
@@ -18,69 +15,12 @@ from raftkv.base.moments import as_text
 from raftkv.database.history.moments import Moment
 from raftkv.kv.commands.commands import Compact, Trim, encode
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
-from tests.support.api.client import Connection, Headers, Reply
-from tests.support.api.node import LIMITS, RestNode
-from tests.support.archive.archived import START_MS
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.history import Store
+from tests.support.api.hold import Hold
+from tests.support.api.node import LIMITS
 from tests.support.kv.encoded import encode_put
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.sharding.test_groups import Groups
-
-
-class Store:
-    """One node or two groups, with a common clock. Keys with the tag ``{k}`` move."""
-
-    def __init__(self, thread: MemoryLoop, directory: Path, *, is_sharded: bool) -> None:
-        self.groups = Groups(thread, ROOT_TOKEN, directory, directory) if is_sharded else None
-        if self.groups is None:
-            limits, audit = replace(LIMITS, max_request_bytes=1 << 20), directory / ("0" * 16)
-            self.nodes = [
-                RestNode(
-                    thread, limits, root_token=ROOT_TOKEN, audit_log=audit, archive=directory / "archive"
-                )
-            ]
-        else:
-            self.nodes = [self.groups.home, self.groups.other]
-        self.now_ms, self._asked, self._is_closed = START_MS, 0, False
-        for node in self.nodes:
-            node.service.machine.wall_clock = lambda: self.now_ms
-
-    def ask(self, route: str, body: bytes | None = None, headers: Headers = (), **query: Any) -> Reply:
-        """Each node in turn. A name in ``query`` may end with an underscore."""
-        self._asked += 1
-        method, path = route.split()
-        given = urlencode({name.rstrip("_"): value for name, value in query.items() if value is not None})
-        with Connection(self.nodes[self._asked % len(self.nodes)]) as client:
-            return client.request(method, f"{path}?{given}", headers or bearer(ROOT_TOKEN), body)
-
-    def pages(self, route: str, **query: Any) -> list[Any]:
-        found: list[Any] = []
-        while not found or found[-1]["cursor"] is not None:
-            reply = self.ask(route, cursor=found[-1]["cursor"] if found else None, **query)
-            assert reply.status == 200, reply
-            found.append(reply.json)
-        return found
-
-    def all(self, field: str, route: str, **query: Any) -> list[Any]:
-        return [each for page in self.pages(route, **query) for each in page[field]]
-
-    def values(self, **query: Any) -> dict[str, str]:
-        return {each["key"]: each["value"] for each in self.all("items", "GET /v1/kv", **query)}
-
-    def set(self, key: str, value: str | None, **query: Any) -> str:
-        """Put or delete it a second later. Returns that time."""
-        self.now_ms += 1000
-        route = f"{'DELETE' if value is None else 'PUT'} /v1/kv/{key}"
-        assert self.ask(route, None if value is None else value.encode(), **query).status in (200, 201)
-        return as_text(self.now_ms)
-
-    def move(self, to: str) -> None:
-        if self.groups is not None:
-            self.groups.move(to)
-
-    def close(self) -> None:
-        if not self._is_closed:
-            self._is_closed = True
-            (self.groups or self.nodes[0]).close()
 
 
 @pytest.fixture(params=["single", "sharded"])
@@ -94,7 +34,7 @@ sharded = pytest.mark.parametrize("store", ["sharded"], indirect=True)
 single = pytest.mark.parametrize("store", ["single"], indirect=True)
 
 
-def test_old_revisions_matches_a_model(store: Store) -> None:
+def test_the_history_matches_a_model(store: Store) -> None:
     random, keys = Random(1), ["{k}/a/1", "{k}/a/2", "{k}/b", "x/1", "x/2", "x/3/1", "y"]
     states: dict[str, dict[str, str]] = {}
     changes: dict[str, list[tuple[str, str | None]]] = {key: [] for key in keys}
@@ -254,7 +194,7 @@ def test_the_history_of_a_removed_group_is_not_passed_over(store: Store) -> None
     assert store.groups is not None
     del store.nodes[1]
     assert store.ask("DELETE /v1/groups/g2").status == 200
-    store.groups._settle()
+    store.groups.settle()
     removed, later = as_text(store.now_ms), store.set("k", "3")
     for reply in (store.ask("GET /v1/kv/k", at=time), store.ask("GET /v1/diff", key="k", from_=first)):
         assert (reply.status, "group was removed" in reply.json["detail"]) == (410, True)
@@ -293,27 +233,17 @@ def test_a_made_up_cursor_reveals_no_other_keys(store: Store) -> None:
 
 @sharded
 @pytest.mark.parametrize("method", ["history_page", "key_changes"])
-def test_a_shard_that_comes_and_goes_during_a_read_is_noticed(
-    store: Store, monkeypatch: pytest.MonkeyPatch, method: str
-) -> None:
-    time, database = store.set("k", "1"), store.nodes[1].service.database
-    read = getattr(database, method)
-
-    def come_and_go() -> None:
-        store.move("g2")
-        store.set("k", "2")
-        store.move("g1")
-
-    async def read_slowly(*arguments: Any) -> Any:
-        monkeypatch.undo()
-        part = await read(*arguments)
-        await asyncio.to_thread(come_and_go)
-        return part
-
-    monkeypatch.setattr(database, method, read_slowly)
+def test_a_shard_that_comes_and_goes_during_a_read_is_noticed(store: Store, method: str) -> None:
+    time, node = store.set("k", "1"), store.nodes[1]
     path = f"/v1/kv?prefix=k&at={time}" if method == "history_page" else "/v1/history?key=k"
-    with Connection(store.nodes[1]) as client:
-        page = client.request("GET", path, bearer(ROOT_TOKEN), None).json
+    with Connection(node) as client:
+        with Hold(node, node.service.database, method, when_done=True) as hold:
+            client.send(request_bytes("GET", path, bearer(ROOT_TOKEN)))
+            hold.wait()
+            store.move("g2")
+            store.set("k", "2")
+            store.move("g1")
+        page = client.reply().json
     if method == "history_page":
         assert [each["value"] for each in page["items"]] == ["1"]
     else:

@@ -20,9 +20,9 @@ from raftkv.api.rest import rollback
 from raftkv.cli import main
 from raftkv.errors import QuotaExceeded
 from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.groups import url_of
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.unit.api.sharding.test_groups import url_of
 from tests.unit.api.test_history import Store, single, store  # noqa: F401 - a fixture
 
 SEMAPHORE_FLAGS = 16210313421097356768

@@ -21,11 +21,11 @@ from raftkv.cli.admin.shards import _moved, _view, moving, settled
 from raftkv.cli.options import connect
 from raftkv.database.sharding.mover import Mover
 from raftkv.kv.store.ring import shard_of
+from tests.support.api.groups import Groups, url_of
 from tests.support.cli.run_commands import DEADLINE_S, run, says, started
 from tests.support.client.stub import Answer, Stub, problem
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.unit.api.sharding.test_groups import Groups, url_of
 
 WIDTH = 55  # of all columns but the nodes
 

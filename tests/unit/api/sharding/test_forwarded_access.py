@@ -15,11 +15,11 @@ import pytest
 from raftkv.base.certificate_names import NODE_URI
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, request_bytes
+from tests.support.api.groups import KEY, Groups
+from tests.support.api.hold import Hold
 from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.sharding.test_groups import KEY, Groups, url_of
-from tests.unit.api.sharding.test_other_group import hold_back
 
 BATCH = {"ops": [{"put": {"key": KEY, "value": ""}}]}
 REQUESTS: list[tuple[str, str, Any]] = [
@@ -70,7 +70,7 @@ def show_certificate(monkeypatch: pytest.MonkeyPatch, node: RestNode, certificat
     original = kind.get_extra_info  # type: ignore[union-attr]
 
     def get_extra_info(transport: Any, name: str, default: Any = None) -> Any:
-        is_asked = name == "peercert" and original(transport, "sockname")[1] == node.port
+        is_asked = name == "peercert" and any(each.transport is transport for each in node.connections)
         return certificate if is_asked else original(transport, name, default)
 
     monkeypatch.setattr(kind, "get_extra_info", get_extra_info)
@@ -90,7 +90,7 @@ def test_credentials_are_not_required_while_groups_have_none_for_each_other(loop
 
         home.run(home.service.database.accounts.require_everywhere(inf))  # as before the first group is added
         groups.headers = basic("ada", PASSWORD)
-        refused = groups.ask(home, "POST", "/v1/groups", {"name": "g3", "urls": [url_of(home)]})
+        refused = groups.ask(home, "POST", "/v1/groups", {"name": "g3", "urls": [home.url]})
         assert (refused.status, "--root-token-file" in refused.json["detail"]) == (400, True)
 
 
@@ -128,14 +128,15 @@ def test_the_load_is_read_as_the_user(groups: Groups, accounts: Accounts) -> Non
 def test_the_owner_checks_a_simple_request_whose_shard_has_just_moved(
     groups: Groups, accounts: Accounts, method: str, waits_for: str
 ) -> None:
-    def move() -> None:
-        groups.move("g1")
-        delete_tokens(groups.home, "everywhere")
-
+    path, user = f"/v1/kv/{KEY}", accounts.headers["everywhere"]
     with Connection(groups.other) as client:
-        assert client.request("GET", f"/v1/kv/{KEY}", accounts.headers["everywhere"]).status == 200
-        hold_back(groups.other, waits_for, move)
-        assert client.request(method, f"/v1/kv/{KEY}", accounts.headers["everywhere"], b"").status == 401
+        assert client.request("GET", path, user).status == 200
+        with Hold(groups.other, groups.other.service, waits_for) as hold:
+            client.send(request_bytes(method, path, user, b""))
+            hold.wait()
+            groups.move("g1")
+            delete_tokens(groups.home, "everywhere")
+        assert client.reply().status == 401
 
 
 def test_the_owner_ends_a_watch_with_its_token(groups: Groups, accounts: Accounts) -> None:

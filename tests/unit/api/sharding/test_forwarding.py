@@ -9,13 +9,13 @@ import pytest
 
 from raftkv.errors import TimedOut
 from tests.support.api.client import Connection, request_bytes
-from tests.unit.api.sharding.test_groups import KEY, Groups, groups  # noqa: F401 - a fixture
+from tests.support.api.groups import KEY, Groups
 
 VALUE = bytes(range(256)) * 4096
 
 
 @pytest.fixture
-def client(groups: Groups) -> Connection:  # noqa: F811
+def client(groups: Groups) -> Connection:
     """Of the group that doesn't have the value."""
     groups.move("g2")
     groups.other.store.put(KEY.encode(), VALUE, None)
@@ -27,7 +27,7 @@ def test_the_connection_can_be_used_again(client: Connection) -> None:
         assert [client.request("GET", f"/v1/kv/{KEY}").body == VALUE for _ in range(2)] == [True, True]
 
 
-def test_headers(groups: Groups, client: Connection) -> None:  # noqa: F811
+def test_headers(groups: Groups, client: Connection) -> None:
     with client:
         replies = [client.request(method, f"/v1/kv/{KEY}") for method in ("HEAD", "GET")]
     expected = str(len(VALUE)), groups.home.service.cluster_id
@@ -36,7 +36,7 @@ def test_headers(groups: Groups, client: Connection) -> None:  # noqa: F811
     ] * 2
 
 
-def test_no_error_becomes_a_part_of_the_value(groups: Groups, client: Connection) -> None:  # noqa: F811
+def test_no_error_becomes_a_part_of_the_value(groups: Groups, client: Connection) -> None:
     others: Any = groups.home.service.other_groups
     send = others.send
 

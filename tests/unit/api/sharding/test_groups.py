@@ -1,111 +1,16 @@
-"""Two groups with real connections between them: any node answers any request, also while shards move."""
+"""Two groups: any node answers any request, also while shards move."""
 
 from __future__ import annotations
 
-import json
-from collections.abc import Iterator
-from concurrent.futures import ThreadPoolExecutor
-from dataclasses import replace
-from pathlib import Path
-from typing import Any
-
 import pytest
 
-from raftkv import Client
-from raftkv.database.sharding.mover import Mover
-from raftkv.kv.store.ring import shard_of
-from raftkv.server.sharding.other_groups import HttpGroups
+from raftkv import AsyncClient
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.client import Connection, Reply
-from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.client import Connection
+from tests.support.api.groups import KEY, SHARD, Groups
 from tests.support.api.stream import Stream
 from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_metrics import STATUS
-
-JSON = [("Content-Type", "application/json")]
-KEY = "k"  # of the shard that moves
-SHARD = shard_of(KEY.encode())
-
-
-class Groups:
-    """``home`` and ``other``. ``move`` moves the shard of ``KEY`` to one of them."""
-
-    _audit_logs: Path | None = None  # a directory
-    _archives: Path | None = None  # likewise
-
-    def __init__(
-        self,
-        thread: MemoryLoop,
-        root_token: str | None = None,
-        audit_logs: Path | None = None,
-        archives: Path | None = None,
-    ) -> None:
-        self._thread, self._audit_logs, self._archives = thread, audit_logs, archives
-        self.headers = [] if root_token is None else [("Authorization", f"Bearer {root_token}")]
-        self.home, self.other = (self._node(name, root_token) for name in ("0" * 16, "1" * 16))
-        added = self.ask(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(self.other)]})
-        assert added.status == 200, added
-        self._settle()
-
-    def _node(self, cluster_id: str, root_token: str | None) -> RestNode:
-        async def connect() -> HttpGroups:
-            return HttpGroups(None, lambda: (root_token,) if root_token else (), 64)
-
-        node = RestNode(
-            self._thread,
-            replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20),
-            cluster_id=cluster_id,
-            root_token=root_token,
-            audit_log=self._audit_logs and self._audit_logs / cluster_id,
-            other_groups=self._thread.run(connect()),
-            archive=self._archives and self._archives / f"{cluster_id}.sqlite",
-        )
-        node.service.status_report = {"members": ["n1"]}
-        node.service.client_url = lambda _: url_of(node)  # type: ignore[method-assign]
-        return node
-
-    def _settle(self) -> None:
-        async def settle() -> None:
-            admin = self.home.service.database.shard_admin
-            mover = Mover(admin.groups, admin.table, admin.change_table)
-            while await mover.round():
-                for node in (self.home, self.other):
-                    node.service.hub.beat()  # as a node does when its shards change
-
-        self._thread.run(settle())
-
-    def move(self, to: str) -> None:
-        assert self.ask(self.home, "PUT", f"/v1/moves/{SHARD}", {"to": to}).status == 200
-        self._settle()
-
-    def ask(self, node: RestNode, method: str, path: str, body: Any = None) -> Reply:
-        with Connection(node) as client:
-            data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
-            headers = self.headers if isinstance(body, bytes) else [*self.headers, *JSON]
-            return client.request(method, path, headers, data)
-
-    def as_forwarded(self) -> list[tuple[str, str]]:
-        """The headers with which ``home`` forwards a request to ``other``, without any proof."""
-        sender, receiver = (str(node.service.database.sharding.identity) for node in (self.home, self.other))
-        return [("Raftkv-Forwarded", "10.0.0.7"), ("Raftkv-Sender", sender), ("Raftkv-Receiver", receiver)]
-
-    def close(self) -> None:
-        for node in (self.home, self.other):
-            others = node.service.other_groups
-            assert others is not None
-            self._thread.run(others.close())
-            node.close()
-
-
-def url_of(node: RestNode) -> str:
-    return f"http://127.0.0.1:{node.port}"
-
-
-@pytest.fixture
-def groups(loop: MemoryLoop) -> Iterator[Groups]:
-    groups = Groups(loop)
-    yield groups
-    groups.close()
 
 
 @pytest.mark.parametrize("owner", ["g1", "g2"])
@@ -137,9 +42,13 @@ def test_a_response_tells_which_group_it_comes_from(groups: Groups) -> None:
     groups.move("g2")
     found = [groups.ask(node, "GET", f"/v1/kv/{KEY}").headers for node in (groups.home, groups.other)]
     assert [headers.get("raftkv-forwarded") for headers in found] == ["g2", None]
-    with Client(url_of(groups.home)) as client, client.lock(KEY, ttl=60) as lock:
-        client.put(KEY, "1", lease=lock.lease)
-        assert client.increment(KEY).value == 2
+
+    async def use_a_client() -> None:
+        async with AsyncClient(groups.home.url) as client, client.lock(KEY, ttl=60) as lock:
+            await client.put(KEY, "1", lease=lock.lease)
+            assert (await client.increment(KEY)).value == 2
+
+    groups.home.run(use_a_client())
 
 
 def test_the_load_of_each_shard(groups: Groups) -> None:
@@ -185,15 +94,14 @@ def test_lists_and_batches_are_of_all_groups(groups: Groups) -> None:
 def test_requests_that_wait_go_on_in_the_other_group(groups: Groups) -> None:
     holder = groups.ask(groups.home, "POST", f"/v1/locks/{KEY}", {"ttl": "1h"}).json["lease"]
     groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"1")
-    with ThreadPoolExecutor() as pool:
-        lock = pool.submit(groups.ask, groups.home, "POST", f"/v1/locks/{KEY}?wait=1h", {"ttl": "1h"})
-        poll = pool.submit(groups.ask, groups.home, "GET", f"/v1/kv/{KEY}?wait=10s")
-        groups.home.wait(lambda: len(groups.home.service.hub) == 3)
-        groups.move("g2")
-        groups.ask(groups.home, "DELETE", f"/v1/locks/{KEY}?lease={holder}")
-        assert lock.result().status == 200
-        groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"2")
-        assert poll.result().body == b"2"
+    lock = groups.send(groups.home, "POST", f"/v1/locks/{KEY}?wait=1h", {"ttl": "1h"})
+    poll = groups.send(groups.home, "GET", f"/v1/kv/{KEY}?wait=10s")
+    groups.home.wait(lambda: len(groups.home.service.hub) == 3)
+    groups.move("g2")
+    groups.ask(groups.home, "DELETE", f"/v1/locks/{KEY}?lease={holder}")
+    assert lock.reply().status == 200
+    groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"2")
+    assert poll.reply().body == b"2"
 
 
 def test_a_poll_since_a_revision_from_before_a_move(groups: Groups) -> None:
@@ -310,7 +218,7 @@ def test_nothing_is_written_while_nothing_moves(groups: Groups) -> None:
 
 def test_an_allowed_page_may_use_other_groups(groups: Groups) -> None:
     groups.move("g2")
-    page = [("Origin", url_of(groups.home)), ("Sec-Fetch-Site", "cross-site")]  # a member's dashboard
+    page = [("Origin", groups.home.url), ("Sec-Fetch-Site", "cross-site")]  # a member's dashboard
     with Connection(groups.home) as client:
         assert client.request("PUT", f"/v1/kv/{KEY}", page, b"v").status == 201
         assert client.request("POST", f"/v1/locks/{KEY}", page[:1], b'{"ttl": 5}').status == 415

@@ -8,9 +8,9 @@ from dataclasses import dataclass, field
 import pytest
 
 from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.groups import Groups
 from tests.support.api.node import FakeService
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.sharding.test_groups import Groups
 
 
 @dataclass

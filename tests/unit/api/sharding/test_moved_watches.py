@@ -3,29 +3,20 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
 from contextlib import closing
 from math import inf
 from typing import Any
-from urllib.request import urlopen
 
 import pytest
 
 from raftkv.api.http import streams
 from raftkv.kv.commands import steps
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.groups import KEY, SHARD, Groups
 from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.kv.encoded import encode_put, encode_step
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
-from tests.unit.api.sharding.test_groups import KEY, SHARD, Groups, url_of
-
-
-@pytest.fixture
-def groups(loop: MemoryLoop) -> Iterator[Groups]:
-    groups = Groups(loop)
-    yield groups
-    groups.close()
 
 
 def test_a_watch_continues_where_the_shard_is_now(groups: Groups) -> None:
@@ -176,11 +167,12 @@ def test_a_long_poll_still_waits_after_a_move(groups: Groups) -> None:
 
 def test_watches_of_elections_end_when_their_shard_moves(groups: Groups) -> None:
     groups.ask(groups.home, "POST", f"/v1/elections/{KEY}", {"ttl": "1h", "value": "me"})
-    with urlopen(f"{url_of(groups.home)}/v1/elections/{KEY}/observe", timeout=DEADLINE_S) as events:
-        first = events.readline()
+    with Connection(groups.home) as client:
+        client.send(request_bytes("GET", f"/v1/elections/{KEY}/observe", [("Connection", "close")]))
+        groups.home.wait(lambda: len(groups.home.service.hub))
         groups.move("g2")
-        rest = events.read().decode()
-    assert first == b"event: leader\n"
+        first, _, rest = b"".join(client.lines()).decode().partition("\n\n")
+    assert "event: leader\n" in first
     assert "these keys have moved" in rest
 
 

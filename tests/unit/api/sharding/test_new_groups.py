@@ -9,29 +9,21 @@ from math import inf
 import pytest
 
 from raftkv.database.auth.permissions import Action, Permission
+from tests.support.api.groups import KEY, Groups
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.sharding.test_groups import KEY, Groups, url_of
-
-
-class Clusters(Groups):
-    """``home`` and ``other``, which hasn't joined yet."""
-
-    def __init__(self, thread: MemoryLoop) -> None:
-        self._thread, self.headers = thread, []
-        self.home, self.other = (self._node(name, None) for name in ("0" * 16, "1" * 16))
 
 
 @pytest.fixture
-def clusters(loop: MemoryLoop) -> Iterator[Clusters]:
-    made = Clusters(loop)
+def clusters(loop: MemoryLoop) -> Iterator[Groups]:
+    made = Groups(loop, is_joined=False)
     yield made
     made.close()
 
 
 @pytest.mark.parametrize("fault", ["no answer", "keys", "leases", "itself", "name"])
-def test_a_group_that_is_refused_changes_nothing(clusters: Clusters, fault: str) -> None:
+def test_a_group_that_is_refused_changes_nothing(clusters: Groups, fault: str) -> None:
     home, other = clusters.home, clusters.other
-    url = {"no answer": "http://127.0.0.1:1", "itself": url_of(home)}.get(fault, url_of(other))
+    url = {"no answer": "http://127.0.0.1:1", "itself": home.url}.get(fault, other.url)
     if fault == "keys":
         assert clusters.ask(other, "PUT", "/v1/kv/a", b"").status == 201
     if fault == "leases":
@@ -43,7 +35,7 @@ def test_a_group_that_is_refused_changes_nothing(clusters: Clusters, fault: str)
     assert [node.service.machine.shards for node in (home, other)] == [None, None]
 
 
-def test_large_roles_are_copied(clusters: Clusters) -> None:
+def test_large_roles_are_copied(clusters: Groups) -> None:
     home, other = clusters.home, clusters.other
     permissions = [Permission(frozenset({Action.READ}), b"%3000d" % number, None) for number in range(100)]
     put_role = home.service.database.accounts.put_role
@@ -52,14 +44,14 @@ def test_large_roles_are_copied(clusters: Clusters) -> None:
         await asyncio.gather(*(put_role(f"r{number}", permissions, deadline=inf) for number in range(10)))
 
     home.run(create())
-    assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(other)]}).status == 200
+    assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [other.url]}).status == 200
     clusters.move("g2")
     assert len(list(other.service.database.accounts.roles())) == 10
 
 
-def test_a_large_batch_takes_few_commands(clusters: Clusters) -> None:
+def test_a_large_batch_takes_few_commands(clusters: Groups) -> None:
     home, other = clusters.home, clusters.other
-    assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [url_of(other)]}).status == 200
+    assert clusters.ask(home, "POST", "/v1/groups", {"name": "g2", "urls": [other.url]}).status == 200
     clusters.move("g2")
     keys = [KEY, *map(str, range(999))]
     puts = [{"put": {"key": key, "value": key}} for key in keys]

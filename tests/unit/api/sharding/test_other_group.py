@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-import json
-from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 import pytest
@@ -18,13 +14,13 @@ from raftkv.kv.store.locks import ELECTION, LOCK, LockEntries, LockId
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import pack_row
 from tests.support.api.client import Connection, Reply, request_bytes
+from tests.support.api.groups import JSON, KEY, SHARD, Groups
+from tests.support.api.hold import Hold
 from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.kv.encoded import encode_step
 from tests.support.scale import spread_rows
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.sharding.test_groups import JSON, KEY, SHARD, Groups
-from tests.unit.api.sharding.test_groups import groups as groups  # noqa: PLC0414 - a fixture
 
 QUEUES = {"locks": LockId(LOCK, KEY.encode()), "elections": LockId(ELECTION, KEY.encode())}
 DOWN = NoQuorum("no leader")
@@ -36,18 +32,6 @@ def places(node: RestNode, kind: str) -> int:
 
 def batch(groups: Groups, node: RestNode, *operations: Any) -> Reply:
     return groups.ask(node, "POST", "/v1/batch", {"ops": operations})
-
-
-def hold_back(node: RestNode, method: str, then: Callable[[], Any]) -> None:
-    """Run ``then`` in a thread before the next ``propose`` or ``barrier`` of ``node``."""
-    original = getattr(node.service, method)
-
-    async def held(*arguments: Any, **options: Any) -> Any:
-        delattr(node.service, method)
-        await asyncio.to_thread(then)
-        return await original(*arguments, **options)
-
-    setattr(node.service, method, held)
 
 
 # -- locks and elections -------------------------------------------------------------------------------------
@@ -96,13 +80,11 @@ def test_a_client_that_hangs_up_before_its_place_is_written_leaves_the_queue(gro
     home = groups.home
     groups.ask(home, "POST", f"/v1/locks/{KEY}", {"ttl": "1h"})
     client, revision = Connection(home), home.store.revision
-
-    def hang_up() -> None:
+    with Hold(home, home.service, "propose") as hold:
+        client.send(request_bytes("POST", f"/v1/locks/{KEY}?wait=1h", JSON, b'{"ttl": "1h"}'))
+        hold.wait()
         client.close()
         home.wait(lambda: home.is_idle)
-
-    hold_back(home, "propose", hang_up)
-    client.send(request_bytes("POST", f"/v1/locks/{KEY}?wait=1h", JSON, b'{"ttl": "1h"}'))
     home.wait(lambda: home.store.revision > revision and places(home, "locks") == 1)
 
 
@@ -113,14 +95,13 @@ def test_a_waiter_keeps_its_place_in_a_move_after_its_timeout(
     """The timeout is for each step, and ``wait`` for the queue."""
     home, path = groups.home, f"/v1/{kind}/{KEY}"
     holder = groups.ask(home, "POST", path, {"ttl": "1h"}).json["lease"]
-    with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(groups.ask, home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
-        home.wait(lambda: len(home.service.hub) == 2)
-        token = list(LockEntries(home.store, QUEUES[kind]))[1].token
-        loop.skip(10)
-        groups.move("g2")
-        groups.ask(home, "DELETE", f"{path}?lease={holder}")
-        assert waiting.result().json["fencing_token"] == token
+    waiting = groups.send(home, "POST", f"{path}?wait=1h&timeout=5s", {"ttl": "1h"})
+    home.wait(lambda: len(home.service.hub) == 2)
+    token = list(LockEntries(home.store, QUEUES[kind]))[1].token
+    loop.skip(10)
+    groups.move("g2")
+    groups.ask(home, "DELETE", f"{path}?lease={holder}")
+    assert waiting.reply().json["fencing_token"] == token
     assert not len(groups.other.service.machine.idempotency_keys), "nodes use up no idempotency keys"
 
 
@@ -189,25 +170,21 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
 
     if not has_since:
         groups.other.service.barrier = write_first  # type: ignore[method-assign]
-    with ThreadPoolExecutor() as pool:
-        poll = pool.submit(
-            groups.ask, getattr(groups, entry), "GET", f"/v1/kv/{KEY}{query}&consistency=lease"
-        )
-        groups.home.wait(lambda: len(groups.home.service.hub) == 1)
-        groups.move("g2")
-        if has_since:
-            groups.other.wait(lambda: len(groups.other.service.hub) == 1 or poll.done())
-            groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"new")
-        assert poll.result().body == b"new"
+    poll = groups.send(getattr(groups, entry), "GET", f"/v1/kv/{KEY}{query}&consistency=lease")
+    groups.home.wait(lambda: len(groups.home.service.hub) == 1)
+    groups.move("g2")
+    if has_since:
+        groups.other.wait(lambda: len(groups.other.service.hub) == 1)
+        groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"new")
+    assert poll.reply().body == b"new"
 
 
 def test_a_node_that_stops_ends_what_waits_in_other_groups(groups: Groups) -> None:
     groups.move("g2")
-    with ThreadPoolExecutor() as pool:
-        poll = pool.submit(groups.ask, groups.home, "GET", f"/v1/kv/{KEY}?wait=59s")
-        groups.other.wait(lambda: len(groups.other.service.hub) == 1)
-        groups.home.drain(1)
-        assert poll.result().json["code"] == "shutting_down"
+    poll = groups.send(groups.home, "GET", f"/v1/kv/{KEY}?wait=59s")
+    groups.other.wait(lambda: len(groups.other.service.hub) == 1)
+    groups.home.drain(1)
+    assert poll.reply().json["code"] == "shutting_down"
 
 
 # -- options -------------------------------------------------------------------------------------------------
@@ -314,8 +291,11 @@ def test_a_node_that_does_not_know_the_groups_lists_nothing_as_complete(
 
 def test_a_list_is_read_again_if_a_shard_moves_meanwhile(groups: Groups) -> None:
     groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"")
-    hold_back(groups.home, "barrier", lambda: groups.move("g2"))
-    assert groups.ask(groups.other, "GET", "/v1/kv?count=true").json["count"] == 1
+    with Hold(groups.home, groups.home.service, "barrier") as hold:
+        sent = groups.send(groups.other, "GET", "/v1/kv?count=true")
+        hold.wait()
+        groups.move("g2")
+    assert sent.reply().json["count"] == 1
 
 
 def test_a_list_has_no_keys_that_arrive_while_it_is_read(
@@ -357,8 +337,11 @@ def test_a_simple_request_follows_a_shard_that_moves_while_it_is_answered(
     groups: Groups, method: str, waits_for: str
 ) -> None:
     groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old")
-    hold_back(groups.home, waits_for, lambda: groups.move("g2"))
-    reply = groups.ask(groups.home, method, f"/v1/kv/{KEY}", b"new" if method == "PUT" else None)
+    with Hold(groups.home, groups.home.service, waits_for) as hold:
+        sent = groups.send(groups.home, method, f"/v1/kv/{KEY}", b"new" if method == "PUT" else None)
+        hold.wait()
+        groups.move("g2")
+    reply = sent.reply()
     assert (reply.status, reply.headers["raftkv-forwarded"]) == (200, "g2")
 
 
@@ -400,20 +383,14 @@ def test_the_results_of_a_batch_are_the_same_through_another_group(groups: Group
 def test_each_operation_is_applied_once_if_its_shard_moves_within_a_batch(
     groups: Groups, entry: str, key: str | None
 ) -> None:
-    propose = groups.home.service.propose
-
-    async def move_after_a_part(command: bytes, deadline: float) -> Any:
-        del groups.home.service.propose
-        result = await propose(command, deadline)
-        await asyncio.to_thread(groups.move, "g2")
-        return result
-
-    groups.home.service.propose = move_after_a_part  # type: ignore[method-assign, assignment]
-    body = json.dumps({"ops": [{"increment": {"key": KEY}}] * 500}).encode()
-    with Connection(getattr(groups, entry)) as client:
-        reply = client.request(
-            "POST", "/v1/batch", [*JSON, *([("Idempotency-Key", key)] if key else [])], body
-        )
+    groups.headers = [("Idempotency-Key", key)] if key else []
+    with Hold(groups.home, groups.home.service, "propose", when_done=True) as hold:
+        operations = [{"increment": {"key": KEY}}] * 500
+        sent = groups.send(getattr(groups, entry), "POST", "/v1/batch", {"ops": operations})
+        hold.wait()
+        groups.headers = []
+        groups.move("g2")
+    reply = sent.reply()
     assert [each["increment"]["value"] for each in reply.json["results"]] == list(range(1, 501))
     assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").body == b"500"
 

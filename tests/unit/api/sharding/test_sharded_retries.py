@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from dataclasses import replace
 from typing import Any
 
@@ -19,21 +18,14 @@ from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.kv.machine import txn
 from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
+from tests.support.api.groups import KEY, Groups
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.driven import restored
 from tests.support.kv.encoded import encode_batch_of, encode_increment
 from tests.support.scale import spread
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.sharding.test_groups import KEY, Groups
 
 KEYS = ["payment", numbered_key("0" * 32, 1, 1), numbered_key("0" * 32, 5_000, 1)]
-
-
-@pytest.fixture
-def groups(loop: MemoryLoop) -> Iterator[Groups]:
-    made = Groups(loop)
-    yield made
-    made.close()
 
 
 def counting(others: int) -> dict[str, Any]:

@@ -3,78 +3,25 @@
 from __future__ import annotations
 
 import asyncio
-import json
-import ssl
 from collections.abc import AsyncIterator
 from contextlib import closing
-from dataclasses import dataclass, field
-from math import inf
-from pathlib import Path
+from dataclasses import dataclass
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
 
 from raftkv.base.cluster_id import FORWARDED
-from raftkv.cli.admin.certificates import TrialCa
+from raftkv.client.http.transport import NoReply, NotSent, Response
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
 from raftkv.kv.machine.sharding.owners import GroupIdentity
-from raftkv.launcher import free_ports
 from raftkv.server.os_environment import max_connections, max_forwarded
-from raftkv.server.sharding import other_groups
-from raftkv.server.sharding.group_connections import Connections, Response
+from raftkv.server.sharding.group_connections import Connections
 from raftkv.server.sharding.other_groups import HttpGroups
+from tests.support.server.other_group import GET, OWN, PUT, REPEATABLE, THEIRS, Node
+from tests.support.virtual_time import MemoryLoop
 
-OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
-OF_USER = {FORWARDED: "10.0.0.7", "Authorization": "Bearer of-a-user"}
-PUT = Forwarded("PUT", "/v1/kv/a", OF_USER, b"1")
-GET = Forwarded("GET", "/v1/kv/a", OF_USER, b"", is_repeatable=True)
-REPEATABLE = PUT._replace(is_repeatable=True)
 ROOT_TOKEN = "of-the-node"
-_CODES = {401: "unauthenticated", 503: "no_quorum"}
-
-
-@dataclass
-class Node:
-    """It answers in the name of ``identity``; None: as any web server. ``status`` 0: it hangs up."""
-
-    identity: GroupIdentity | None = THEIRS
-    status: int = 200
-    outcome: Outcome = Outcome.NOT_APPLIED  # of an error
-    hangs: bool = False
-    url: str = ""
-    asked: list[str] = field(default_factory=list)  # the heads of requests, without health checks
-    writers: list[asyncio.StreamWriter] = field(default_factory=list)
-
-    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.writers.append(writer)
-        while head := await _head_from(reader):
-            is_check = "/livez" in head
-            self.asked += [] if is_check else [head]
-            if not (self.status or is_check):
-                break
-            if not self.hangs:
-                writer.write(self._response(200 if is_check else self.status, is_stream="/watch" in head))
-        writer.close()
-
-    def _response(self, status: int, *, is_stream: bool) -> bytes:
-        head = f"HTTP/1.1 {status} X\r\n" + (f"Raftkv-Sender: {self.identity}\r\n" if self.identity else "")
-        if is_stream:
-            return f"{head}Transfer-Encoding: chunked\r\n\r\n".encode()
-        body = "\x07"
-        if status != 200:
-            head += "Content-Type: application/problem+json\r\n"
-            body = json.dumps({"code": _CODES.get(status, "other"), "outcome": self.outcome})
-        return f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode()
-
-
-async def _head_from(reader: asyncio.StreamReader) -> str:
-    try:
-        head = (await reader.readuntil(b"\r\n\r\n")).decode()
-        await reader.readexactly(int(head.partition("Content-Length: ")[2].partition("\r")[0] or 0))
-    except (asyncio.IncompleteReadError, ConnectionError):
-        return ""
-    return head
 
 
 @dataclass
@@ -103,22 +50,12 @@ def now() -> float:
 
 
 @pytest.fixture
-async def group(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
-    """Whatever the load of the machine: nodes are checked once, in their order."""
-    monkeypatch.setattr(other_groups, "_ALIVE_S", 1e6)
-    monkeypatch.setattr(other_groups, "_NEXT_CHECK_S", inf)
-    nodes, others = (Node(), Node()), HttpGroups(None, lambda: [ROOT_TOKEN, "the-next-one"], 4)
+async def group() -> AsyncIterator[Group]:
+    others = HttpGroups(None, lambda: [ROOT_TOKEN, "the-next-one"], 4)
     others.own_identity = lambda: OWN
-    servers = [await asyncio.start_server(node.serve, "127.0.0.1", 0) for node in nodes]
-    for node, server in zip(nodes, servers, strict=True):
-        node.url = f"http://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-    yield Group(*nodes, others)
-    await others.close()
-    for node, server in zip(nodes, servers, strict=True):
-        for writer in node.writers:
-            writer.close()
-        server.close()
-        await server.wait_closed()
+    async with Node().listening() as first, Node().listening() as second:
+        yield Group(first, second, others)
+        await others.close()
 
 
 async def test_requests_name_both_groups_and_only_calls_have_the_rights_of_the_node(group: Group) -> None:
@@ -196,28 +133,21 @@ async def test_a_node_that_hangs_costs_one_write(group: Group) -> None:
     assert len(group.first.asked) == 2
 
 
-async def test_a_node_that_has_hung_for_a_while_costs_nothing(
-    group: Group, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(other_groups, "_NEXT_CHECK_S", 0.01)
+async def test_a_node_that_has_hung_for_a_while_costs_nothing(group: Group) -> None:
     group.first.hangs = True
     assert await group.status_of(PUT) == 200
     assert not group.first.asked
 
 
-async def test_a_request_that_waits_leaves_a_node_that_hangs(
-    group: Group, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_request_that_waits_leaves_a_node_that_hangs(group: Group) -> None:
     """... with what is left of its time."""
     assert await group.status_of(GET) == 200
-    monkeypatch.setattr(other_groups, "_ALIVE_S", 0.2)
-    next(iter(group.others._nodes.values())).answered_s = now()
     group.first.hangs = True
     assert await group.status_of(GET._replace(wait_until=now() + 3600), 3630) == 200
     query = parse_qs(urlsplit(group.second.asked[0].split()[1]).query)
     timeout_ms, wait_ms = (int(query[name][0].removesuffix("ms")) for name in ("timeout", "wait"))
     assert 29_000 < timeout_ms <= 30_001
-    assert 3_000_000 < wait_ms < 3_600_000
+    assert 3_595_000 < wait_ms < 3_600_000
 
 
 @pytest.mark.parametrize(
@@ -263,7 +193,6 @@ async def test_a_lack_of_connections_does_not_deny_an_earlier_attempt(
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
 async def test_a_write_whose_connection_breaks_is_sent_once(group: Group, method: str) -> None:
-    """By itself, aiohttp would repeat it."""
     group.first.status = 0
     with pytest.raises(TimedOut) as failed:
         await group.send(PUT._replace(method=method))
@@ -291,6 +220,59 @@ async def test_idle_connections_count_towards_the_limit(group: Group) -> None:
     await four.close()
 
 
+async def test_a_connection_that_was_closed_as_idle_is_free_again(group: Group) -> None:
+    four = Connections(None, 4)
+    with closing(await four.open(group.first.url, GET, 60)) as response:
+        await response.read()
+    await asyncio.sleep(60)
+    watches = [await four.open(group.second.url, GET._replace(path="/v1/watch"), 60) for _ in range(4)]
+    assert [watch.status for watch in watches] == [200] * 4
+    await four.close()
+
+
+async def test_only_a_quarter_of_the_connections_are_kept_alive(group: Group) -> None:
+    eight = Connections(None, 8)
+    for response in [await eight.open(group.first.url, GET, 60) for _ in range(8)]:
+        with closing(response):
+            await response.read()
+    await asyncio.sleep(1)
+    assert sum(not writer.is_closing() for writer in group.first.writers) == 2
+    await eight.close()
+
+
+async def test_a_write_that_is_cut_off_by_a_stop_has_an_unknown_outcome(group: Group) -> None:
+    """Its connection was reused, so the transport would try another one."""
+    four = Connections(None, 4)
+    with closing(await four.open(group.first.url, GET, 60)) as response:
+        await response.read()
+    group.first.hangs = True
+    writing = asyncio.create_task(four.open(group.first.url, REPEATABLE, 60))
+    await asyncio.sleep(1)
+    await four.close()
+    with pytest.raises(NoReply, match="stopping"):
+        await writing
+    with pytest.raises(NotSent, match="stopping"):
+        await four.open(group.first.url, PUT, 60)
+
+
+async def test_a_write_has_an_unknown_outcome_only_once_it_has_a_connection(
+    group: Group, loop: MemoryLoop
+) -> None:
+    four = Connections(None, 4)
+    loop.sockets.cuts[str(urlsplit(group.first.url).port)] += 1
+    group.second.hangs = True
+    for url, failure in ((group.first.url, NotSent), ("http://[", NotSent), (group.second.url, NoReply)):
+        with pytest.raises(failure):
+            await four.open(url, PUT, 5)
+    await four.close()
+
+
+async def test_a_stream_that_stalls_fails(group: Group) -> None:
+    watch = await group.send(GET._replace(path="/v1/watch"))
+    with pytest.raises(TimedOut, match="sent nothing for 60 s"):
+        await watch.read(now() + 3600)
+
+
 async def test_a_response_that_is_dropped_frees_its_connection(group: Group) -> None:
     one = Connections(None, 1)
     for _ in range(2):
@@ -299,7 +281,7 @@ async def test_a_response_that_is_dropped_frees_its_connection(group: Group) -> 
 
 
 async def test_a_group_that_is_down_has_applied_nothing(group: Group) -> None:
-    nobody = [f"http://127.0.0.1:{free_ports(1)[0]}"]
+    nobody = ["http://127.0.0.1:1"]
     with pytest.raises(NoQuorum, match="connection refused") as refused:
         await group.others.send(nobody, THEIRS, PUT, now() + 60)
     assert refused.value.outcome is Outcome.NOT_APPLIED
@@ -331,21 +313,3 @@ def test_clients_and_other_groups_share_the_open_files(
     monkeypatch.setattr("resource.getrlimit", lambda _: (open_files, open_files))
     assert max_forwarded(0) == forwarded
     assert max_connections(0) + forwarded <= open_files - 256
-
-
-async def test_connections_use_tls(tmp_path: Path) -> None:
-    issued = TrialCa(tmp_path).issue_node(["127.0.0.1"])
-    incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
-    incoming.load_cert_chain(issued.certificate, issued.key)
-    outgoing = ssl.create_default_context(cafile=issued.ca)
-    node = Node()
-    others = HttpGroups(lambda: outgoing, lambda: [ROOT_TOKEN], 4)
-    others.own_identity = lambda: OWN
-    async with await asyncio.start_server(node.serve, "127.0.0.1", 0, ssl=incoming) as server:
-        url = f"https://127.0.0.1:{server.sockets[0].getsockname()[1]}"
-        answer = await others.send([url], THEIRS, GET, now() + 60)
-        body = await answer.read(now() + 60)
-        for writer in node.writers:
-            writer.transport.abort()
-        await others.close()
-    assert (answer.status, body) == (200, b"\x07")

@@ -1,0 +1,115 @@
+"""Two groups of one node each, which reach each other over HTTP, on a ``MemoryLoop`` or a ``LoopThread``."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+from raftkv.database.sharding.mover import Mover
+from raftkv.kv.store.ring import shard_of
+from raftkv.server.sharding.other_groups import HttpGroups
+from tests.support.api.client import Connection, Reply, request_bytes
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop
+
+JSON = [("Content-Type", "application/json")]
+KEY = "k"  # of the shard that moves
+SHARD = shard_of(KEY.encode())
+
+
+@dataclass
+class Sent:
+    """A request whose reply hasn't been read yet."""
+
+    connection: Connection
+    method: str
+
+    def reply(self) -> Reply:
+        with self.connection:
+            return self.connection.reply(self.method)
+
+
+class Groups:
+    """``home`` is the group g1, and ``other`` is g2. Requests are sent with ``headers``.
+
+    ``audit_logs`` and ``archives`` are directories. Unless ``is_joined``, both are clusters of their own.
+    """
+
+    def __init__(
+        self,
+        loop: MemoryLoop | LoopThread,
+        root_token: str | None = None,
+        audit_logs: Path | None = None,
+        archives: Path | None = None,
+        *,
+        is_joined: bool = True,
+    ) -> None:
+        self._loop, self._audit_logs, self._archives = loop, audit_logs, archives
+        self.headers = [] if root_token is None else [("Authorization", f"Bearer {root_token}")]
+        self.home, self.other = (self._node(name, root_token) for name in ("0" * 16, "1" * 16))
+        if is_joined:
+            added = self.ask(self.home, "POST", "/v1/groups", {"name": "g2", "urls": [self.other.url]})
+            assert added.status == 200, added
+            self.settle()
+
+    def _node(self, cluster_id: str, root_token: str | None) -> RestNode:
+        node = RestNode(
+            self._loop,
+            replace(LIMITS, request_timeout_ms=20_000, max_request_bytes=1 << 20),
+            cluster_id=cluster_id,
+            root_token=root_token,
+            audit_log=self._audit_logs and self._audit_logs / cluster_id,
+            other_groups=HttpGroups(None, lambda: (root_token,) if root_token else (), 64),
+            archive=self._archives and self._archives / f"{cluster_id}.sqlite",
+        )
+        node.service.status_report = {"members": ["n1"]}
+        node.service.client_url = lambda _: node.url  # type: ignore[method-assign]
+        return node
+
+    def settle(self) -> None:
+        """Run the mover until it has nothing left to do."""
+
+        async def settle() -> None:
+            admin = self.home.service.database.shard_admin
+            mover = Mover(admin.groups, admin.table, admin.change_table)
+            while await mover.round():
+                # A real node wakes its watches when its shards change.
+                for node in (self.home, self.other):
+                    node.service.hub.beat()
+
+        self._loop.run(settle())
+
+    def move(self, to: str) -> None:
+        """Move the shard of ``KEY`` to a group."""
+        assert self.ask(self.home, "PUT", f"/v1/moves/{SHARD}", {"to": to}).status == 200
+        self.settle()
+
+    def send(self, node: RestNode, method: str, path: str, body: Any = None) -> Sent:
+        """Send a request on a new connection. A ``body`` that isn't bytes is sent as JSON."""
+        data = body if isinstance(body, bytes) or body is None else json.dumps(body).encode()
+        headers = self.headers if isinstance(body, bytes) else [*self.headers, *JSON]
+        connection = Connection(node)
+        connection.send(request_bytes(method, path, headers, data))
+        return Sent(connection, method)
+
+    def ask(self, node: RestNode, method: str, path: str, body: Any = None) -> Reply:
+        return self.send(node, method, path, body).reply()
+
+    def as_forwarded(self) -> list[tuple[str, str]]:
+        """The headers with which ``home`` forwards a request to ``other``, without any proof."""
+        sender, receiver = (str(node.service.database.sharding.identity) for node in (self.home, self.other))
+        return [("Raftkv-Forwarded", "10.0.0.7"), ("Raftkv-Sender", sender), ("Raftkv-Receiver", receiver)]
+
+    def close(self) -> None:
+        for node in (self.home, self.other):
+            others = node.service.other_groups
+            assert others is not None
+            self._loop.run(others.close())
+            node.close()
+
+
+def url_of(node: RestNode) -> str:
+    return node.url

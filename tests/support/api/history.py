@@ -1,0 +1,72 @@
+"""A store with a history on disk, and a clock that the test sets."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+from urllib.parse import urlencode
+
+from raftkv.base.moments import as_text
+from tests.support.api.accounts import ROOT_TOKEN, bearer
+from tests.support.api.client import Connection, Headers, Reply
+from tests.support.api.groups import Groups
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.archive.archived import START_MS
+from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop
+
+
+class Store:
+    """One node or two groups, with a common clock. Keys with the tag ``{k}`` move."""
+
+    def __init__(self, loop: MemoryLoop | LoopThread, directory: Path, *, is_sharded: bool) -> None:
+        self.groups = Groups(loop, ROOT_TOKEN, directory, directory) if is_sharded else None
+        if self.groups is None:
+            limits, audit = replace(LIMITS, max_request_bytes=1 << 20), directory / ("0" * 16)
+            self.nodes = [
+                RestNode(loop, limits, root_token=ROOT_TOKEN, audit_log=audit, archive=directory / "archive")
+            ]
+        else:
+            self.nodes = [self.groups.home, self.groups.other]
+        self.now_ms, self._asked, self._is_closed = START_MS, 0, False
+        for node in self.nodes:
+            node.service.machine.wall_clock = lambda: self.now_ms
+
+    def ask(self, route: str, body: bytes | None = None, headers: Headers = (), **query: Any) -> Reply:
+        """Each node in turn. A name in ``query`` may end with an underscore."""
+        self._asked += 1
+        method, path = route.split()
+        given = urlencode({name.rstrip("_"): value for name, value in query.items() if value is not None})
+        with Connection(self.nodes[self._asked % len(self.nodes)]) as client:
+            return client.request(method, f"{path}?{given}", headers or bearer(ROOT_TOKEN), body)
+
+    def pages(self, route: str, **query: Any) -> list[Any]:
+        found: list[Any] = []
+        while not found or found[-1]["cursor"] is not None:
+            reply = self.ask(route, cursor=found[-1]["cursor"] if found else None, **query)
+            assert reply.status == 200, reply
+            found.append(reply.json)
+        return found
+
+    def all(self, field: str, route: str, **query: Any) -> list[Any]:
+        return [each for page in self.pages(route, **query) for each in page[field]]
+
+    def values(self, **query: Any) -> dict[str, str]:
+        return {each["key"]: each["value"] for each in self.all("items", "GET /v1/kv", **query)}
+
+    def set(self, key: str, value: str | None, **query: Any) -> str:
+        """Put or delete it a second later. Returns that time."""
+        self.now_ms += 1000
+        route = f"{'DELETE' if value is None else 'PUT'} /v1/kv/{key}"
+        assert self.ask(route, None if value is None else value.encode(), **query).status in (200, 201)
+        return as_text(self.now_ms)
+
+    def move(self, to: str) -> None:
+        if self.groups is not None:
+            self.groups.move(to)
+
+    def close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            (self.groups or self.nodes[0]).close()

@@ -1,0 +1,40 @@
+"""Stop a node in the middle of a request, so that a plain test can make something happen at that point."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+from tests.support.api.node import RestNode
+
+
+class Hold:
+    """The next call of the async method ``name`` of ``target`` waits until the ``with`` block ends.
+
+    It waits before it has any effect, or with ``when_done``, before it returns its result.
+    """
+
+    def __init__(self, node: RestNode, target: object, name: str, *, when_done: bool = False) -> None:
+        self._node = node
+        self._is_reached = False
+        self._released = asyncio.Event()
+        original = getattr(target, name)
+
+        async def held(*arguments: Any, **options: Any) -> Any:
+            delattr(target, name)
+            result = await original(*arguments, **options) if when_done else None
+            self._is_reached = True
+            await self._released.wait()
+            return result if when_done else await original(*arguments, **options)
+
+        setattr(target, name, held)
+
+    def __enter__(self) -> Hold:
+        return self
+
+    def __exit__(self, *error: object) -> None:
+        self._node.loop.call(self._released.set)
+
+    def wait(self) -> None:
+        """Wait until the call is being held."""
+        self._node.wait(lambda: self._is_reached)

@@ -1,0 +1,78 @@
+"""A stand-in for a node of another group, and requests for it."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+
+from raftkv.base.cluster_id import FORWARDED
+from raftkv.database.sharding.sharding import Forwarded
+from raftkv.errors import Outcome
+from raftkv.kv.machine.sharding.owners import GroupIdentity
+
+OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
+OF_USER = {FORWARDED: "10.0.0.7", "Authorization": "Bearer of-a-user"}
+PUT = Forwarded("PUT", "/v1/kv/a", OF_USER, b"1")
+GET = Forwarded("GET", "/v1/kv/a", OF_USER, b"", is_repeatable=True)
+REPEATABLE = PUT._replace(is_repeatable=True)
+_CODES = {401: "unauthenticated", 503: "no_quorum"}
+
+
+@dataclass
+class Node:
+    """It answers in the name of ``identity``; None: as any web server. ``status`` 0: it hangs up."""
+
+    identity: GroupIdentity | None = THEIRS
+    status: int = 200
+    outcome: Outcome = Outcome.NOT_APPLIED  # of an error
+    hangs: bool = False
+    url: str = ""
+    asked: list[str] = field(default_factory=list)  # the heads of requests, without health checks
+    writers: list[asyncio.StreamWriter] = field(default_factory=list)
+
+    @asynccontextmanager
+    async def listening(self, tls: ssl.SSLContext | None = None) -> AsyncIterator[Node]:
+        async with await asyncio.start_server(self._serve, "127.0.0.1", 0, ssl=tls) as server:
+            self.url = f"{'https' if tls else 'http'}://127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            try:
+                yield self
+            finally:
+                self.hang_up()
+
+    def hang_up(self) -> None:
+        for writer in self.writers:
+            writer.transport.abort()
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self.writers.append(writer)
+        while head := await _head_from(reader):
+            is_check = "/livez" in head
+            self.asked += [] if is_check else [head]
+            if not (self.status or is_check):
+                break
+            if not self.hangs:
+                writer.write(self._response(200 if is_check else self.status, is_stream="/watch" in head))
+        writer.close()
+
+    def _response(self, status: int, *, is_stream: bool) -> bytes:
+        head = f"HTTP/1.1 {status} X\r\n" + (f"Raftkv-Sender: {self.identity}\r\n" if self.identity else "")
+        if is_stream:
+            return f"{head}Transfer-Encoding: chunked\r\n\r\n".encode()
+        body = "\x07"
+        if status != 200:
+            head += "Content-Type: application/problem+json\r\n"
+            body = json.dumps({"code": _CODES.get(status, "other"), "outcome": self.outcome})
+        return f"{head}Content-Length: {len(body)}\r\n\r\n{body}".encode()
+
+
+async def _head_from(reader: asyncio.StreamReader) -> str:
+    try:
+        head = (await reader.readuntil(b"\r\n\r\n")).decode()
+        await reader.readexactly(int(head.partition("Content-Length: ")[2].partition("\r")[0] or 0))
+    except (asyncio.IncompleteReadError, ConnectionError):
+        return ""
+    return head

@@ -1,0 +1,84 @@
+"""Connections to other groups over real sockets, where aiohttp carries them."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftkv.cli.admin.certificates import TrialCa
+from raftkv.client.http.proxies import Proxy
+from raftkv.client.http.transport import NoReply, NotSent
+from raftkv.database.sharding.sharding import Forwarded
+from raftkv.server.sharding.group_connections import Connections
+from tests.support.server.other_group import GET, PUT, Node
+from tests.support.waiting import DEADLINE_S, until
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    async with Node().listening() as node:
+        yield node
+
+
+@pytest.fixture
+async def connections() -> AsyncIterator[Connections]:
+    """They trust the system's CAs."""
+    connections = Connections(None, 8)
+    yield connections
+    await connections.close()
+
+
+async def body_of(connections: Connections, node: Node, request: Forwarded) -> bytes:
+    with closing(await connections.open(node.url, request, DEADLINE_S)) as response:
+        return await response.read()
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+async def test_a_write_whose_connection_breaks_is_sent_once(
+    connections: Connections, node: Node, method: str
+) -> None:
+    """By itself, aiohttp would repeat it. It doesn't get the idle connection either."""
+    await body_of(connections, node, GET)
+    node.status = 0
+    with pytest.raises(NoReply):
+        await body_of(connections, node, PUT._replace(method=method))
+    assert (len(node.asked), len(node.writers)) == (2, 2)
+
+
+async def test_at_most_a_quarter_of_the_connections_stay_open(connections: Connections, node: Node) -> None:
+    # Each response is incomplete, and so keeps its connection, until all are open.
+    responses = [await connections.open(node.url, GET._replace(path="/watch"), DEADLINE_S) for _ in range(8)]
+    for writer in node.writers:
+        writer.write(b"0\r\n\r\n")
+    for response in responses:
+        with closing(response):
+            await response.read()
+    await until(lambda: all(writer.is_closing() for writer in node.writers[2:]))
+
+
+async def test_proxies_of_the_environment_are_ignored(
+    connections: Connections, node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Local addresses never have a proxy, so the test must replace the function that finds it."""
+    async with Node().listening() as proxy:
+        monkeypatch.setattr("raftkv.client.http.aiohttp_transport.proxy_for", lambda _: Proxy(proxy.url, {}))
+        await body_of(connections, node, GET)
+    assert (len(node.asked), proxy.asked) == (1, [])
+
+
+async def test_a_node_needs_a_trusted_certificate(connections: Connections, tmp_path: Path) -> None:
+    issued = TrialCa(tmp_path).issue_node(["127.0.0.1"])
+    incoming = ssl.create_default_context(ssl.Purpose.CLIENT_AUTH)
+    incoming.load_cert_chain(issued.certificate, issued.key)
+    outgoing = ssl.create_default_context(cafile=issued.ca)
+    trusting = Connections(lambda: outgoing, 4)
+    async with Node().listening(incoming) as node:
+        assert await body_of(trusting, node, GET) == b"\x07"
+        await trusting.close()
+        with pytest.raises(NotSent, match="certificate is rejected") as rejected:
+            await body_of(connections, node, PUT)
+    assert "--ca" not in str(rejected.value), "that option is for clients"

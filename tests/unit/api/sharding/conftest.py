@@ -1,0 +1,15 @@
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from tests.support.api.groups import Groups
+from tests.support.virtual_time import MemoryLoop
+
+
+@pytest.fixture
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    with closing(Groups(loop)) as groups:
+        yield groups
