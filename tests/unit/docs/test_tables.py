@@ -97,6 +97,7 @@ TABLES: dict[str, tuple[str, Callable[[], Iterator[str]]]] = {
     "reference/python/types.md": ("names of raftkv", partial(names, "raftkv", "types")),
     "reference/python/errors.md": ("names of raftkv", partial(names, "raftkv", "errors")),
     "reference/python/node.md": ("names of raftkv", partial(names, "raftkv", "node")),
+    "reference/python/backup.md": ("names of raftkv.backup", partial(names, "raftkv.backup")),
     "reference/python/testing.md": ("names of raftkv.testing", partial(names, "raftkv.testing")),
     "reference/python/verify.md": ("names of raftkv.verify", partial(names, "raftkv.verify")),
 }
