@@ -1,6 +1,8 @@
 """The configuration of a node. It is validated when it is created, and can't be changed.
 
 An invalid value raises ``StartError`` (exit code 78) with one line that names the option and what to do.
+
+Each field of ``Config`` is also an option of ``raftkv serve``, and its docstring is the help of that option.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from raftkv.base.tokens import read_tokens
 from raftkv.consensus.types import MAX_NUMBER, NodeId, Timing
 from raftkv.kv.commands.cost import MAX_WORK, SHORT_WORK, WRITTEN, steps_of
 
-__all__ = ["EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
+__all__ = ["CHOICES", "EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
 
 PACE_MS = 5.0  # see ``Timing.pace_ms``
 MAX_BODY_BYTES = 16 << 20  # half of what a frame between nodes may hold
@@ -60,7 +62,7 @@ _DURATIONS = (
     "archive_ms",
     "keep_alive_s",
 )
-_CHOICES = {
+CHOICES = {
     "consensus": ("raft", "paxos"),
     "log_level": ("debug", "info", "warning", "error"),
     "log_format": ("auto", "json", "console"),
@@ -75,7 +77,7 @@ class Config:
     """
 
     node_id: NodeId
-    """Id of this node: 1-64 of ``A-Z a-z 0-9 . _ -``. It can't be changed later."""
+    """Id of this node, such as ``n1``: 1-64 of ``A-Z a-z 0-9 . _ -``. It can't be changed later."""
 
     data_dir: Path
     """Directory for the log and the snapshots, created if missing. Each node needs its own."""
@@ -91,24 +93,25 @@ class Config:
     together. Afterwards, the members are in the log, and this is only used to find them."""
 
     advertise: str = ""
-    """URL at which clients reach this node; "": derived from ``listen``. If that is a wildcard address, the
-    host is the one at which the other nodes reach this one."""
+    """URL at which clients reach this node. By default, it is derived from ``listen``. If that is a wildcard
+    address, the host is the one at which the other nodes reach this one."""
 
     allow_host: tuple[str, ...] = ()
     """Further host names for which requests are accepted, in lower case: ``kv.example``, ``*.kv.example`` for
     all names below it, or ``*`` for any. IP addresses and local names are always accepted."""
 
     allow_origin: tuple[str, ...] = ()
-    """Sites whose web pages may use this node: ``https://app.example``, or ``*`` for all."""
+    """Sites whose web pages may read and write all keys: ``https://app.example``, or ``*`` for all."""
 
     join: tuple[str, ...] = ()
-    """Client URLs of members of an existing cluster to which this node will be added."""
+    """Join an existing cluster instead of creating one: the client URLs of one or more of its members."""
 
     advertise_peer: Address | None = None
-    """Address at which the other nodes reach this one; None: as in ``cluster``, else ``peer_listen``."""
+    """Address at which the other nodes reach this one. By default, it is the one in ``cluster``, or else
+    ``peer_listen``."""
 
     metrics_listen: Address | None = None
-    """Another address for ``/metrics`` and the health checks, without TLS and credentials; None: none."""
+    """Another address for ``/metrics`` and the health checks, without TLS and credentials."""
 
     tls_cert: Path | None = None
     """Certificate of this node, in PEM format. With it, clients and other nodes must use TLS."""
@@ -126,10 +129,10 @@ class Config:
     """Don't warn if other machines can connect without encryption or credentials."""
 
     root_token_file: Path | None = None
-    """File with the administrator's tokens, one per line. With it, clients must authenticate at all nodes."""
+    """File with the administrator's tokens, one per line. It turns on authentication, at all nodes."""
 
     audit_log: Path | None = None
-    """File to which a line of JSON is added for each request of a client."""
+    """File to which a line of JSON is added for each request of a client: its user, keys and outcome."""
 
     heartbeat_ms: float = 50.0
     """Heartbeat interval of the leader, in milliseconds."""
@@ -201,14 +204,14 @@ class Config:
     """Maximum size of a request body, in bytes; at most 16 MiB."""
 
     work_budget: int = MAX_WORK
-    """Maximum work of a write, in steps (``kv/commands/cost.py``); 8,000 to 10,000,000. More allows larger
-    deletions and leases, which delay other requests for longer. It may differ between nodes.
-    """
+    """Maximum work of a write, in steps; 8,000 to 10,000,000. Deleting a key of a range costs 6, and a small
+    put about 24. More allows larger deletions and leases, which delay other requests for longer. It may
+    differ between nodes."""
 
     quota_bytes: int = 0
     """Maximum size of the store: keys, values and their metadata, in bytes; 0: what the member with the
-    least memory can hold. Set it to the same value on all nodes, because the node that receives a request
-    checks it."""
+    least memory can hold. Beyond it, keys can only be deleted. Set it to the same value on all nodes, because
+    the node that receives a request checks it."""
 
     memory_bytes: int = 0
     """Memory that this node may use, in bytes; 0: the lowest limit of its container, its process and its
@@ -218,7 +221,8 @@ class Config:
     """Maximum number of watches, including requests that wait for a change of a key."""
 
     max_connections: int = 0
-    """Maximum number of client connections; 0: three quarters of the open files that aren't reserved."""
+    """Maximum number of client connections; 0: three quarters of the open files that aren't reserved. Beyond
+    it, idle connections are closed."""
 
     keep_alive_s: float = 75.0
     """Idle client connections are closed after this time, in seconds."""
@@ -228,7 +232,8 @@ class Config:
     in bytes. A node with little memory uses less."""
 
     min_free_disk: int = 0
-    """With less free disk space, in bytes, a node gives up leadership; 0: 5 % of the disk, at most 1 GiB."""
+    """With less free disk space, in bytes, a node gives up leadership; 0: 5 % of the disk, at most 1 GiB.
+    Writes fail if a majority has less."""
 
     request_timeout_ms: float = 5000.0
     """Timeout of requests without ``?timeout=``, in milliseconds."""
@@ -274,7 +279,7 @@ class Config:
         self._check_root_tokens()
         check_allowed(self.allow_host, self.allow_origin)
         self._check_limits()
-        for option, choices in _CHOICES.items():
+        for option, choices in CHOICES.items():
             if (value := getattr(self, option)) not in choices:
                 raise BadConfig(f"{option} must be {', '.join(choices[:-1])} or {choices[-1]}, got {value!r}")
         try:

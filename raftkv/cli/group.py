@@ -15,7 +15,11 @@ from typing import Any
 import click
 
 from raftkv.cli.settings import config_option, option_word
+from raftkv.cli.signals import signals_end_it
 from raftkv.errors import NotInstalled
+
+END_IF_TOLD = "raftkv.end_if_told"
+"""The key in ``ctx.meta`` under which ``raftkv serve`` finds the function that ``signals_end_it`` yields."""
 
 # What other stores call these commands.
 _OTHER_NAMES = {"set": "put", "del": "delete", "rm": "delete", "ls": "list", "elect": "election"}
@@ -55,8 +59,11 @@ class CommandGroup(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        """NB: click only suggests commands that are imported already."""
         name = args[0]
+        # A node must exit with 0 if it is told to stop, even while its command is still being imported.
+        if name == "serve" and not ctx.resilient_parsing:
+            ctx.meta[END_IF_TOLD] = ctx.with_resource(signals_end_it())
+        # NB: click only suggests commands that are imported already.
         if name not in self._commands_at and not (name.startswith("-") or ctx.resilient_parsing):
             from difflib import get_close_matches  # noqa: PLC0415 - only for this error
 

@@ -1,27 +1,37 @@
 """``raftkv serve``: run one node.
 
-Imports nothing heavy before its handlers for SIGTERM and SIGINT are there.
+Its options are the fields of ``Config``, which also has their defaults and their descriptions. The type and
+the name of a field say how its option is parsed. ``_SPECIAL`` has the exceptions.
+
+The command group handles SIGTERM and SIGINT before it imports this module. The server is imported only to run
+it, so that the help is quick, and works without the extra "server".
 """
 
 from __future__ import annotations
 
+import ast
+import inspect
 import re
 import sys
 from collections.abc import Callable
+from dataclasses import MISSING, Field, fields
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import click
 
+from raftkv import config as config_module
 from raftkv.base.durations import seconds
 from raftkv.base.moments import parse_age
-from raftkv.cli.signals import signals_end_it
+from raftkv.cli.group import END_IF_TOLD
+from raftkv.config import CHOICES, Address, Config, parse_allowed, parse_cluster, parse_join
 from raftkv.errors import StartError
 
 _SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
 
 
-def _duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
+def _duration(ctx: click.Context, parameter: click.Parameter, value: str | float) -> float:
     try:
         return seconds(value)
     except ValueError as error:
@@ -55,225 +65,82 @@ def _memory(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
     return value
 
 
-@click.command()
-@click.option("--id", "node_id", required=True, help="Id of this node, such as n1.")
-@click.option(
-    "--data-dir", required=True, type=click.Path(path_type=Path), help="Directory for this node's data."
-)
-@click.option("--listen", default="127.0.0.1:8001", help="HOST:PORT for clients.")
-@click.option(
-    "--peer-listen",
-    show_default="127.0.0.1, with this node's port in --cluster, or 9001",
-    help="HOST:PORT for the other nodes.",
-)
-@click.option(
-    "--metrics-listen",
-    metavar="HOST:PORT",
-    help="Also serve /metrics and the health checks here, without TLS and credentials.",
-)
-@click.option(
-    "--cluster",
-    default="",
-    show_default=False,
-    help="Ids and peer addresses of all initial members, this node included: n1=HOST:PORT,n2=HOST:PORT,...",
-)
-@click.option(
-    "--join",
-    multiple=True,
-    metavar="URL",
-    help="Join an existing cluster instead: client URLs of one or more of its members.",
-)
-@click.option(
-    "--advertise-peer",
-    default="",
-    show_default=False,
-    metavar="HOST:PORT",
-    help="Address at which other nodes reach this one. Default: from --cluster or --peer-listen.",
-)
-@click.option(
-    "--advertise",
-    default="",
-    show_default="from --listen",
-    help="URL at which clients reach this node.",
-)
-@click.option(
-    "--allow-host",
-    multiple=True,
-    metavar="NAME",
-    help="Accept requests for this host name, such as kv.example.com or *.example.com.",
-)
-@click.option(
-    "--allow-origin",
-    multiple=True,
-    metavar="ORIGIN",
-    help="Allow web pages of this site, such as https://app.example.com, to read and write all keys.",
-)
-@click.option(
-    "--tls-cert",
-    type=click.Path(path_type=Path),
-    help="Certificate of this node, in PEM format. With it, clients and nodes must use TLS.",
-)
-@click.option("--tls-key", type=click.Path(path_type=Path), help="Private key of --tls-cert.")
-@click.option(
-    "--tls-ca",
-    type=click.Path(path_type=Path),
-    help="The CA that signs the certificates of nodes and users, in PEM format.",
-)
-@click.option(
-    "--client-cert-auth",
-    is_flag=True,
-    help="Reject clients without a certificate of the CA, except for health probes.",
-)
-@click.option(
-    "--insecure",
-    is_flag=True,
-    help="Don't warn if other machines can connect without encryption or credentials.",
-)
-@click.option(
-    "--root-token-file",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Turn on authentication. FILE has the administrator's token, or one per line.",
-)
-@click.option(
-    "--audit-log",
-    type=click.Path(path_type=Path),
-    metavar="FILE",
-    help="Add a line to FILE for each request: who did what, to which keys, and with what outcome.",
-)
-@click.option("--heartbeat-ms", type=ms, default=50.0, help="Heartbeat interval of the leader.")
-@click.option("--election-timeout-min-ms", type=ms, default=300.0, help="Minimum election timeout.")
-@click.option("--election-timeout-max-ms", type=ms, default=600.0, help="Maximum election timeout.")
-@click.option(
-    "--consensus",
-    type=click.Choice(["raft", "paxos"]),
-    default="raft",
-    help="Election algorithm. With paxos, a node can become leader even if its log lacks entries. "
-    "It may differ between nodes.",
-)
-@click.option(
-    "--lease-ms",
-    type=ms,
-    default=0.0,
-    help="Leader lease for ?consistency=lease. 0: none. A longer one delays the failover.",
-)
-@click.option(
-    "--max-clock-drift",
-    default=0.1,
-    help="Maximum error of the clocks' rate (0.1: 10 %). Leader leases are only safe within it.",
-)
-@click.option(
-    "--disk-timeout-ms",
-    type=ms,
-    default=1200.0,
-    help="A leader steps down if a disk write takes longer than this.",
-)
-@click.option("--segment-bytes", type=size, default=16 << 20, help="Size of a log file.")
-@click.option(
-    "--snapshot-bytes",
-    type=size,
-    default=64 << 20,
-    help="Take a snapshot each time the log has grown by this much.",
-)
-@click.option(
-    "--snapshot-margin-bytes",
-    type=size,
-    default=8 << 20,
-    help="Log to keep after a snapshot, for followers that are slightly behind.",
-)
-@click.option(
-    "--max-kept-log-bytes",
-    type=size,
-    default=1 << 30,
-    help="Maximum log to keep in memory for members that are behind. Beyond it, they get a snapshot.",
-)
-@click.option(
-    "--snapshot-send-bytes-per-s", type=size, default=64 << 20, help="Bandwidth for sending snapshots."
-)
-@click.option(
-    "--repair/--no-repair",
-    default=True,
-    help="Repair a damaged log or snapshot at a start, where that is safe, instead of exiting with 65.",
-)
-@click.option(
-    "--scrub-interval",
-    "scrub_interval_s",
-    callback=_duration,
-    default="1h",
-    metavar="DURATION",
-    help="Pause between two checks of all files for damage. 0s: no checks.",
-)
-@click.option(
-    "--history-changes",
-    default=50_000,
-    help="Changes to keep in memory, at most 100000. Older ones are read from the archive.",
-)
-@click.option("--history-ms", type=ms, default=3_600_000.0, help="How long to keep changes in memory.")
-@click.option(
-    "--archive-bytes", type=size, default=1 << 30, help="Maximum size of the history on disk. 0 keeps none."
-)
-@click.option(
-    "--archive-ms", type=ms, default=7 * 86_400_000.0, help="How long to keep changes on disk, such as 30d."
-)
-@click.option("--max-key-bytes", type=size, default=4096, help="Maximum size of a key.")
-@click.option("--max-value-bytes", type=size, default=1 << 20, help="Maximum size of a value.")
-@click.option("--max-request-bytes", type=size, default=3 << 19, help="Maximum size of a request.")
-@click.option(
-    "--work-budget",
-    default=3_000_000,
-    help="Reject writes that cost more than this. Deleting a key of a range costs 6, a small put about 24. "
-    "From 8000 to 10000000: other writes wait for a large one.",
-)
-@click.option(
-    "--quota-bytes",
-    type=size,
-    default=0,
-    show_default="from the memory of the smallest member",
-    help="Maximum size of the store. Beyond it, keys can only be deleted.",
-)
-@click.option(
-    "--memory-bytes",
-    type=size,
-    callback=_memory,
-    default=0,
-    show_default="from the limits of the container, the process and the machine",
-    help="Memory that this node may use, such as 2GiB. Set it if the node shares its machine.",
-)
-@click.option("--max-watches", default=20_000, help="Maximum number of watches.")
-@click.option(
-    "--max-connections",
-    default=0,
-    show_default="from the limit of open files",
-    help="Maximum number of client connections. Beyond it, idle ones are closed.",
-)
-@click.option(
-    "--keep-alive",
-    "keep_alive_s",
-    callback=_duration,
-    default="75s",
-    metavar="DURATION",
-    help="Close client connections that are idle for this long.",
-)
-@click.option(
-    "--max-buffer-bytes",
-    type=size,
-    default=256 << 20,
-    help="Maximum memory for requests that are being received and responses that are being sent.",
-)
-@click.option(
-    "--min-free-disk",
-    type=size,
-    default=0,
-    show_default="5 % of the disk, at most 1 GiB",
-    help="With less free disk space, a node gives up leadership. Writes fail if a majority has less.",
-)
-@click.option("--request-timeout-ms", type=ms, default=5000.0, help="Timeout of requests without ?timeout=.")
-@click.option(
-    "--drain-ms", type=ms, default=5000.0, help="Time to finish pending requests when the node stops."
-)
-@click.option("--log-level", default="info", help="debug, info, warning or error.")
-@click.option("--log-format", default="auto", help="json, console or auto.")
-def serve(**options: Any) -> None:
+_PEER_PORT = 9001
+_BY_TYPE: dict[str, dict[str, Any]] = {
+    "Address": {"metavar": "HOST:PORT"},
+    "Path": {"type": click.Path(path_type=Path), "metavar": "FILE"},
+    "bool": {"is_flag": True},
+    "tuple[str, ...]": {"multiple": True},
+}
+_SPECIAL: dict[str, dict[str, Any]] = {
+    "node_id": {"required": True},
+    "data_dir": {"required": True, "metavar": "PATH"},
+    "listen": {"default": "127.0.0.1:8001"},
+    "peer_listen": {"show_default": f"127.0.0.1, with this node's port in --cluster, or {_PEER_PORT}"},
+    "cluster": {"default": "", "show_default": False, "metavar": "ID=HOST:PORT,..."},
+    "advertise": {"show_default": False, "metavar": "URL"},
+    "allow_host": {"metavar": "NAME"},
+    "allow_origin": {"metavar": "ORIGIN"},
+    "join": {"metavar": "URL"},
+    "consensus": {"type": click.Choice(CHOICES["consensus"])},
+    "memory_bytes": {"callback": _memory},
+    "min_free_disk": {"type": size},
+}
+_FIELDS = {field.name: field for field in fields(Config) if field.init}
+
+
+def _option(field: Field[Any], description: str) -> click.Option:
+    settings = {} if field.default is MISSING else {"default": field.default}
+    settings |= _BY_TYPE.get(str(field.type).removesuffix(" | None"), {})
+    if "_bytes" in field.name:
+        settings |= {"type": size}
+    elif field.name.endswith("_ms"):
+        settings |= {"type": ms}
+    elif field.name.endswith("_s"):
+        settings |= {"type": str, "callback": _duration, "metavar": "DURATION"}
+    settings |= _SPECIAL.get(field.name, {})
+    flag = _flag(field.name)
+    if field.default is True:
+        flag += f"/--no-{flag.removeprefix('--')}"
+    return click.Option([flag, field.name], help=_help(description), **settings)
+
+
+def _flag(name: str) -> str:
+    """Return the option for a field. A duration in seconds has no unit in its name, but a rate does."""
+    word = "id" if name == "node_id" else re.sub(r"(?<!_per)_s$", "", name)
+    return f"--{word.replace('_', '-')}"
+
+
+def _help(description: str) -> str:
+    """Return a field's docstring as plain text, in which other fields have the names of their options."""
+    text = re.sub(r"``(.+?)``", lambda code: _flag(code[1]) if code[1] in _FIELDS else code[1], description)
+    return " ".join(text.split())
+
+
+def _descriptions() -> dict[str, str]:
+    """Return the docstring of each field of ``Config``. Only the source has them: Python drops them."""
+    try:
+        module = ast.parse(inspect.getsource(config_module))
+    except OSError:
+        # An installation that only has bytecode can still run a node.
+        return {}
+    (body,) = (each.body for each in module.body if isinstance(each, ast.ClassDef) and each.name == "Config")
+    found = {}
+    for pair in pairwise(body):
+        match pair:
+            case ast.AnnAssign(target=ast.Name(id=name)), ast.Expr(value=ast.Constant(value=str(text))):
+                found[name] = text
+    return found
+
+
+def _options() -> list[click.Parameter]:
+    descriptions = _descriptions()
+    return [_option(field, descriptions.get(name, "")) for name, field in _FIELDS.items()]
+
+
+@click.command(params=_options())
+@click.pass_context
+def serve(ctx: click.Context, /, **options: Any) -> None:
     """Run one node of a cluster until SIGTERM or Ctrl-C.
 
     With --cluster, it creates a new cluster together with the other members. With --join, it waits to be
@@ -297,21 +164,17 @@ def serve(**options: Any) -> None:
         raise click.UsageError(
             "missing --cluster (to create a cluster) or --join (to join one). Restarts need the option, too"
         )
-    with signals_end_it() as end_if_told:  # until the server has its own handlers
-        _serve(options, end_if_told)
+    _serve(options, ctx.meta[END_IF_TOLD])
 
 
 def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
-    # The server takes long to import, and signals must work before.
-    from raftkv.config import Address, Config, parse_allowed, parse_cluster, parse_join  # noqa: PLC0415
-
     try:
         advertised, cluster = options["advertise_peer"], parse_cluster(options["cluster"])
         metrics = options["metrics_listen"]
         if options["peer_listen"] is None:
             # NB: not the host in --cluster: the peer port is opened to other machines only on request.
             own = cluster.get(options["node_id"])
-            options["peer_listen"] = f"127.0.0.1:{own.port if own else 9001}"
+            options["peer_listen"] = f"127.0.0.1:{own.port if own else _PEER_PORT}"
         options.update(
             listen=Address.parse(options["listen"], "--listen"),
             peer_listen=Address.parse(options["peer_listen"], "--peer-listen"),

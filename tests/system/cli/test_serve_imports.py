@@ -11,6 +11,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import DEADLINE_S
+
 ROOT = Path(__file__).parents[3]
 FOUND = ("--cluster", "n1=127.0.0.1:9001")
 # NB: a data directory below a file: it ends where it would begin to read.
@@ -38,7 +40,7 @@ def serve(module: str, do: str, end: str, *arguments: str) -> subprocess.Complet
         cwd=ROOT,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
 
@@ -77,7 +79,17 @@ def test_a_node_imports_nothing_it_does_not_need() -> None:
     assert "raftkv.etcd.api.gateway" not in modules, "only when it is used"
 
 
-@pytest.mark.parametrize("module", ["raftkv.config", "raftkv.server", "aiohttp"])
+@pytest.mark.parametrize("module", ["raftkv.cli.node.serve", "raftkv.config", "raftkv.server", "aiohttp"])
 def test_told_to_stop_while_it_imports_it_ends_with_0(module: str) -> None:
     done = serve(module, "os.kill(os.getpid(), signal.SIGTERM)", "main()", *FOUND)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+def test_the_help_imports_no_server() -> None:
+    """So it is quick, and works without the extra "server"."""
+    done = serve("", "pass", 'sys.argv[1:] = ["--help"]' + REPORT)
+    shown, _, report = done.stdout.rstrip().rpartition("\n")
+    assert "Run one node" in shown
+    assert modules_of(json.loads(report)).isdisjoint(
+        {"aiohttp", "raftkv.server", "raftkv.storage", "structlog"}
+    )

@@ -2,13 +2,68 @@
 
 from __future__ import annotations
 
+from dataclasses import fields
+from pathlib import Path
+
+import click
 import pytest
 from click.testing import CliRunner
 
+from raftkv import node_config
 from raftkv.cli import main
+from raftkv.cli.node.serve import serve
 from raftkv.config import Config
 
 CLUSTER = ("--cluster", "n1=127.0.0.1:9001,n2=10.0.0.2:9002")
+
+
+@pytest.fixture
+def served(monkeypatch: pytest.MonkeyPatch) -> list[Config]:
+    """The configurations with which a node would have been started."""
+    configs: list[Config] = []
+    monkeypatch.setattr("raftkv.server.process.serve", configs.append)
+    monkeypatch.setattr("raftkv.base.logs.configure", lambda *_, **__: None)
+    return configs
+
+
+def run(*arguments: str, **environment: str | None) -> None:
+    line = ["serve", "--id", "n2", "--data-dir", "unused", *arguments]
+    result = CliRunner().invoke(main, line, env=environment)
+    assert result.exit_code == 0, result.output
+
+
+def test_each_field_of_config_is_an_option_with_a_help() -> None:
+    helps = {each.name: each.help for each in serve.params if isinstance(each, click.Option)}
+    assert [field.name for field in fields(Config) if field.init and not helps[field.name]] == []
+    assert helps["tls_key"] == "Private key of --tls-cert, in PEM format."
+
+
+def test_the_defaults_are_those_of_config(served: list[Config]) -> None:
+    run(*CLUSTER)
+    addresses = {"listen": "127.0.0.1:8001", "peer_listen": "127.0.0.1:9002", "cluster": CLUSTER[1]}
+    assert served == [node_config("n2", "unused", **addresses)]
+
+
+@pytest.mark.parametrize(
+    ("option", "field", "value"),
+    [
+        ("--drain-ms 2s", "drain_ms", 2000),
+        ("--scrub-interval 2m", "scrub_interval_s", 120),
+        ("--snapshot-send-bytes-per-s 2MiB", "snapshot_send_bytes_per_s", 2 << 20),
+        ("--min-free-disk 1GB", "min_free_disk", 10**9),
+        ("--max-watches 7", "max_watches", 7),
+        ("--max-clock-drift 0.2", "max_clock_drift", 0.2),
+        ("--no-repair", "repair", False),
+        ("--insecure", "insecure", True),
+        ("--audit-log a.log", "audit_log", Path("a.log")),
+        ("--allow-host a --allow-host b", "allow_host", ("a", "b")),
+    ],
+)
+def test_the_type_and_the_name_of_a_field_say_how_it_is_parsed(
+    served: list[Config], option: str, field: str, value: object
+) -> None:
+    run(*CLUSTER, *option.split())
+    assert [getattr(config, field) for config in served] == [value]
 
 
 @pytest.mark.parametrize(
@@ -22,12 +77,7 @@ CLUSTER = ("--cluster", "n1=127.0.0.1:9001,n2=10.0.0.2:9002")
     ids=["from --cluster", "option", "environment", "joining"],
 )
 def test_the_peer_port(
-    monkeypatch: pytest.MonkeyPatch, arguments: tuple[str, ...], variable: str | None, expected: str
+    served: list[Config], arguments: tuple[str, ...], variable: str | None, expected: str
 ) -> None:
-    served: list[Config] = []
-    monkeypatch.setattr("raftkv.server.process.serve", served.append)
-    monkeypatch.setattr("raftkv.base.logs.configure", lambda *_, **__: None)
-    line = ["serve", "--id", "n2", "--data-dir", "unused", *arguments]
-    result = CliRunner().invoke(main, line, env={"RAFTKV_PEER_LISTEN": variable})
-    assert result.exit_code == 0, result.output
+    run(*arguments, RAFTKV_PEER_LISTEN=variable)
     assert [str(config.peer_listen) for config in served] == [expected]
