@@ -123,7 +123,7 @@ class Config:
     """Certificates of the CAs that sign those of nodes and users, in PEM format."""
 
     client_cert_auth: bool = False
-    """Reject clients without a certificate of ``tls_ca``, except for health probes. Set it on all nodes."""
+    """Require a certificate of ``tls_ca`` from all clients, except for health probes. Set it on all nodes."""
 
     insecure: bool = False
     """Don't warn if other machines can connect without encryption or credentials."""
