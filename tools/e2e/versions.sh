@@ -7,7 +7,7 @@ ensure_venv dev
 
 readonly oldest_python=3.11 newest_python=3.15
 readonly http_tests=(
-  tests/unit/api/test_{accept,always_answered,bad_input,broken_bodies,clients,connections,drain,forwarding}.py
+  tests/unit/api/test_{accept,bad_input,broken_bodies,closing,connection_limits,connections,drain,forwarding}.py
   tests/unit/api/test_{keys,response,split_requests,tls,waiting_requests,watch}.py
 )
 work=$(mktemp -d)

@@ -6,8 +6,8 @@ import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.certificates import certificates
-from tests.unit.api.test_always_answered import *  # noqa: F403
-from tests.unit.api.test_clients import *  # noqa: F403
+from tests.unit.api.test_closing import *  # noqa: F403
+from tests.unit.api.test_connection_limits import *  # noqa: F403
 from tests.unit.api.test_connections import *  # noqa: F403
 from tests.unit.api.test_drain import *  # noqa: F403
 from tests.unit.api.test_drain import _patience  # noqa: F401
