@@ -170,7 +170,6 @@ from .errors import Unauthenticated as Unauthenticated
 from .errors import UnknownHost as UnknownHost
 from .errors import UnsupportedMediaType as UnsupportedMediaType
 from .errors import UpgradeUnfinished as UpgradeUnfinished
-from .errors import UriTooLong as UriTooLong
 from .errors import UserLimit as UserLimit
 from .errors import WrongCluster as WrongCluster
 from .errors import WrongStep as WrongStep

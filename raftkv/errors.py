@@ -183,12 +183,6 @@ class TooCostly(RaftkvError):
     status, code, title = 413, "too_costly", "Too much work for one request"
 
 
-class UriTooLong(RaftkvError):
-    """The path and query of the request are too long."""
-
-    status, code, title = 414, "uri_too_long", "Request line too long"
-
-
 class UnsupportedMediaType(RaftkvError):
     """The node doesn't support the format or the compression of the request's body."""
 

@@ -158,17 +158,14 @@ class Dispatcher:
         return problem(exchange.error)
 
     def _cancelled(self, exchange: Exchange) -> web.Response:
-        """The response to a request that was cancelled, if its client can still read it."""
+        """The response to a request that was cancelled because the node is stopping."""
         http, connection = exchange.http, exchange.connection
-        if connection.transport is None or not connection.has_ended or connection.is_watcher:
+        is_cut_short = self._traffic.is_draining and connection.has_ended
+        if not is_cut_short or connection.transport is None or connection.is_watcher:
             raise asyncio.CancelledError
         changes_nothing = http.method in ("GET", "HEAD") or not http.content.is_eof()
         outcome = Outcome.NOT_APPLIED if changes_nothing else Outcome.UNKNOWN
-        error: RaftkvError = ShuttingDown("this node is stopping; ask another", outcome=outcome)
-        if not self._traffic.is_draining:
-            detail = "the client closed its side of the connection, which cancels requests that wait"
-            error = BadRequest(detail, outcome=outcome)
-        response = self._failed(exchange, error)
+        response = self._failed(exchange, ShuttingDown("this node is stopping; ask another", outcome=outcome))
         response.force_close()
         return response
 

@@ -25,7 +25,9 @@ from raftkv.database import Database
 _QUIET_S = 0.25  # while draining, connections that were idle for so long may be closed
 _POLL_S = 0.01
 _MONITORING_CONNECTIONS = 32  # they use reserved file descriptors
-_PASSES = 10  # of the event loop, in which errors reach the requests that wait
+
+# When the driver stops, its errors get so long to reach the requests that wait. Only they know the outcome.
+_FAILING_S = 0.1
 
 
 class RestServer:
@@ -90,12 +92,13 @@ class RestServer:
         """Answer the requests that have arrived, and close all connections. Call ``Driver.stop`` before: it
         ends the requests that wait for the cluster.
         """
-        self.traffic.is_draining = True
-        for _ in range(_PASSES):
-            await asyncio.sleep(0)
+        traffic, loop = self.traffic, asyncio.get_running_loop()
+        traffic.is_draining = True
+        deadline_s = loop.time() + _FAILING_S
+        while traffic.begun != traffic.ended and loop.time() < deadline_s:  # noqa: ASYNC110 - it is brief
+            await asyncio.sleep(_POLL_S)
         for connection in self.clients.all() + self._monitors.all():
             connection.cut_short()
-        loop = asyncio.get_running_loop()
         deadline_s = loop.time() + within_s
         while (left := self.clients.all() + self._monitors.all()) and loop.time() < deadline_s:
             for connection in left:

@@ -20,6 +20,10 @@ from structlog.typing import EventDict, ExceptionRenderer, Processor
 _ROOT = logging.getLogger("raftkv")
 _ROOT.addHandler(logging.NullHandler())  # else warnings would go to stderr where no logging is configured
 
+# aiohttp's servers get this logger, and raftkv logs the errors of its handlers itself. aiohttp would log a
+# traceback for each invalid request, so anyone could fill the log.
+SILENT_LOGGER = logging.Logger("raftkv.silent", logging.CRITICAL + 1)
+
 
 def _plain_text(_logger: Any, _method: str, event: EventDict) -> tuple[tuple[str, str], dict[str, Any]]:
     """The arguments for the standard logger: ``text key=value ...``."""

@@ -76,6 +76,8 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
     advice = "Check that this is the client port of a raftkv node, not its peer port"
     if status in (502, 503, 504):
         advice = "A proxy may have answered for it: check that the proxy reaches the nodes, and its timeouts"
+    elif status == 400:
+        advice = f"A key or a header may be far too long. {advice}"
     elif status == 407:
         advice = "A proxy wants credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
     fallback = f"{sender} answered with HTTP status {status}. {advice}"

@@ -8,7 +8,6 @@ or use up the file descriptors.
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import cast
@@ -17,7 +16,7 @@ import aiohttp
 from aiohttp import web
 
 from raftkv.base.certificate_names import NODE_URI, common_name, is_node
-from raftkv.base.logs import get_logger
+from raftkv.base.logs import SILENT_LOGGER, get_logger
 from raftkv.errors import StartError
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import OnArchiveQuestion, OnQuestion
@@ -35,13 +34,16 @@ _KEEPALIVE_S = 5.0
 Handler = Callable[[web.Request], Awaitable[web.StreamResponse]]
 
 
-class _NotAPeer(logging.Handler):
-    """Logs aiohttp's errors about invalid HTTP as one line without a traceback."""
-
-    def emit(self, record: logging.LogRecord) -> None:
-        error = record.exc_info[1] if record.exc_info else None
-        detail = " ".join(str(error or record.getMessage()).split())[:200]
-        logger.info("Request on the peer port isn't from a peer", detail=detail)
+@web.middleware
+async def _log_failures(request: web.Request, handler: Handler) -> web.StreamResponse:
+    """Log errors of handlers, except those that a client can cause."""
+    try:
+        return await handler(request)
+    except (web.HTTPException, web.RequestPayloadError, ConnectionError):
+        raise
+    except Exception as error:
+        logger.error("Request on the peer port failed", path=request.path, error=repr(error))
+        raise
 
 
 @web.middleware
@@ -96,7 +98,7 @@ class PeerPort:
 
         self._certificates = certificates
         self._app = web.Application(
-            middlewares=[_reject_users, _reject_others], client_max_size=MAX_QUESTION_BYTES
+            middlewares=[_log_failures, _reject_users, _reject_others], client_max_size=MAX_QUESTION_BYTES
         )
         self.router = self._app.router
         self.answer_at(BOOTSTRAP_PATH, on_bootstrap, "application/json")
@@ -106,12 +108,10 @@ class PeerPort:
 
     async def open(self, host: str, port: int, *, shutdown_timeout_s: float) -> int:
         """Bind and serve. Returns the port, which the kernel chooses for 0. Raises ``StartError`` (73)."""
-        http_logger = logging.Logger("raftkv.transport.http")
-        http_logger.addHandler(_NotAPeer())
         runner = web.AppRunner(
             self._app,
             access_log=None,
-            logger=http_logger,
+            logger=SILENT_LOGGER,
             keepalive_timeout=_KEEPALIVE_S,
             shutdown_timeout=shutdown_timeout_s,
         )

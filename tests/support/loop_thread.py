@@ -20,8 +20,8 @@ T = TypeVar("T")
 class LoopThread:
     """Has the methods that ``MemoryLoop`` offers to plain tests, but with real time and real sockets."""
 
-    def __init__(self) -> None:
-        self.loop = asyncio.SelectorEventLoop()
+    def __init__(self, new_loop: Callable[[], asyncio.AbstractEventLoop] = asyncio.SelectorEventLoop) -> None:
+        self.loop = new_loop()
         self._thread = threading.Thread(target=self.loop.run_forever, daemon=True)
         self._thread.start()
 

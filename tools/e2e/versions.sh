@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Try raftkv at both ends of what it supports, each in a new virtual environment: the oldest Python with the lowest
 # versions that pyproject.toml allows, and the newest Python with the locked ones. Both run the smoke test and the tests
-# of HTTP, which so cover two minor releases of aiohttp. Exits with 3 if one of these Pythons can't be installed.
+# of HTTP. Exits with 3 if one of these Pythons can't be installed.
 . "$(dirname "$0")/../../scripts/venv.sh"
 ensure_venv dev
 
 readonly oldest_python=3.11 newest_python=3.15
 readonly http_tests=(
   tests/unit/api/test_{accept,bad_input,broken_bodies,closing,connection_limits,connections,drain,forwarding}.py
-  tests/unit/api/test_{keys,response,split_requests,tls,waiting_requests,watch}.py
+  tests/unit/api/test_{keys,response,split_requests,waiting_requests,watch}.py
 )
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT

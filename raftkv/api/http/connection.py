@@ -1,48 +1,55 @@
 """A client's connection: a plain asyncio protocol in front of aiohttp's (decision 13).
 
-aiohttp parses all requests and writes their responses. This protocol passes everything on to it, and adds
-what aiohttp has no option for:
+aiohttp parses all requests, writes their responses, and answers invalid HTTP. This protocol passes everything
+on to aiohttp, and adds what aiohttp has no option for:
 
 - A connection that begins like HTTP/2 is handed over to gRPC.
 - Idle connections can be closed, and unread responses are counted (``connection_limits.py``).
-- A client that closes its side of the connection still gets its responses.
-- The headers of a request are limited in total size and in time.
-- Only a limited number of bytes is read ahead of the current request.
-- Invalid HTTP is answered with a problem document, as all other errors are.
+- The headers of a request must arrive within ``--keep-alive``.
+- Reading pauses while too many bytes wait for a handler. aiohttp's own limits allow megabytes.
+- Requests that wait, for example for a lock, are cancelled when their client leaves.
+
+The protocol knows nothing of aiohttp's parser. It only sees that bytes arrive, and that requests begin.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import socket
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from contextvars import ContextVar, copy_context
 from functools import partial
-from http import HTTPStatus
 from typing import Any, cast
 
-from aiohttp import HttpVersion11, StreamReader, web
+from aiohttp import StreamReader, web
 
 from raftkv.api.http.connection_limits import Clients
-from raftkv.base.logs import get_logger
+from raftkv.base.logs import SILENT_LOGGER, get_logger
 from raftkv.database.auth.usage import Usage
-from raftkv.errors import BadRequest, RaftkvError, RequestTimeout, UriTooLong
+from raftkv.errors import RaftkvError, RequestTimeout
 
 logger = get_logger(__name__)
 
-MAX_HEADER_BYTES = 16_384
-MAX_HEAD_BYTES = 131_072  # of all headers
-MAX_LINE_BYTES = 32_768  # a key of 8 KiB may take 24 KiB percent-encoded
+# A connection that speaks HTTP/2 begins with these bytes.
+_HTTP_2 = b"PRI * HTTP/2.0"
 
-_HTTP_2 = b"PRI * HTTP/2.0"  # how its connections begin
-_MAX_AHEAD_BYTES = 32_768  # of pipelined requests. When more have arrived, nothing is read until their turn
-_LINGER_S = 10.0  # how long to read a body that isn't wanted: closed at once, the client would see a reset
+# A key of 8 KiB takes up to 24 KiB when it is percent-encoded.
+_MAX_LINE_BYTES = 32 << 10
+_MAX_HEADER_BYTES = 16 << 10
+
+# Reading pauses when so many bytes of headers, or of pipelined requests, wait for a handler.
+_MAX_WAITING_BYTES = 128 << 10
+
+# A connection counts as empty if no request begins for so long. If that is wrong, the connection is treated
+# like one whose request was still on its way: the request isn't executed.
+_GRACE_S = 0.01
+
+# A connection that must be closed gets so much more time if a part of a request has arrived.
+_HEAD_GRACE_S = 0.1
+
+# If an idle connection can't be closed yet, the next attempt follows after this time.
+_RETRY_S = 1.0
 _NEVER_S = 1e8
-_RETRY_S = 1.0  # after an idle connection could not be closed
-# Of the event loop. A complete request needs at most four to get from the kernel to its handler.
-_PASSES = 8
 
 Handler = Callable[[web.BaseRequest, "Connection"], Awaitable[web.StreamResponse]]
 """Sends the response, and returns it."""
@@ -50,20 +57,28 @@ Handler = Callable[[web.BaseRequest, "Connection"], Awaitable[web.StreamResponse
 Http2 = Callable[[str], Awaitable[asyncio.Protocol | None]]
 """Returns the protocol for a client that speaks HTTP/2, given its address. None: there is none."""
 
-_current: ContextVar[Connection] = ContextVar("connection")  # in the tasks that aiohttp creates for it
-
 
 def http_server(handler: Handler) -> web.Server:
     """The factory of aiohttp's protocols, for all connections of a node."""
+
+    async def serve(http: web.BaseRequest) -> web.StreamResponse:
+        transport = http.transport
+
+        # If we closed the connection with an error, the client believes that this request failed.
+        if transport is None or transport.is_closing():
+            return web.Response()
+        return await cast(Connection, transport.get_protocol()).serve(http, handler)
+
     return web.Server(
-        lambda http: _current.get().serve(http, handler),
-        logger=_ErrorReports(logging.getLogger("aiohttp.server")),
+        serve,
+        logger=SILENT_LOGGER,
         access_log=None,
-        auto_decompress=False,  # values are stored as they were sent
-        keepalive_timeout=_NEVER_S,  # ``Connection`` closes idle connections
-        lingering_time=_LINGER_S,
-        max_line_size=MAX_LINE_BYTES,
-        max_field_size=MAX_HEADER_BYTES,
+        # Values are stored as they were sent.
+        auto_decompress=False,
+        # ``Connection`` closes idle connections, including those that aiohttp hasn't seen yet.
+        keepalive_timeout=_NEVER_S,
+        max_line_size=_MAX_LINE_BYTES,
+        max_field_size=_MAX_HEADER_BYTES,
     )
 
 
@@ -76,7 +91,8 @@ class Connection(asyncio.Protocol):
         self.handling: asyncio.Task[Any] | None = None  # the request that has no response yet
         self.when_lost: set[asyncio.Task[Any]] = set()  # to cancel, since they only work for this client
         self.usage: Usage | None = None  # of its user, who has limits
-        self.has_ended = False  # no more requests will come
+        # The client has left or the node is stopping, so no request may begin or wait any more.
+        self.has_ended = False
         self.has_sent_nothing = True
         self.is_watcher = False
         self.is_websocket = False
@@ -90,13 +106,14 @@ class Connection(asyncio.Protocol):
         self._protocol: asyncio.Protocol | None = None  # aiohttp's, once the first bytes have shown HTTP/1
         self._first_bytes = b""
         self._switching: asyncio.Task[None] | None = None  # to HTTP/2
-        self._requests = 0  # that have begun
-        self._body: StreamReader | None = None  # of the last one
-        self._head_bytes = 0  # that have arrived of the next one
-        self._ahead_bytes = 0  # that have arrived behind requests in progress
-        self._has_paused = False  # because of these
+        self._body: StreamReader | None = None  # of the last request
         self._answered_s: float | None = self._loop.time()  # None: a request is in progress
-        self._is_leaving = False  # it is closed in a moment, unless a request begins
+        # These count what has arrived outside of bodies: between requests, and during requests.
+        self._head_bytes = self._pipelined_bytes = 0
+        self._has_paused = False
+        # A request that begins cancels these two timers.
+        self._close_timer: asyncio.TimerHandle | None = None
+        self._resume_timer: asyncio.TimerHandle | None = None
         self._idle_timer: asyncio.TimerHandle | None = None
         self._writable = asyncio.Event()
         self._writable.set()
@@ -119,26 +136,21 @@ class Connection(asyncio.Protocol):
             return
         is_for_next_request = not (self._is_within_body or self.is_websocket)
         self._protocol.data_received(data)
-        if is_for_next_request and self._answered_s is None:
-            self._count_ahead(len(data))
-        elif is_for_next_request:
-            self._count_head(len(data))
+        if is_for_next_request:
+            self._count_waiting(len(data))
 
     def eof_received(self) -> bool:
-        """The client sends nothing more, but may still read (as ``nc`` does): answer its requests first.
-        Requests that may wait for long are cancelled, since a dead client looks the same.
-        """
-        if self._protocol is None or self._is_within_body:
-            return False
+        """Treat a client that has closed its side as gone, because a dead client looks the same."""
         self.has_ended = True
-        self._clients.clean_up_soon(self._after_end)
+
+        # Thousands of clients may leave at once, so the connection stays open until its turn.
+        self._clients.clean_up_soon(self._end)
         return True
 
-    def _after_end(self) -> None:
+    def _end(self) -> None:
+        self.close()
         for task in self.when_lost:
             task.cancel()
-        if self._answered_s is not None:
-            self._unless_a_request_begins(self.close)
 
     def pause_writing(self) -> None:
         self._writable.clear()
@@ -163,15 +175,16 @@ class Connection(asyncio.Protocol):
 
     def _after_loss(self, protocol: asyncio.Protocol, error: Exception | None) -> None:
         protocol.connection_lost(error)
-        for task in self.when_lost:
-            task.cancel()
+        self._end()
 
     def _detach(self) -> None:
         self.transport = self._protocol = self._body = None
+        self.has_ended = True
         self._writable.set()
         self._clients.closed(self)
-        if self._idle_timer is not None:
-            self._idle_timer.cancel()
+        for timer in (self._idle_timer, self._close_timer, self._resume_timer):
+            if timer is not None:
+                timer.cancel()
 
     # -- HTTP/1 or HTTP/2 ----------------------------------------------------------------------------------
 
@@ -187,9 +200,8 @@ class Connection(asyncio.Protocol):
             self._begin_http_1(self.transport)
 
     def _begin_http_1(self, transport: asyncio.Transport) -> None:
-        self._protocol, context = self._server(), copy_context()
-        context.run(_current.set, self)
-        context.run(self._protocol.connection_made, transport)
+        self._protocol = self._server()
+        self._protocol.connection_made(transport)
         data, self._first_bytes = self._first_bytes, b""
         self.data_received(data)
 
@@ -210,73 +222,61 @@ class Connection(asyncio.Protocol):
 
     async def serve(self, http: web.BaseRequest, handler: Handler) -> web.StreamResponse:
         """Have ``handler`` answer a request that aiohttp has parsed."""
-        self._requests += 1
-        self._body, self._head_bytes, self._answered_s = http.content, 0, None
-        try:
-            transport = self.open_transport()  # else its client may have been told that it wasn't executed
-            if self.has_ended and self._is_within_body:
-                raise ConnectionResetError("the request is incomplete")
-            if (invalid := _missed_by_parser(http)) is not None:
-                self.close(invalid)
-                return web.Response()  # it isn't sent
-            if self._is_leaving:
-                self._is_leaving = False
-                self._clients.opened(self, transport)
-            if self._is_within_body:
-                self._read_on()
-            return await handler(http, self)
-        except ConnectionError as error:
-            error.__traceback__ = None  # aiohttp keeps the error, so the request would stay in a cycle
+        if self.has_ended:
             self.close()
-            return web.Response()  # aiohttp needs one, and notices that it can't be sent
+            return web.Response()
+        self._begin_request(http)
+        try:
+            return await handler(http, self)
+        except Exception as error:
+            if not isinstance(error, ConnectionError):
+                logger.exception("Response failed", method=http.method, path=http.path)
+
+            # aiohttp keeps the error of a broken body, so the request would stay in a reference cycle.
+            error.__traceback__ = None
+            self.close()
+
+            # aiohttp needs a response, and notices that it can't be sent.
+            return web.Response()
         finally:
             self._answered_s = self._loop.time()
-            if self.has_ended:
-                self._unless_a_request_begins(self.close)
-            elif self._has_paused:
-                self._unless_a_request_begins(self._read_on)
+            if self._has_paused and self.transport is not None:
+                self._resume_timer = self._loop.call_later(_GRACE_S, self._resume_reading)
 
-    def _count_head(self, size_bytes: int) -> None:
-        before, self._head_bytes = self._head_bytes, self._head_bytes + size_bytes
-        if before <= MAX_HEAD_BYTES < self._head_bytes:
-            error = BadRequest(f"the headers are too long: at most {MAX_HEAD_BYTES} bytes in all")
-            self._unless_a_request_begins(lambda: self.close(error))
+    def _begin_request(self, http: web.BaseRequest) -> None:
+        self._body, self._head_bytes, self._answered_s = http.content, 0, None
+        if self._close_timer is not None:
+            self._close_timer.cancel()
+            self._close_timer = None
+            self._clients.opened(self, self.transport)
+        if self._resume_timer is not None:
+            self._resume_timer.cancel()
+            self._resume_timer = None
 
-    def _count_ahead(self, size_bytes: int) -> None:
-        """While a request waits, aiohttp would collect megabytes of the next one's headers, and its release
-        3.13 any number of requests.
-        """
-        self._ahead_bytes += size_bytes
-        if self._ahead_bytes > _MAX_AHEAD_BYTES and self.transport and self.transport.is_reading():
+        # If the body is incomplete, no other request can be waiting behind it.
+        if self._has_paused and (self._is_within_body or self._pipelined_bytes <= _MAX_WAITING_BYTES):
+            self._resume_reading()
+
+    def _count_waiting(self, size_bytes: int) -> None:
+        """Pause reading if too much waits for a handler. Headers that don't end by then will time out."""
+        if self._answered_s is None:
+            self._pipelined_bytes += size_bytes
+        else:
+            self._head_bytes += size_bytes
+        is_too_much = self._head_bytes > _MAX_WAITING_BYTES or self._pipelined_bytes > _MAX_WAITING_BYTES
+        if is_too_much and self.transport is not None and self.transport.is_reading():
             self._has_paused = True
             self.transport.pause_reading()
 
-    def _read_on(self) -> None:
-        """All requests that were read ahead have begun."""
-        if self._has_paused and self.transport is not None:
+    def _resume_reading(self) -> None:
+        self._pipelined_bytes, self._has_paused = 0, False
+        if self.transport is not None and not self.transport.is_closing():
             self.transport.resume_reading()
-        self._ahead_bytes, self._has_paused = 0, False
 
     @property
     def _is_within_body(self) -> bool:
         """Whether the body of the last request is still arriving."""
         return self._body is not None and not self._body.is_eof()
-
-    def _unless_a_request_begins(self, action: Callable[[], None]) -> None:
-        """Call ``action`` in a moment, unless a request has arrived completely. Only aiohttp's parser knows
-        that, so this waits until aiohttp would have called the handler.
-        """
-        requests = self._requests
-
-        def look(passes_left: int) -> None:
-            if self.transport is None or self._requests != requests:
-                return
-            if passes_left:
-                self._loop.call_soon(look, passes_left - 1)
-            else:
-                action()
-
-        look(_PASSES)
 
     # -- writing -------------------------------------------------------------------------------------------
 
@@ -321,18 +321,16 @@ class Connection(asyncio.Protocol):
         """
         if self._answered_s is None or self.transport is None or self.transport.get_write_buffer_size():
             return False
-        if not self._is_leaving:
-            self._is_leaving = True
-            self._unless_a_request_begins(self._leave)
+        if self._close_timer is None:
+            self._close_timer = self._loop.call_later(_GRACE_S, self._close_if_empty)
         return True
 
-    def _leave(self) -> None:
-        if not self._head_bytes:
+    def _close_if_empty(self) -> None:
+        if self._head_bytes:
+            error = RequestTimeout("the request's headers did not arrive in time, or are too large")
+            self._close_timer = self._loop.call_later(_HEAD_GRACE_S, self.close, error)
+        else:
             self.close()
-            return
-        # NB: a complete request may have arrived just now, too late to have reached its handler.
-        error = RequestTimeout("the request's headers did not arrive in time")
-        self._unless_a_request_begins(lambda: self.close(error))
 
     def close_idle(self) -> bool:
         """As ``close_unused``, but not while a body arrives: its client may not have read the response."""
@@ -361,39 +359,3 @@ def address_of(transport: asyncio.BaseTransport | None) -> str:
     """The client's address, without the port; "" for a Unix socket, or if the client is gone."""
     peer = None if transport is None else transport.get_extra_info("peername")
     return str(peer[0]) if isinstance(peer, tuple) else ""
-
-
-class _ErrorReports(logging.LoggerAdapter[logging.Logger]):
-    """aiohttp's logger. aiohttp reports an invalid request here just before it would answer in plain text, so
-    this answers first. Errors of clients aren't logged: anyone could fill the log with them.
-    """
-
-    def log(self, level: int, msg: object, *args: object, **kwargs: Any) -> None:
-        error = kwargs.get("exc_info")
-        if getattr(error, "code", None) == HTTPStatus.BAD_REQUEST:
-            _current.get().close(_invalid(getattr(error, "message", "")))
-        elif level >= logging.WARNING and not isinstance(error, ConnectionError | web.RequestPayloadError):
-            logger.error("Connection failed", error=repr(error or msg))
-
-
-def _missed_by_parser(http: web.BaseRequest) -> RaftkvError | None:
-    """The error for an invalid request that aiohttp 3.13 accepts. It would mistake the body of a WebSocket
-    handshake for the next request.
-    """
-    headers = http.headers
-    if "Host" not in headers and http.version >= HttpVersion11:
-        return _invalid("the header Host is missing")
-    if any(each.lower() == "websocket" for each in headers.getall("Upgrade", ())) and (
-        "Transfer-Encoding" in headers or headers.get("Content-Length", "").strip("0")
-    ):
-        return _invalid("a request with Upgrade: websocket must not have a body")
-    return None
-
-
-def _invalid(reason: str) -> RaftkvError:
-    """The error for a request that aiohttp can't parse."""
-    if reason.startswith(f"Got more than {MAX_LINE_BYTES} bytes"):
-        return UriTooLong(f"the path and query are too long: at most {MAX_LINE_BYTES} bytes")
-    if reason.startswith(f"Got more than {MAX_HEADER_BYTES} bytes"):
-        return BadRequest(f"a header is too long: at most {MAX_HEADER_BYTES} bytes")
-    return BadRequest(f"this isn't a valid HTTP request: {' '.join(reason.split())[:200] or 'unreadable'}")

@@ -277,7 +277,7 @@ class Request:
         """
         connection = self.exchange.connection
         task = asyncio.ensure_future(work)
-        if connection.transport is None or connection.has_ended:
+        if connection.has_ended:
             task.cancel()
         connection.when_lost.add(task)
         try:

@@ -32,7 +32,9 @@ from raftkv.client.requests import Request
 
 _NO_DEFAULTS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")  # nodes store a Content-Type
 _LARGE_BYTES = 1 << 20  # aiohttp wants larger bodies as files, to send them in pieces
-_CLOSING_PASSES = 20  # of the event loop, to read the rest from a socket that was shut down, and close it
+
+# The event loop gets so long to read the rest from a socket that was shut down, and to close the socket.
+_CLOSING_S, _POLL_S = 0.25, 0.001
 
 _Sessions = dict[bool, aiohttp.ClientSession]  # by whether they reuse connections
 _of_parent: list[object] = []  # after a fork: only the parent process may close them
@@ -168,6 +170,7 @@ async def _close_at_end(sessions: _Sessions, sockets: weakref.WeakSet[socket.soc
         for each in sockets:
             with suppress(OSError):  # it is closed already
                 each.shutdown(socket.SHUT_RDWR)
-        for _ in range(_CLOSING_PASSES):
-            if any(each.fileno() >= 0 for each in sockets):
-                await asyncio.sleep(0)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(_CLOSING_S):
+                while any(each.fileno() >= 0 for each in sockets):  # noqa: ASYNC110 - no event reports that
+                    await asyncio.sleep(_POLL_S)

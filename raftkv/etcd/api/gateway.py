@@ -136,7 +136,7 @@ class _HttpCall(EtcdCall):
         task = asyncio.current_task()
         if self.method.waits or self.method.returns_stream:
             connection.when_lost.add(task)
-            if connection.transport is None or connection.has_ended:
+            if connection.has_ended:
                 self.abort(Status(Code.CANCELED, "context canceled"))
         try:
             await self._server.run(self)

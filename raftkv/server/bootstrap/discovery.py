@@ -19,6 +19,7 @@ from raftkv import __version__
 from raftkv.api.app import refusal_at_metrics_port
 from raftkv.api.http.client_certificates import certificate_required, has_certificate, is_probe
 from raftkv.api.http.response import problem
+from raftkv.base.logs import SILENT_LOGGER
 from raftkv.base.tls_contexts import new_context
 from raftkv.config import Config
 from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
@@ -99,7 +100,9 @@ class _HttpDiscovery:
     async def open_to(self, bootstrap: Bootstrap) -> AsyncIterator[None]:
         port = PeerPort(bootstrap.answer, self._certificates)
         api = _WaitingApi(self._config, self._secrets, bootstrap)
-        servers = [web.Server(handler, access_log=None) for handler in (api.answer, api.probe)]
+        servers = [
+            web.Server(handler, logger=SILENT_LOGGER, access_log=None) for handler in (api.answer, api.probe)
+        ]
         clients, monitors = client_acceptor(servers[0], self._certificates), client_acceptor(servers[1], None)
         address = self._config.peer_listen
         await port.open(address.host, address.port, shutdown_timeout_s=_GOODBYE_S)

@@ -28,6 +28,11 @@ class Reply:
     def json(self) -> Any:
         return json.loads(self.body)
 
+    @property
+    def is_from_aiohttp(self) -> bool:
+        """Whether aiohttp answered without asking raftkv, as it does for invalid HTTP."""
+        return "raftkv-cluster" not in self.headers
+
 
 class Connection:
     """One keep-alive connection. Every read has a deadline, so that a server that hangs fails the test."""

@@ -51,7 +51,6 @@ async def test_nothing_after_a_bad_frame_is_passed_on(bad: bytes, code: CloseCod
         assert node.rounds == [0, 1]
 
 
-@pytest.mark.skipif(aiohttp.__version__.startswith("3.13."), reason="It only counts complete frames")
 async def test_a_frame_that_arrives_slowly_shows_that_the_peer_is_alive() -> None:
     """Its pong would be behind the frame."""
     node = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(ping_interval_ms=100))

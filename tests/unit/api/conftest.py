@@ -9,8 +9,16 @@ import pytest
 
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
+from tests.support.certificates import certificates
 from tests.support.logs import capture_logs
 from tests.support.virtual_time import MemoryLoop
+
+
+@pytest.fixture(params=["plain", "tls"])
+def with_and_without_tls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Run the test twice. The second time, its nodes only accept TLS."""
+    if request.param == "tls":
+        monkeypatch.setattr(RestNode, "certificates", certificates())
 
 
 @pytest.fixture

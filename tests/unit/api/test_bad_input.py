@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, MutableMapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
 from raftkv.api import ApiLimits
+from raftkv.config import MAX_KEY_BYTES
 from tests.support.api.client import Connection, Headers, chunked, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.virtual_time import MemoryLoop
@@ -17,13 +19,16 @@ PROBLEM_FIELDS = {"type", "title", "status", "detail", "code", "outcome"}
 
 
 @pytest.fixture(autouse=True)
-def _goes_on(node: RestNode, log_lines: list[MutableMapping[str, Any]]) -> Iterator[None]:
-    """After each test the node serves others, let go of its connections, and logged no failure of its own."""
+def _node_is_unharmed(
+    node: RestNode, log_lines: list[MutableMapping[str, Any]], caplog: pytest.LogCaptureFixture
+) -> Iterator[None]:
+    """After each test, the node serves other clients and has no connections left. Its log is still empty."""
     yield
     with Connection(node) as client:
         assert client.request("PUT", "/v1/kv/after", body=b"v").status == 201
     node.wait_for_no_connections()
-    assert [line for line in log_lines if line["log_level"] in ("error", "warning")] == []
+    assert [line for line in log_lines if line["log_level"] != "debug"] == []
+    assert caplog.get_records("call") == []
 
 
 def refused(client: Connection, status: int, code: str, method: str = "PUT") -> None:
@@ -32,6 +37,11 @@ def refused(client: Connection, status: int, code: str, method: str = "PUT") -> 
     assert reply.headers["content-type"] == "application/problem+json"
     assert set(reply.json) == PROBLEM_FIELDS
     assert reply.json["outcome"] == "not_applied"
+
+
+def refused_by_aiohttp(client: Connection) -> None:
+    assert client.reply().status == 400
+    assert client.is_closed()
 
 
 # -- too large -------------------------------------------------------------------------------------------
@@ -89,10 +99,16 @@ def test_a_value_may_be_as_large_as_a_request(loop: MemoryLoop) -> None:
     node.close()
 
 
+def test_the_longest_key_fits_into_a_request_line(loop: MemoryLoop) -> None:
+    node = RestNode(loop, replace(LIMITS, max_key_bytes=MAX_KEY_BYTES))
+    with Connection(node) as client:
+        assert client.request("PUT", "/v1/kv/" + "%FF" * MAX_KEY_BYTES, body=b"v").status == 201
+    node.close()
+
+
 def test_a_request_line_that_is_too_long(client: Connection) -> None:
     client.send(request_bytes("GET", "/v1/kv/" + "k" * 40_000))
-    refused(client, 414, "uri_too_long", "GET")
-    assert client.is_closed()
+    refused_by_aiohttp(client)
 
 
 @pytest.mark.parametrize(
@@ -100,8 +116,7 @@ def test_a_request_line_that_is_too_long(client: Connection) -> None:
 )
 def test_headers_that_are_too_long_or_too_many(client: Connection, headers: Headers) -> None:
     client.send(request_bytes("GET", "/v1/kv/a", headers))
-    refused(client, 400, "bad_request", "GET")
-    assert client.is_closed()
+    refused_by_aiohttp(client)
 
 
 # -- keys ------------------------------------------------------------------------------------------------
@@ -134,7 +149,7 @@ def test_raw_bytes_beyond_ascii(node: RestNode, target: bytes) -> None:
     """A URL has none (RFC 3986); curl sends them as they are typed."""
     with Connection(node) as client:
         client.send(request_bytes("PUT", target, body=b"v"))
-        refused(client, 400, "bad_request")
+        assert client.reply().status == 400
     assert len(node.store) == 0
 
 
@@ -174,8 +189,7 @@ BROKEN = {
 def test_a_broken_request(node: RestNode, name: str) -> None:
     with Connection(node) as client:
         client.send(BROKEN[name])
-        refused(client, 400, "bad_request")
-        assert client.is_closed()
+        refused_by_aiohttp(client)
     assert len(node.store) == 0
 
 

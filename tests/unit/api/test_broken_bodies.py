@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import gc
-import socket
-import struct
 import tracemalloc
 from collections.abc import Iterator
 from contextlib import closing
@@ -42,10 +40,9 @@ def test_its_memory_is_freed(node: RestNode, line: str, request: pytest.FixtureR
     data = head.encode() + bytes(SENT_BYTES)
     request.getfixturevalue("traced_memory")
     for _ in range(5):
-        with socket.create_connection(("127.0.0.1", node.port)) as sender:
-            sender.sendall(data)
+        with Connection(node) as sender:
+            sender.send(data)
             node.wait(lambda: node.budget.used_bytes > SENT_BYTES // 2)
-            sender.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))  # a reset
         node.wait(lambda: node.budget.used_bytes == 0)
     node.wait_for_no_connections()
     assert tracemalloc.get_traced_memory()[0] < 2 * SENT_BYTES

@@ -1,138 +1,176 @@
-"""A request that was read gets a response before its connection closes. Otherwise, clients would retry it."""
+"""How connections end: a request that has arrived is answered, unless its client has left."""
 
 from __future__ import annotations
 
 import asyncio
-import threading
-from collections.abc import Iterator
+from collections.abc import MutableMapping
+from dataclasses import replace
 from typing import Any
 
 import pytest
 
-from raftkv.errors import RequestTimeout
+from raftkv.api.http.exchange import Exchange
+from raftkv.errors import Outcome, RequestTimeout, ShuttingDown
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.usefixtures("with_and_without_tls")
+
+PUT = request_bytes("PUT", "/v1/kv/a", body=b"v")
 
 
 @pytest.fixture
-def stopping(loop: MemoryLoop) -> Iterator[RestNode]:
-    """A node that the test closes."""
-    node = RestNode(loop)
-    yield node
-    node.close()
+def idle(node: RestNode, client: Connection, loop: MemoryLoop) -> Any:
+    """The server's end of the connection ``client``, which has been idle for a second."""
+    assert client.request("GET", "/livez").status == 200
+    loop.skip(1)
+    (served,) = node.connections
+    return served
 
 
-def test_who_closes_its_side_after_its_requests_is_answered(node: RestNode) -> None:
-    """As ``printf ... | nc`` does."""
-    with Connection(node) as client:
-        client.send(request_bytes("PUT", "/v1/kv/a", body=b"v") + request_bytes("GET", "/v1/kv/a"))
-        client.end()
-        assert client.reply().status == 201
-        assert client.reply().body == b"v"
-        assert client.is_closed()
+# -- the node closes an idle connection --------------------------------------------------------------------
 
 
-def test_a_request_that_has_arrived_is_answered_although_its_connection_seems_idle(node: RestNode) -> None:
-    async def close_after_it_has_arrived() -> None:
-        client.send(request_bytes("PUT", "/v1/kv/a", body=b"v"))  # the event loop can't have seen it
-        node._server.clients.make_room()  # type: ignore[union-attr]
-        assert not node.connections
-
-    with Connection(node) as client:
-        assert client.request("GET", "/livez").status == 200
-        node.wait(lambda: node.connections[0].unused_since_s is not None)
-        node.loop.skip(1)
-        node.run(close_after_it_has_arrived())
-        assert client.reply().status == 201
-        assert len(node.connections) == 1, "it counts again"
-
-
-@pytest.mark.parametrize("passes", range(8))
-def test_a_request_that_arrives_while_its_idle_connection_is_being_closed_is_not_called_late(
-    node: RestNode, passes: int
+@pytest.mark.usefixtures("idle")
+def test_a_request_that_has_arrived_keeps_its_connection_open(
+    node: RestNode, client: Connection, loop: MemoryLoop
 ) -> None:
-    async def arrive_meanwhile() -> None:
-        (served,) = node.connections
-        assert served.close_idle()
-        for _ in range(passes):
-            await asyncio.sleep(0)
-        served.data_received(request_bytes("PUT", "/v1/kv/a", body=b"v"))
-
-    with Connection(node) as client:
-        assert client.request("GET", "/livez").status == 200
-        node.wait(lambda: node.connections[0].unused_since_s is not None)
-        node.run(arrive_meanwhile())
-        assert client.reply().status == 201
+    client.send(PUT)
+    loop.call(node._server.clients.make_room)
+    assert not node.connections
+    assert client.reply().status == 201
+    loop.skip(1)
+    assert len(node.connections) == 1, "it counts again"
+    assert client.request("GET", "/livez").status == 200
 
 
-def test_a_request_that_is_completed_after_its_timeout_was_sent_is_not_executed(node: RestNode) -> None:
-    async def complete_too_late() -> None:
-        (served,) = node.connections
-        served.data_received(request_bytes("PUT", "/v1/kv/a", body=b"v"))
-        served.close(RequestTimeout("too late"))
+def test_a_request_that_arrives_while_its_connection_is_closed_is_answered_or_not_executed(
+    node: RestNode, loop: MemoryLoop
+) -> None:
+    """It never gets 408, because it is complete."""
+    answered = []
+    for delay_us in (0, 5000, *range(9900, 10_100, 10), 20_000):
+        with Connection(node) as client:
+            assert client.request("GET", "/livez").status == 200
+            (served,) = node.connections
+            node.wait(lambda: loop.call(served.close_idle))  # noqa: B023
+            loop.skip(delay_us / 1e6)
+            client.send(PUT)
+            answered.append(not client.is_closed())
+            assert not answered[-1] or client.reply().status in (200, 201)
+        node.wait_for_no_connections()
+    assert (answered[:2], answered[-1]) == ([True, True], False)
+    assert node.store.revision == sum(answered)
 
-    with Connection(node) as client:
-        assert client.request("GET", "/livez").status == 200
-        node.run(complete_too_late())
-        assert client.reply().json["outcome"] == "not_applied"
+
+def test_a_request_that_has_begun_to_arrive_gets_more_time(
+    client: Connection, idle: Any, loop: MemoryLoop
+) -> None:
+    client.send(PUT[:20])
+    assert loop.call(idle.close_idle)
+    loop.skip(0.05)
+    client.send(PUT[20:])
+    assert client.reply().status == 201
+
+
+def test_a_request_that_is_completed_after_its_timeout_was_sent_is_not_executed(
+    node: RestNode, client: Connection, idle: Any, loop: MemoryLoop
+) -> None:
+    """The connection stays open until the client has read the error, which is longer than any buffer."""
+    loop.call(idle.data_received, PUT)
+    loop.call(idle.close, RequestTimeout("too late" * 100_000))
+    loop.skip(1)
+    assert client.reply().json["outcome"] == "not_applied"
     node.wait_for_no_connections()
     assert node.store.revision == 0
 
 
-def test_what_waits_for_long_ends_when_the_client_closes_its_side(node: RestNode) -> None:
-    """A client that died looks the same, and must not be given a lock."""
-    with Connection(node) as client:
-        client.send(request_bytes("GET", "/v1/kv/a?wait=60s"))
-        node.wait(lambda: len(node.service.hub) == 1)
-        client.end()
-        assert client.reply().status == 400
-        assert client.is_closed()
-    node.wait(lambda: not len(node.service.hub))
+def test_a_client_that_reads_only_after_it_has_sent_too_much_gets_its_error(client: Connection) -> None:
+    assert client.request("PUT", "/v1/kv/a", body=bytes(200 * LIMITS.max_request_bytes)).status == 413
 
 
-def test_a_node_that_ends_answers_half_sent_bodies(stopping: RestNode) -> None:
-    """Also without notice, as when its disk fails: a 400 would keep clients from trying another node."""
-    with Connection(stopping) as client:
-        client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "1000")]) + b"half of it")
-        stopping.wait(lambda: stopping.budget.used_bytes > 0)
-        stopping.close()
-        reply = client.reply()
-        assert (reply.status, reply.json["code"], reply.json["outcome"]) == (
-            503,
-            "shutting_down",
-            "not_applied",
-        )
-        assert reply.headers["connection"] == "close"
-        assert client.is_closed()
-    assert stopping.store.revision == 0
+def test_a_bug_while_a_response_is_sent_is_logged(
+    client: Connection, monkeypatch: pytest.MonkeyPatch, log_lines: list[MutableMapping[str, Any]]
+) -> None:
+    monkeypatch.setattr(Exchange, "send", None)
+    client.send(PUT)
+    assert client.is_closed()
+    assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Response failed"]
+
+
+# -- the client leaves -------------------------------------------------------------------------------------
+
+
+def test_a_request_that_waits_ends_when_the_client_closes_its_side(
+    node: RestNode, client: Connection, loop: MemoryLoop
+) -> None:
+    client.send(request_bytes("GET", "/v1/kv/a?wait=60s"))
+    node.wait(lambda: len(node.service.hub) == 1)
+    client.end()
+    loop.skip(0.01)
+    assert not len(node.service.hub)
+    assert client.is_closed()
+
+
+@pytest.mark.parametrize("how", ["closes", "closes its side", "closes its side and reads nothing"])
+def test_a_lock_does_not_go_to_a_client_that_has_left(loop: MemoryLoop, how: str) -> None:
+    """A connection with unread data isn't lost at once when the node closes it."""
+    loop.sockets.window_bytes = 1000
+    node = RestNode(loop, replace(LIMITS, max_value_bytes=1 << 20))
+    node.store.put(b"large", bytes(10_000), None)
+    with Connection(node) as holder, Connection(node) as waiter:
+        token = holder.request("POST", "/v1/locks/a", body=b'{"ttl": "60s"}').json["fencing_token"]
+        if how.endswith("reads nothing"):
+            waiter.send(request_bytes("GET", "/v1/kv/large"))
+        waiter.send(request_bytes("POST", "/v1/locks/a?wait=60s", body=b'{"ttl": "60s"}'))
+        loop.skip(0.01)
+        assert holder.request("GET", "/v1/locks/a").json["waiters"] == 1
+        waiter.close() if how == "closes" else waiter.end()
+        loop.skip(0.01)
+        assert holder.request("DELETE", f"/v1/locks/a?fencing_token={token}").status == 200
+        assert holder.request("GET", "/v1/locks/a").json["holder"] is None
+    node.close()
+
+
+# -- the node stops ----------------------------------------------------------------------------------------
+
+
+@pytest.mark.usefixtures("idle")
+def test_a_node_that_stops_answers_a_request_that_it_has_not_read_yet(
+    node: RestNode, client: Connection
+) -> None:
+    client.send(PUT)
+    node.close()
+    reply = client.reply()
+    assert (reply.status, reply.headers["connection"]) == (201, "close")
+
+
+def test_a_node_that_stops_answers_half_sent_bodies(node: RestNode, client: Connection) -> None:
+    """It does so without draining too, as when its disk fails. After a 400, clients wouldn't retry."""
+    client.send(request_bytes("PUT", "/v1/kv/a", [("Content-Length", "1000")]) + b"half of it")
+    node.wait(lambda: node.budget.used_bytes > 0)
+    node.close()
+    reply = client.reply()
+    assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "shutting_down", "not_applied")
+    assert reply.headers["connection"] == "close"
+    assert client.is_closed()
+    assert node.store.revision == 0
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/a?timeout=4s", "/v1/leases"])
-def test_a_node_that_ends_answers_what_hangs(
-    stopping: RestNode, monkeypatch: pytest.MonkeyPatch, target: str
+@pytest.mark.parametrize(("fails_after_s", "outcome"), [(0.05, "not_applied"), (60, "unknown")])
+def test_a_node_that_stops_reports_the_outcome_of_a_write_if_it_learns_it_soon(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch, target: str, fails_after_s: float, outcome: str
 ) -> None:
-    begun = threading.Event()
+    async def propose(command: bytes, deadline: float) -> Any:
+        await asyncio.sleep(fails_after_s)
+        raise ShuttingDown("this node is stopping", outcome=Outcome.NOT_APPLIED)
 
-    async def propose(command: bytes, timeout_ms: float) -> Any:
-        begun.set()
-        await asyncio.Event().wait()
-
-    monkeypatch.setattr(stopping.service, "propose", propose)
-    with Connection(stopping) as client:
-        client.send(request_bytes("POST" if "leases" in target else "PUT", target, body=b'{"ttl": "30s"}'))
-        assert begun.wait(DEADLINE_S)
-        stopping.close()
-        reply = client.reply()
-        assert (reply.status, reply.json["outcome"]) == (503, "unknown")
-
-
-def test_a_client_that_sends_first_and_reads_then_learns_that_it_was_too_much(
-    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftkv.api.http.connection._LINGER_S", DEADLINE_S)
-    node = RestNode(loop)
+    monkeypatch.setattr(node.service, "propose", propose)
     with Connection(node) as client:
-        assert client.request("PUT", "/v1/kv/a", body=bytes(1000 * LIMITS.max_request_bytes)).status == 413
-    node.close()
+        client.send(request_bytes("POST" if "leases" in target else "PUT", target, body=b'{"ttl": "30s"}'))
+        node.wait(lambda: not node.is_idle)
+        node.close()
+        reply = client.reply()
+        assert (reply.status, reply.json["outcome"]) == (503, outcome)

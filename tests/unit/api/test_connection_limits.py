@@ -2,44 +2,35 @@
 
 from __future__ import annotations
 
-import asyncio
-import socket
-import threading
 from collections.abc import Iterator
-from contextlib import suppress
 from dataclasses import replace
-from typing import Any
 
 import pytest
 
+from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.usefixtures("with_and_without_tls")
 
 MOST = 4
 
 
 @pytest.fixture
-def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.api.http.connection_limits._CHECK_S", 0.02)
-
-
-@pytest.fixture
 def small(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
-    """A node for ``MOST`` clients, which counts them as idle at once."""
-    monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", 0.0)
-    monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_SILENT_S", 0.0)
+    """A node for ``MOST`` clients, which closes one idle connection at a time."""
     monkeypatch.setattr("raftkv.api.http.connection_limits._CLOSED_AT_ONCE", 1)
     node = RestNode(loop, replace(LIMITS, max_connections=MOST))
     yield node
     node.close()
 
 
-def test_the_longest_idle_connection_makes_room(small: RestNode) -> None:
+def test_the_longest_idle_connection_makes_room(small: RestNode, loop: MemoryLoop) -> None:
     idle = [Connection(small) for _ in range(MOST)]
     for client in (*idle, idle[0]):  # NB: so the second is idle for longest
         assert client.request("GET", "/livez").status == 200
+    loop.skip(1)
     with Connection(small) as late:
         assert late.request("PUT", "/v1/kv/a", body=b"v").status == 201
     assert idle[1].is_closed()
@@ -49,14 +40,12 @@ def test_the_longest_idle_connection_makes_room(small: RestNode) -> None:
         client.close()
 
 
-def test_leaked_connections_make_room_before_others_would(
-    small: RestNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", float("inf"))
+def test_leaked_connections_make_room_before_others_would(small: RestNode, loop: MemoryLoop) -> None:
     with Connection(small) as leaked:
         used = [Connection(small) for _ in range(MOST - 1)]
         for client in used:
             assert client.request("GET", "/livez").status == 200
+        loop.skip(0.1)
         with Connection(small) as late:
             assert late.request("PUT", "/v1/kv/a", body=b"v").status == 201
         assert leaked.is_closed()
@@ -64,12 +53,13 @@ def test_leaked_connections_make_room_before_others_would(
         client.close()
 
 
-def test_bodies_that_are_not_wanted_block_nobody(small: RestNode) -> None:
+def test_unwanted_bodies_do_not_block_new_clients(small: RestNode, loop: MemoryLoop) -> None:
     """They may never arrive, and no credentials are needed to announce them."""
     slow = [Connection(small) for _ in range(MOST)]
     for client in slow:
         client.send(b"PUT /nowhere HTTP/1.1\r\nHost: x\r\nContent-Length: 9\r\n\r\n")
         assert client.reply().status == 404
+    loop.skip(1)
     with Connection(small) as late:
         assert late.request("PUT", "/v1/kv/a", body=b"v").status == 201
     assert slow[0].is_closed()
@@ -77,86 +67,103 @@ def test_bodies_that_are_not_wanted_block_nobody(small: RestNode) -> None:
         client.close()
 
 
-def test_where_none_is_idle_a_new_client_is_told_so(small: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Also one that sends its whole request before it reads."""
-    waiting, go_on = threading.Semaphore(0), threading.Event()
+def test_incomplete_headers_do_not_block_new_clients(small: RestNode, loop: MemoryLoop) -> None:
+    slow = [Connection(small) for _ in range(MOST)]
+    for client in slow:
+        client.send(b"GET /livez HTTP/1.1\r\nHost:")
+    loop.skip(1)
+    with Connection(small) as late:
+        assert late.request("PUT", "/v1/kv/a", body=b"v").status == 201
+    assert slow[0].reply().status == 408
+    for client in slow:
+        client.close()
 
-    async def barrier(timeout_ms: float, **_: Any) -> None:
-        waiting.release()
-        await asyncio.to_thread(go_on.wait, DEADLINE_S)
 
-    monkeypatch.setattr(small.service, "barrier", barrier)
+def test_a_new_client_gets_503_if_no_connection_is_idle(
+    small: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """This client sends its whole request before it reads."""
+    held = HeldBarriers(small, monkeypatch)
     busy = [Connection(small) for _ in range(MOST)]
     for client in busy:
         client.send(request_bytes("GET", "/v1/kv"))
-        assert waiting.acquire(timeout=DEADLINE_S)
+    held.wait_for(MOST)
+    loop.skip(1)
     with Connection(small) as late:
         reply = late.request("PUT", "/v1/kv/a", body=bytes(100_000))
         assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "overloaded", "not_applied")
         assert (reply.headers["connection"], reply.headers["retry-after"]) == ("close", "1")
         assert late.is_closed()
-    go_on.set()
-    for client in busy:
+    for number, client in enumerate(busy):
+        held.release(number)
         assert client.reply().status == 200
         client.close()
 
 
-@pytest.fixture
-def impatient(loop: MemoryLoop) -> Iterator[RestNode]:
-    node = RestNode(loop, replace(LIMITS, keep_alive_s=0.05))
-    yield node
-    node.close()
-
-
-def test_an_idle_connection_is_closed(impatient: RestNode) -> None:
-    with Connection(impatient) as client:
-        assert client.is_closed()
-    with Connection(impatient) as client:
-        client.send(request_bytes("GET", "/livez"))
-        assert client.reply().status == 200
-        assert client.is_closed()
-
-
-def test_half_a_request_is_answered_before_its_connection_closes(impatient: RestNode) -> None:
-    with Connection(impatient) as client:
-        client.send(b"GET /livez HTTP/1.1\r\nHost:")
-        reply = client.reply()
-        assert (reply.status, reply.json["code"], reply.headers["connection"]) == (
-            408,
-            "request_timeout",
-            "close",
-        )
-        assert client.is_closed()
-
-
-def test_headers_without_end_are_refused(client: Connection) -> None:
-    client.send(b"GET /livez HTTP/1.1\r\nHost: x\r\n")
-    with suppress(OSError):
-        for number in range(100):
-            client.send(b"X-%d: %s\r\n" % (number, bytes(8000).replace(b"\0", b"x")))
-    assert client.reply().status == 400
-
-
-@pytest.mark.parametrize("target", ["/v1/kv?limit=1000", "/v1/kv/0"])
-def test_a_client_that_does_not_read_is_disconnected(
-    loop: MemoryLoop, looks_often: None, target: str
+@pytest.mark.parametrize("requests", [0, 1])
+def test_an_idle_connection_is_closed(
+    node: RestNode, client: Connection, loop: MemoryLoop, requests: int
 ) -> None:
-    """Of a response in pieces, and of a whole one. One that reads, if slowly, is not."""
-    large = replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=2 << 20, max_stall_ms=50.0)
-    node = RestNode(loop, large)
-    with Connection(node) as writer:
-        for key in range(8):
-            assert writer.request("PUT", f"/v1/kv/{key}", body=bytes(1 << 20)).status == 201
-    stuck = socket.socket()
-    stuck.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    stuck.connect(("127.0.0.1", node.port))
-    with suppress(OSError):  # as many as it takes to fill what the kernel holds
-        for _ in range(20):
-            stuck.sendall(request_bytes("GET", target))
-    node.wait_for_no_connections()
-    node.wait(lambda: node.budget.used_bytes == 0)
-    stuck.close()
+    for _ in range(requests):
+        assert client.request("GET", "/livez").status == 200
+    loop.skip(LIMITS.keep_alive_s - 1)
+    assert node.connections
+    loop.skip(2)
+    assert not node.connections
+    assert client.is_closed()
+
+
+def test_headers_must_arrive_in_time_even_if_bytes_keep_arriving(
+    node: RestNode, client: Connection, loop: MemoryLoop
+) -> None:
+    client.send(b"GET /livez HTTP/1.1\r\nHost: ")
+    for _ in range(10):
+        client.send(b"x")
+        loop.skip(LIMITS.keep_alive_s / 9.9)
+    assert not node.connections
+    reply = client.reply()
+    assert (reply.status, reply.json["code"], reply.json["outcome"]) == (
+        408,
+        "request_timeout",
+        "not_applied",
+    )
+    assert reply.headers["connection"] == "close"
+    assert client.is_closed()
+
+
+def test_huge_headers_are_not_read_to_their_end(node: RestNode, client: Connection, loop: MemoryLoop) -> None:
+    """aiohttp would accept these."""
+    request = request_bytes("PUT", "/v1/kv/a", [(f"X-{number}", "x" * 16_000) for number in range(15)], b"v")
+    client.send(request[:150_000])
+    loop.skip(1)
+    client.send(request[150_000:])
+    loop.skip(LIMITS.keep_alive_s)
+    assert client.reply().status == 408
+    assert node.store.revision == 0
+
+
+def test_a_large_request_does_not_delay_the_next_one(loop: MemoryLoop) -> None:
+    """Until the request begins, its body looks like huge headers."""
+    node = RestNode(loop, replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=1 << 20))
+    with Connection(node) as client:
+        assert client.request("PUT", "/v1/kv/a", body=bytes(200_000)).status == 201
+        began_s = loop.time()
+        assert client.request("GET", "/livez").status == 200
+        assert loop.time() - began_s < 0.001
     node.close()
+
+
+@pytest.mark.parametrize("target", ["/v1/kv?limit=1000", "/v1/kv/a"], ids=["in pieces", "whole"])
+def test_a_client_that_does_not_read_is_disconnected(
+    node: RestNode, client: Connection, loop: MemoryLoop, target: str
+) -> None:
+    node.store.put(b"a", b"v" * (1 << 20), None)
+    client.send(request_bytes("GET", target) * 20)
+    loop.skip(LIMITS.max_stall_ms / 1000 - 1)
+    assert node.connections
+    assert node.budget.used_bytes > 0
+    loop.skip(3)
+    assert (node.connections, node.budget.used_bytes) == ([], 0)
 
 
 def test_without_memory_requests_are_refused_but_the_node_can_be_asked_how_it_is(

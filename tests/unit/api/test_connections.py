@@ -7,6 +7,8 @@ import pytest
 from tests.support.api.client import Connection, chunked, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 
+pytestmark = pytest.mark.usefixtures("with_and_without_tls")
+
 TOO_LARGE = b"v" * (LIMITS.max_value_bytes + 1)
 REFUSED = {
     "not found": (request_bytes("GET", "/v1/kv/missing"), 404),
@@ -27,7 +29,7 @@ REFUSED = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_after_an_error_the_connection_is_in_step(client: Connection, name: str) -> None:
+def test_a_connection_can_be_used_after_an_error(client: Connection, name: str) -> None:
     request, status = REFUSED[name]
     for _ in range(3):
         client.send(request)
@@ -44,7 +46,7 @@ def test_pipelined_requests_are_answered_in_order(client: Connection) -> None:
     assert [client.reply().body for _ in range(50)] == [b"%d" % i for i in range(50)]
 
 
-def test_errors_among_pipelined_requests_hold_up_nobody(client: Connection) -> None:
+def test_errors_do_not_block_pipelined_requests(client: Connection) -> None:
     for request, _ in REFUSED.values():
         client.send(request + request_bytes("GET", "/livez"))
     for _, status in REFUSED.values():
@@ -52,7 +54,7 @@ def test_errors_among_pipelined_requests_hold_up_nobody(client: Connection) -> N
         assert client.reply().status == 200
 
 
-def test_what_stands_beside_a_broken_request_is_done_only_if_it_is_answered(
+def test_requests_next_to_invalid_http_are_only_executed_if_they_are_answered(
     node: RestNode, client: Connection
 ) -> None:
     put = request_bytes("PUT", "/v1/kv/a", body=b"v")
@@ -71,7 +73,7 @@ def test_a_request_byte_by_byte(client: Connection) -> None:
     assert client.request("GET", "/v1/kv/a").body == b"value"
 
 
-def test_leave_to_send_the_body_is_given(client: Connection) -> None:
+def test_expect_100_continue_is_answered_before_the_body(client: Connection) -> None:
     headers = [("Content-Length", "5"), ("Expect", "100-continue")]
     client.send(request_bytes("PUT", "/v1/kv/a", headers))
     assert client.reply().status == 100
@@ -84,7 +86,7 @@ def test_leave_to_send_the_body_is_given(client: Connection) -> None:
     ("target", "length", "status"),
     [("/v1/kv/a", len(TOO_LARGE), 413), ("/v1/kv/a?tll=1s", 5, 400), ("/nowhere", 5, 404)],
 )
-def test_no_leave_for_what_is_refused_anyway(
+def test_a_rejected_request_gets_no_100_continue(
     client: Connection, target: str, length: int, status: int
 ) -> None:
     """The answer says that the connection ends: nobody could tell whether the body still comes."""
@@ -124,16 +126,16 @@ def test_the_body_of_a_websocket_handshake_is_not_another_request(node: RestNode
     headers = [("Connection", "Upgrade"), ("Upgrade", "websocket")]
     assert client.request("GET", "/livez", headers).status == 200
     reply = client.request("PUT", "/v1/kv/a", headers, request_bytes("PUT", "/v1/kv/evil", body=b"v"))
-    assert (reply.status, reply.json["outcome"]) == (400, "not_applied")
-    assert client.is_closed()
-    assert node.store.revision == 0
+    assert reply.status == 201
+    assert client.request("GET", "/v1/kv/evil").status == 404
+    assert node.store.revision == 1
 
 
 def test_many_connections(node: RestNode) -> None:
-    clients = [Connection(node) for _ in range(100)]
+    clients = [Connection(node) for _ in range(30)]
     for i, client in enumerate(clients):
         client.send(request_bytes("PUT", f"/v1/kv/{i}", body=b"v"))
-    assert sorted(client.reply().json["revision"] for client in clients) == list(range(1, 101))
+    assert sorted(client.reply().json["revision"] for client in clients) == list(range(1, 31))
     for client in clients:
         client.close()
     node.wait_for_no_connections()

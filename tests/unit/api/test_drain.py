@@ -2,82 +2,64 @@
 
 from __future__ import annotations
 
-import asyncio
-import threading
-from concurrent.futures import TimeoutError as NotYet
-from typing import Any
-
 import pytest
 
-from tests.support.api.client import Connection
+from tests.support.api.barriers import HeldBarriers
+from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
-from tests.support.waiting import DEADLINE_S
+from tests.support.virtual_time import MemoryLoop
+
+pytestmark = pytest.mark.usefixtures("with_and_without_tls")
 
 
-@pytest.fixture(autouse=True)
-def _patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Quiet connections are kept for longer than any of these tests takes, unless it says otherwise."""
-    monkeypatch.setattr("raftkv.api.server._QUIET_S", 60.0)
-
-
-def test_each_answer_is_the_last_on_its_connection(node: RestNode) -> None:
-    """A request sent on a kept connection is answered, however late it comes; then the connection ends."""
+def test_each_response_is_the_last_on_its_connection(node: RestNode, loop: MemoryLoop) -> None:
     with Connection(node) as one, Connection(node) as two:
         for client in (one, two):
             reply = client.request("PUT", "/v1/kv/before", body=b"v")
             assert "connection" not in reply.headers
         drained = node.drain(60.0)
         for client in (one, two):
+            loop.skip(0.2)
             assert not drained.done()
             reply = client.request("PUT", "/v1/kv/after", body=b"v")
             assert (reply.status, reply.headers["connection"]) == (200 if client is two else 201, "close")
             assert client.is_closed()
-        drained.result(DEADLINE_S)
+        drained.result(0.1)
 
 
-def test_errors_say_so_too(node: RestNode) -> None:
-    with Connection(node) as client:
-        assert client.request("GET", "/livez").status == 200
-        drained = node.drain(60.0)
-        reply = client.request("GET", "/nothing")
-        assert (reply.status, reply.headers["connection"]) == (404, "close")
-        drained.result(DEADLINE_S)
+def test_an_error_is_the_last_response_too(node: RestNode, client: Connection) -> None:
+    assert client.request("GET", "/livez").status == 200
+    drained = node.drain(60.0)
+    reply = client.request("GET", "/nothing")
+    assert (reply.status, reply.headers["connection"]) == (404, "close")
+    drained.result(0.1)
 
 
-def test_without_connections_it_is_done(node: RestNode) -> None:
-    node.drain(60.0).result(DEADLINE_S)
+def test_without_connections_it_ends_at_once(node: RestNode) -> None:
+    node.drain(60.0).result(0.001)
 
 
-def test_quiet_connections_are_not_waited_for_long(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.api.server._QUIET_S", 0.05)
-    with Connection(node) as client:
-        assert client.request("GET", "/livez").status == 200
-        node.drain(60.0).result(DEADLINE_S)
+def test_it_waits_briefly_for_idle_connections(node: RestNode, client: Connection) -> None:
+    assert client.request("GET", "/livez").status == 200
+    node.drain(60.0).result(0.3)
 
 
-def test_a_request_under_way_is_waited_for(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.api.server._QUIET_S", 0.0)
-    begun, go_on = threading.Event(), threading.Event()
-
-    async def barrier(deadline: float, *, by_lease: bool) -> Any:
-        begun.set()
-        await asyncio.to_thread(go_on.wait, DEADLINE_S)
-
-    monkeypatch.setattr(node.service, "barrier", barrier)
-    with Connection(node) as client:
-        client.send(b"GET /v1/kv HTTP/1.1\r\nHost: x\r\n\r\n")
-        assert begun.wait(DEADLINE_S)
-        drained = node.drain(60.0)
-        with pytest.raises(NotYet):
-            drained.result(0.1)
-        go_on.set()
-        reply = client.reply()
-        assert (reply.status, reply.headers["connection"]) == (200, "close")
-        drained.result(DEADLINE_S)
+def test_it_waits_for_a_request_in_progress(
+    node: RestNode, client: Connection, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    held = HeldBarriers(node, monkeypatch)
+    client.send(request_bytes("GET", "/v1/kv"))
+    held.wait_for(1)
+    drained = node.drain(60.0)
+    loop.skip(3)
+    assert not drained.done()
+    held.release(0)
+    reply = client.reply()
+    assert (reply.status, reply.headers["connection"]) == (200, "close")
+    assert client.is_closed()
+    drained.result(0.1)
 
 
-def test_it_ends_in_time_whatever_is_under_way(node: RestNode) -> None:
-    with Connection(node) as client:
-        head = b"PUT /v1/kv/slow?timeout=60s HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\n"
-        client.send(head + b"half of it")
-        node.drain(0.05).result(DEADLINE_S)
+def test_it_ends_in_time_even_if_a_request_does_not(node: RestNode, client: Connection) -> None:
+    client.send(request_bytes("PUT", "/v1/kv/slow?timeout=60s", [("Content-Length", "1000")]) + b"half of it")
+    node.drain(1.0).result(1.1)

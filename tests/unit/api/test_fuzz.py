@@ -1,4 +1,4 @@
-"""Random requests never get a 5xx or no response, and every error is a problem document."""
+"""Random requests never get a 5xx or no response, and errors of valid HTTP are problem documents."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ HEADERS = st.lists(
 BODIES = st.none() | st.binary(max_size=40) | st.just(b"v" * 5000)
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture
 def fuzzed(loop: MemoryLoop) -> Iterator[RestNode]:
     node = RestNode(loop)
     node.store.put(b"k", b"v", "text/plain")
@@ -83,7 +83,9 @@ def fuzzed(loop: MemoryLoop) -> Iterator[RestNode]:
 
 def check(reply: Reply) -> None:
     assert reply.status < 500, reply.body
-    if reply.status >= 400 and reply.body:
+    if reply.is_from_aiohttp:
+        assert reply.status == 400
+    elif reply.status >= 400 and reply.body:
         assert reply.headers["content-type"] == "application/problem+json"
         assert reply.json["status"] == reply.status
         assert reply.json["outcome"] == "not_applied"
@@ -107,7 +109,7 @@ def test_requests(
         if reply.status == 100:
             reply = client.reply(method)
         check(reply)
-        if reply.headers.get("connection") != "close" and reply.status not in (400, 414):
+        if reply.headers.get("connection") != "close" and not reply.is_from_aiohttp:
             assert client.request("GET", "/livez").status == 200, "out of step"
 
 
@@ -120,6 +122,7 @@ def test_bytes(fuzzed: RestNode, data: bytes) -> None:
     assume(not data.startswith(b"PRI * HTTP/2.0"))  # that begins gRPC: see tests/unit/etcd/test_fuzz.py
     with Connection(fuzzed) as client:
         client.send(data + b"\r\n\r\n")
+        fuzzed.loop.skip(0.01)
         client.end()
         statuses = []
         while not client.is_closed():
@@ -138,6 +141,7 @@ def test_a_sound_request_with_one_byte_changed(fuzzed: RestNode, cut: int, at: i
     data[at % len(data)] = byte
     with Connection(fuzzed) as client:
         client.send(bytes(data[: cut % len(data) + 1] if cut % 3 == 0 else data))
+        fuzzed.loop.skip(0.01)
         client.end()
         while not client.is_closed():
             assert client.reply().status < 500

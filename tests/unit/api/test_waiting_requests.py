@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import MutableMapping
 from dataclasses import replace
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.errors import ShuttingDown
+from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.encoded import encode_put
@@ -28,7 +28,7 @@ def prepare(node: RestNode) -> None:
         node.run(service.propose(command))
 
 
-def test_a_body_that_aiohttp_holds_back_comes_whole(loop: MemoryLoop) -> None:
+def test_a_body_that_makes_aiohttp_pause_reading_arrives_completely(loop: MemoryLoop) -> None:
     """Its reader pauses the connection, and must have it resumed."""
     node = RestNode(loop, replace(LIMITS, max_value_bytes=4 << 20, max_request_bytes=5 << 20))
     try:
@@ -46,35 +46,13 @@ def test_a_node_over_its_quota_refuses(node: RestNode) -> None:
         assert client.request("PUT", "/v1/kv/a", (), b"x" * 100).status == 507
 
 
-class Held:
-    """A node whose barriers wait until they are let go."""
-
-    def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-        self._node = node
-        self.waiting: list[asyncio.Future[None]] = []
-        monkeypatch.setattr(node.service, "barrier", self._barrier)
-
-    def _barrier(self, timeout_ms: float, *, by_lease: bool = False) -> asyncio.Future[None]:
-        self.waiting.append(asyncio.get_running_loop().create_future())
-        return self.waiting[-1]
-
-    def wait_for(self, number: int) -> None:
-        self._node.wait(lambda: len(self.waiting) == number)
-
-    def let_go(self, number: int) -> None:
-        async def go() -> None:
-            self.waiting[number].set_result(None)
-
-        self._node.run(go())
-
-
 @pytest.fixture
-def held(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> Held:
+def held(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> HeldBarriers:
     prepare(node)
-    return Held(node, monkeypatch)
+    return HeldBarriers(node, monkeypatch)
 
 
-def test_no_answer_overtakes_another(node: RestNode, held: Held) -> None:
+def test_no_answer_overtakes_another(node: RestNode, held: HeldBarriers) -> None:
     """What is sent while a request waits is answered after it, in its order."""
     with Connection(node) as client:
         client.send(request_bytes("GET", "/v1/kv/text"))
@@ -83,7 +61,7 @@ def test_no_answer_overtakes_another(node: RestNode, held: Held) -> None:
         client.send(request_bytes("GET", "/livez"))
         with Connection(node) as another:
             assert another.request("GET", "/livez").status == 200  # it had time for the others, too
-        held.let_go(0)
+        held.release(0)
         assert [client.reply().body for _ in range(3)] == [b"hello\r\n", b"", b""]
         assert client.reply().status == 200
 
@@ -91,25 +69,38 @@ def test_no_answer_overtakes_another(node: RestNode, held: Held) -> None:
 @pytest.mark.parametrize(
     ("ahead", "statuses"),
     [
-        (request_bytes("GET", "/livez", [("X-Note", "x" * 1000)]) * 50, [200] * 50),
-        (request_bytes("GET", "/livez", [(f"X-{number}", "x" * 1000) for number in range(50)]), [200]),
-        (request_bytes("PUT", "/nowhere", body=bytes(50_000)), [404]),
+        (request_bytes("GET", "/livez", [("X-Note", "x" * 10_000)]) * 20, [200] * 20),
+        (request_bytes("GET", "/livez", [(f"X-{number}", "x" * 10_000) for number in range(20)]), [200]),
+        (request_bytes("PUT", "/nowhere", body=bytes(200_000)), [404]),
     ],
     ids=["requests", "headers", "body"],
 )
 def test_little_is_read_ahead_of_a_request_that_waits(
-    node: RestNode, held: Held, ahead: bytes, statuses: list[int]
+    node: RestNode, held: HeldBarriers, ahead: bytes, statuses: list[int]
 ) -> None:
+    """aiohttp alone would read all of this, and much more."""
     with Connection(node) as client:
         client.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(1)
         client.send(ahead[:-1])
         node.wait(lambda: not node.connections[0].transport.is_reading())
         client.send(ahead[-1:])
-        held.let_go(0)
+        held.release(0)
         assert client.reply().body == b"hello\r\n"
         assert [client.reply().status for _ in statuses] == statuses
         assert client.request("GET", "/livez").status == 200
+
+
+def test_reading_stays_paused_while_pipelined_requests_wait(
+    node: RestNode, client: Connection, loop: MemoryLoop, held: HeldBarriers
+) -> None:
+    client.send(request_bytes("GET", "/v1/kv/text"))
+    held.wait_for(1)
+    client.send(request_bytes("GET", "/v1/kv/text", [("X-Note", "x" * 10_000)]) * 20)
+    loop.skip(0.1)
+    held.release(0)
+    loop.skip(0.1)
+    assert not node.connections[0].transport.is_reading()
 
 
 def test_several_at_once_are_answered_in_order(node: RestNode, client: Connection) -> None:
@@ -119,47 +110,34 @@ def test_several_at_once_are_answered_in_order(node: RestNode, client: Connectio
     assert [client.reply().status for _ in targets] == [200, 200, 200, 404, 200]
 
 
-def test_a_read_that_comes_later_waits_for_a_barrier_of_its_own(node: RestNode, held: Held) -> None:
+def test_a_read_that_comes_later_waits_for_a_barrier_of_its_own(node: RestNode, held: HeldBarriers) -> None:
     with Connection(node) as early, Connection(node) as late:
         early.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(1)
         late.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(2)
         node.run(node.service.propose(encode_put(b"text", b"new")))
-        held.let_go(1)
+        held.release(1)
         assert late.reply().body == b"new"
-        held.let_go(0)
+        held.release(0)
         assert early.reply().body == b"new"
 
 
-def test_whose_client_is_gone_does_no_harm(
+def test_a_request_whose_client_has_left_ends_quietly(
     node: RestNode,
-    held: Held,
+    held: HeldBarriers,
     log_lines: list[MutableMapping[str, Any]],
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     with Connection(node) as client:
         client.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(1)
-    held.let_go(0)
+    held.release(0)
     node.wait_for_no_connections()
-    traffic = node._server.traffic  # type: ignore[union-attr] # it has been started
+    traffic = node._server.traffic
     node.wait(lambda: traffic.begun == traffic.ended == 1)
     assert [line for line in log_lines if line["log_level"] != "debug"] == []
     assert caplog.records == [], "the event loop complains"
-
-
-def test_one_under_way_when_its_node_stops_is_the_last_on_its_connection(node: RestNode, held: Held) -> None:
-    with Connection(node) as client:
-        client.send(request_bytes("GET", "/v1/kv/text"))
-        held.wait_for(1)
-        drained = node.drain(60.0)
-        node.wait(lambda: node._server is not None and node._server.traffic.is_draining)
-        held.let_go(0)
-        reply = client.reply()
-        assert (reply.status, reply.headers["connection"]) == (200, "close")
-        assert client.is_closed()
-        drained.result(10.0)
 
 
 @pytest.mark.parametrize(
@@ -193,12 +171,14 @@ def test_a_connection_in_use_is_not_idle(node: RestNode, loop: MemoryLoop) -> No
         assert client.is_closed()
 
 
-def test_nor_is_one_whose_request_waits(node: RestNode, loop: MemoryLoop, held: Held) -> None:
+def test_a_connection_whose_request_waits_is_not_idle(
+    node: RestNode, loop: MemoryLoop, held: HeldBarriers
+) -> None:
     with Connection(node) as client:
         client.send(request_bytes("GET", "/v1/kv/text"))
         held.wait_for(1)
         loop.skip(2 * LIMITS.keep_alive_s)
         with Connection(node) as another:
             assert another.request("GET", "/livez").status == 200
-        held.let_go(0)
+        held.release(0)
         assert client.reply().body == b"hello\r\n"

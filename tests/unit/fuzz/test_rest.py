@@ -15,27 +15,23 @@ from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
 from tests.support.api.client import Connection, Reply, chunked, quote, request_bytes
 from tests.support.api.node import N2, RestNode
-from tests.support.loop_thread import LoopThread
 from tests.support.scale import examples
 from tests.support.transport.wire.strategies import json_values
+from tests.support.virtual_time import MemoryLoop
 
 CODES = {error.code: error.status for error in RaftkvError.__subclasses__()}
 NEVER = ("internal", "no_quorum", "shutting_down", "timeout", "too_many_requests")
 
 
-@pytest.fixture(scope="module")
-def node() -> Iterator[RestNode]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("raftkv.api.http.connection._LINGER_S", 0.1)
-        thread = LoopThread()
-        node = RestNode(thread)
-        for index in range(30):
-            node.store.put(b"k%d" % index, b"v" * index, "text/plain" if index % 2 else None)
-        node.store.put(b"\xff\x00", b"\xfe", None)
-        node.service.status_report = STATUS | {"leader_url": None, "cluster_id": "c", "peer_address": "n1:1"}
-        yield node
-        node.close()
-        thread.close()
+@pytest.fixture
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(loop)
+    for index in range(30):
+        node.store.put(b"k%d" % index, b"v" * index, "text/plain" if index % 2 else None)
+    node.store.put(b"\xff\x00", b"\xfe", None)
+    node.service.status_report = STATUS | {"leader_url": None, "cluster_id": "c", "peer_address": "n1:1"}
+    yield node
+    node.close()
 
 
 STATUS = {
@@ -187,7 +183,12 @@ def test_requests(
         headers, body = [*headers, ("Transfer-Encoding", "chunked")], chunked(*([body] if body else []))
     with Connection(node) as client:
         client.send(request_bytes(method, target.encode(), headers, body))
-        sound(client.reply(method))
+        reply = client.reply(method)
+        if reply.is_from_aiohttp:
+            assert reply.status == 400
+            assert not (target.isascii() and " " not in target and target.startswith("/")), "it is valid HTTP"
+        else:
+            sound(reply)
     with Connection(node) as client:
         assert client.request("GET", "/livez").status == 200
 
@@ -276,6 +277,7 @@ def test_pipelined_halves(node: RestNode, pieces: list[bytes]) -> None:
                 client.send(piece)
         except OSError:
             pass  # it has heard enough
+        node.loop.skip(0.01)
         client.end()
         while not client.is_closed():
             assert client.reply().status < 500
@@ -299,23 +301,31 @@ FLOODS = {
         b"v" * 1000,
     ),
     "requests whose answers nobody reads": (b"", request_bytes("GET", "/v1/kv/k1") * 20),
+    "large requests behind one that waits": (
+        request_bytes("GET", "/v1/kv/k1?wait=60s"),
+        request_bytes("GET", "/livez", [(f"X-{number}", "x" * 16_000) for number in range(100)]),
+    ),
+    "bodies behind a request that waits": (
+        request_bytes("GET", "/v1/kv/k1?wait=60s"),
+        request_bytes("PUT", "/nowhere", body=bytes(400_000)),
+    ),
+    "bytes after CONNECT": (b"CONNECT a:80 HTTP/1.1\r\nHost: x\r\n\r\n", b"y" * 1000),
 }
 
 
 @pytest.mark.parametrize("name", FLOODS)
 @pytest.mark.deep
 def test_a_flood_takes_no_memory(node: RestNode, name: str) -> None:
-    """16 MiB, as far as the node takes them: it keeps little of it, and serves others meanwhile."""
+    """The node keeps little of what it reads, and serves others meanwhile. Tiny chunks are slow to trace."""
     first, more = FLOODS[name]
     more *= -(-65_536 // len(more))
     with Connection(node) as warm:
         assert warm.request("GET", "/livez").status == 200
     with Connection(node) as client:
-        client._socket.settimeout(0.5)
         tracemalloc.start()
         try:
             client.send(first)
-            for _ in range((16 << 20) // len(more)):
+            for _ in range((1 << 20 if name == "chunks of one byte" else 16 << 20) // len(more)):
                 client.send(more)
         except OSError:
             pass  # it has heard enough, or doesn't listen any more
@@ -324,5 +334,5 @@ def test_a_flood_takes_no_memory(node: RestNode, name: str) -> None:
             tracemalloc.stop()
         with Connection(node) as other:
             assert other.request("GET", "/livez").status == 200
-        assert peak < 12 << 20, peak  # trailers: what is paused in asyncio's buffers
+        assert peak < 6 << 20, peak
     node.wait_for_no_connections()

@@ -1,0 +1,29 @@
+"""Keeps reads waiting for the cluster until a test releases them."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from tests.support.api.node import RestNode
+
+
+class HeldBarriers:
+    """Replaces the barriers of a node. They are numbered from 0, in the order in which they begin."""
+
+    def __init__(self, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+        self._node = node
+        self._waiting: list[asyncio.Future[None]] = []
+        monkeypatch.setattr(node.service, "barrier", self._barrier)
+
+    def _barrier(self, deadline: float, *, by_lease: bool = False) -> asyncio.Future[None]:
+        self._waiting.append(asyncio.get_running_loop().create_future())
+        return self._waiting[-1]
+
+    def wait_for(self, count: int) -> None:
+        """Wait until ``count`` barriers have begun."""
+        self._node.wait(lambda: len(self._waiting) == count)
+
+    def release(self, number: int) -> None:
+        self._node.loop.call(self._waiting[number].set_result, None)

@@ -1,0 +1,92 @@
+"""What only a kernel shows of the connections of clients: its buffers, and resets."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import struct
+import time
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+import uvloop
+
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.loop_thread import LoopThread
+from tests.support.waiting import DEADLINE_S
+
+PUT = request_bytes("PUT", "/v1/kv/a", body=b"v")
+
+
+@pytest.fixture(params=[uvloop.new_event_loop, asyncio.SelectorEventLoop], ids=["uvloop", "asyncio"])
+def node(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
+    """Nodes run on uvloop, and embedded ones on the loop of their program."""
+    monkeypatch.setattr("raftkv.api.http.connection._HEAD_GRACE_S", DEADLINE_S)
+    monkeypatch.setattr("raftkv.api.http.connection_limits._MIN_IDLE_S", 0.0)
+    monkeypatch.setattr("raftkv.api.http.connection_limits._CHECK_S", 0.02)
+    with closing(LoopThread(request.param)) as loop, closing(RestNode(loop)) as node:
+        yield node
+
+
+@pytest.fixture
+def idle(node: RestNode) -> Iterator[Connection]:
+    with Connection(node) as client:
+        assert client.request("GET", "/livez").status == 200
+        node.wait(lambda: node.connections[0].unused_since_s is not None)
+        yield client
+
+
+def block_the_loop() -> None:
+    """Make the timers that close idle connections overdue, as a long garbage collection would."""
+    until_s = time.monotonic() + 0.05
+    while time.monotonic() < until_s:
+        pass
+
+
+def test_a_request_in_the_kernel_is_answered_when_the_node_stops(node: RestNode, idle: Connection) -> None:
+    async def stop() -> None:
+        stopping = asyncio.create_task(node._server.close(DEADLINE_S))
+        asyncio.get_running_loop().call_soon(lambda: (idle.send(PUT), block_the_loop()))
+        await stopping
+
+    node.run(stop())
+    reply = idle.reply()
+    assert (reply.status, reply.headers["connection"]) == (201, "close")
+
+
+def test_a_request_in_the_kernel_keeps_its_connection_open(node: RestNode, idle: Connection) -> None:
+    async def make_room() -> None:
+        idle.send(PUT)
+        node._server.clients.make_room()
+        assert not node.connections
+        block_the_loop()
+
+    node.run(make_room())
+    assert idle.reply().status == 201
+    assert len(node.connections) == 1
+
+
+def test_a_reset_ends_a_request_that_waits(node: RestNode) -> None:
+    with socket.create_connection(("127.0.0.1", node.port)) as client:
+        client.sendall(request_bytes("GET", "/v1/watch?key=a"))
+        node.wait(lambda: len(node.service.hub) == 1)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+    node.wait(lambda: not len(node.service.hub))
+    node.wait_for_no_connections()
+
+
+def test_a_client_that_does_not_read_is_reset(node: RestNode) -> None:
+    """After a normal close, the kernel would keep the unsent data."""
+    with closing(RestNode(node.loop, replace(LIMITS, max_stall_ms=50.0))) as strict, socket.socket() as stuck:
+        strict.store.put(b"a", bytes(16 << 20), None)
+        stuck.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        stuck.connect(("127.0.0.1", strict.port))
+        stuck.sendall(request_bytes("GET", "/v1/kv/a"))
+        assert stuck.recv(1)
+        strict.wait_for_no_connections()
+        assert strict.budget.used_bytes == 0
+        with pytest.raises(ConnectionResetError), stuck.makefile("rb") as rest:
+            rest.read()
