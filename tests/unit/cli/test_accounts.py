@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,18 +14,15 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.node import RestNode
-from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop
 
 Run = Callable[..., tuple[int, str]]
 
 
-@pytest.fixture(scope="module")
-def node() -> Iterator[RestNode]:
-    thread = LoopThread()
-    node = RestNode(thread, root_token=ROOT_TOKEN)
-    yield node
-    node.close()
-    thread.close()
+@pytest.fixture
+def node(command_loop: MemoryLoop) -> Iterator[RestNode]:
+    with closing(RestNode(command_loop, root_token=ROOT_TOKEN)) as node:
+        yield node
 
 
 @pytest.fixture
@@ -34,8 +32,7 @@ def run(node: RestNode, tmp_path: Path) -> Run:
     file.write_text(ROOT_TOKEN)
 
     def invoke(*arguments: str, token: Path | None = file, stdin: str | None = None) -> tuple[int, str]:
-        at = [f"--endpoints=http://127.0.0.1:{node.port}", *([f"--token-file={token}"] if token else [])]
-        at.append("--timeout=60s")  # hashing a password takes long on a busy machine
+        at = [f"--endpoints={node.url}", *([f"--token-file={token}"] if token else [])]
         result = CliRunner().invoke(main, [*arguments, *at], input=stdin)
         return result.exit_code, result.stdout + result.stderr
 

@@ -6,7 +6,6 @@ import json
 import shlex
 import time
 from base64 import b64encode
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -15,29 +14,20 @@ import click
 import pytest
 from click.testing import CliRunner, Result
 
-from raftkv import AsyncClient, Client
+from raftkv import Client
 from raftkv.api.rest import rollback
 from raftkv.cli import main
 from raftkv.errors import QuotaExceeded
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.groups import url_of
-from tests.support.logs import capture_logs
-from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop
 from tests.unit.api.test_history import Store, single, store  # noqa: F401 - a fixture
 
 SEMAPHORE_FLAGS = 16210313421097356768
 
 
-@pytest.fixture(scope="module")
-def loop_thread() -> Iterator[LoopThread]:
-    thread = LoopThread()
-    yield thread
-    thread.close()
-
-
 class Shell:
     def __init__(self, store: Store) -> None:  # noqa: F811
-        self.store, self.url = store, url_of(store.nodes[-1])
+        self.store, self.url = store, store.nodes[-1].url
 
     def run(self, line: str, stdin: str | bytes | None = None, code: int = 0) -> Result:
         environment = {"RAFTKV_ENDPOINTS": self.url, "RAFTKV_TOKEN": ROOT_TOKEN}
@@ -53,10 +43,9 @@ class Shell:
 
 
 @pytest.fixture
-def shell(store: Store) -> Iterator[Shell]:  # noqa: F811
+def shell(command_loop: MemoryLoop, store: Store) -> Shell:  # noqa: F811
     store.move("g2")
-    with capture_logs():
-        yield Shell(store)
+    return Shell(store)
 
 
 @pytest.fixture
@@ -158,15 +147,15 @@ def test_a_prefix_or_a_typo_is_not_taken_for_a_key_without_changes(shell: Shell,
 
 
 @single
-async def test_moments_of_the_async_client(shell: Shell, mistake: str) -> None:
-    async with AsyncClient(shell.url, token=ROOT_TOKEN, learn=False) as client:
-        deleted, created = (await client.history.versions("c/{k}")).versions
+def test_moments_of_the_client(shell: Shell, mistake: str) -> None:
+    with shell.client() as client:
+        deleted, created = client.history.versions("c/{k}").versions
         assert (deleted.item, created.time) == (None, datetime.fromisoformat(mistake))
         assert created.time is not None
         assert created.time.tzinfo == UTC
         for at in (created.time, created.time.astimezone().replace(tzinfo=None), timedelta(minutes=5), 2):
-            assert await client.get("c/{k}", at=at) == created.item
-        assert (await client.history.rollback(key="c/{k}", to=deleted.revision - 1)).restored == 1
+            assert client.get("c/{k}", at=at) == created.item
+        assert client.history.rollback(key="c/{k}", to=deleted.revision - 1).restored == 1
 
 
 @single

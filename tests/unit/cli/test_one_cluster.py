@@ -9,33 +9,26 @@ import pytest
 
 from raftkv import Client
 from raftkv.cli.options import connect
-from raftkv.errors import NoQuorum, RaftkvError, RevisionCompacted
+from raftkv.errors import NoQuorum, RevisionCompacted
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import initial_chunks
 from tests.support.api.node import FakeService, RestNode
-from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop
 
 RESTORED = "2" * 16
 
 
 @pytest.fixture
-def thread() -> Iterator[LoopThread]:
-    thread = LoopThread()
-    yield thread
-    thread.close()
-
-
-@pytest.fixture
-def nodes(thread: LoopThread) -> Iterator[tuple[RestNode, RestNode]]:
+def nodes(command_loop: MemoryLoop) -> Iterator[tuple[RestNode, RestNode]]:
     """Of the clusters ``old`` and ``other``."""
-    nodes = RestNode(thread, cluster_id="old"), RestNode(thread, cluster_id="other")
+    nodes = RestNode(command_loop, cluster_id="old"), RestNode(command_loop, cluster_id="other")
     yield nodes
     for node in nodes:
         node.close()
 
 
 def of(*nodes: RestNode) -> Client:
-    return connect([f"http://127.0.0.1:{node.port}" for node in nodes], 2.0)
+    return connect([node.url for node in nodes], 2.0)
 
 
 def restore(node: RestNode, *, bump: int) -> None:
@@ -54,8 +47,7 @@ def test_a_node_of_another_cluster_is_not_used(nodes: tuple[RestNode, RestNode])
         assert client.put("a", "v").created
         one.service.propose_error = one.service.barrier_error = NoQuorum("gone")
         for call in (lambda: client.put("a", "v"), lambda: client.get("a")):
-            # It tries again until its timeout. On a busy machine, the last request may get no response.
-            with pytest.raises(RaftkvError, match=r"gone|no response in time"):
+            with pytest.raises(NoQuorum, match="gone"):
                 call()
     assert len(two.store) == 0
 

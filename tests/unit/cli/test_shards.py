@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import io
 import json
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from types import SimpleNamespace
 from typing import Any, cast
@@ -15,42 +14,33 @@ import pytest
 from click.testing import CliRunner
 from rich.console import Console
 
-from raftkv import Client, Shard, ShardTable
+from raftkv import AsyncClient, Client, Shard, ShardTable
 from raftkv.cli import main
-from raftkv.cli.admin.shards import _moved, _view, moving, settled
+from raftkv.cli.admin.shards import _view, moving, settled
 from raftkv.cli.options import connect
 from raftkv.database.sharding.mover import Mover
 from raftkv.kv.store.ring import shard_of
-from tests.support.api.groups import Groups, url_of
-from tests.support.cli.run_commands import DEADLINE_S, run, says, started
-from tests.support.client.stub import Answer, Stub, problem
-from tests.support.logs import capture_logs
-from tests.support.loop_thread import LoopThread
+from tests.support.api.groups import Groups
+from tests.support.cli.faults import StartNode, page
+from tests.support.cli.run_commands import run
+from tests.support.virtual_time import MemoryLoop, advance
+from tests.support.waiting import DEADLINE_S
 
 WIDTH = 55  # of all columns but the nodes
 
 
 @pytest.fixture
-def thread() -> Iterator[LoopThread]:
-    thread = LoopThread()
-    yield thread
-    thread.close()
-
-
-@pytest.fixture
-def groups(thread: LoopThread) -> Iterator[Groups]:
-    with capture_logs():
-        groups = Groups(thread)
+def groups(command_loop: MemoryLoop) -> Iterator[Groups]:
+    with closing(Groups(command_loop)) as groups:
         yield groups
-        groups.close()
 
 
 @contextmanager
-def mover(groups: Groups, thread: LoopThread) -> Iterator[None]:
+def mover(groups: Groups) -> Iterator[None]:
     """Shards move until the end of the block."""
     admin = groups.home.service.database.shard_admin
     mover = Mover(admin.groups, admin.table, admin.change_table)
-    running = asyncio.run_coroutine_threadsafe(mover.run(lambda: True), thread.loop)
+    running = groups.home.loop.create_task(mover.run(lambda: True))
     try:
         yield
     finally:
@@ -59,19 +49,19 @@ def mover(groups: Groups, thread: LoopThread) -> Iterator[None]:
 
 def table(groups: Groups, *rows: str) -> str:
     """``rows``: without the nodes."""
-    nodes = [url_of(node) for node in (groups.home, groups.other)]
+    nodes = [node.url for node in (groups.home, groups.other)]
     lines = [f"{row:<{WIDTH}}  {url}" for row, url in zip(rows, nodes, strict=False)]
     return "\n".join(["GROUP  SHARDS  MOVING  RING 0-255                        NODES", *lines, ""])
 
 
-def test_the_groups_and_their_shards(groups: Groups, thread: LoopThread) -> None:
+def test_the_groups_and_their_shards(groups: Groups) -> None:
     empty, full = "·" * 32, "█" * 32
     before = table(groups, f"g1     256     -       {full}", f"g2     0       -       {empty}")
     assert run(groups.other, "shards").output == before
     planned = run(groups.home, "shards", "rebalance", "--dry-run").output
     assert planned == "FROM  TO  COUNT  SHARDS\ng1    g2  128    128-255\n"
     assert run(groups.other, "shards").output == before
-    with mover(groups, thread):
+    with mover(groups):
         half, other = full[:16] + empty[:16], empty[:16] + full[:16]
         done = run(groups.other, "shards", "rebalance")
         assert done.output == table(
@@ -90,13 +80,13 @@ def test_the_groups_and_their_shards(groups: Groups, thread: LoopThread) -> None
 
 @pytest.mark.parametrize("command", [("move", "200", "g2"), ("rebalance",), ("remove", "g2")], ids=" ".join)
 def test_a_move_that_is_refused(
-    groups: Groups, thread: LoopThread, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
+    groups: Groups, monkeypatch: pytest.MonkeyPatch, command: tuple[str, ...]
 ) -> None:
     key = next(key for key in map(str, range(10_000)) if shard_of(key.encode()) == 200)
     groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"")
     full, name = (groups.home, "g1") if "remove" in command else (groups.other, "g2")
     reason = f"did not move, because {name} would be too near its quota"
-    with mover(groups, thread):
+    with mover(groups):
         if "remove" in command:
             assert run(groups.home, "shards", "move", "200", "g2").exit_code == 0
         monkeypatch.setattr(full.service.database.quota, "limit_bytes", 100)
@@ -109,7 +99,7 @@ def test_a_move_that_is_refused(
 
 
 def test_a_narrow_terminal_shows_the_whole_ring(groups: Groups) -> None:
-    with connect([url_of(groups.home)], DEADLINE_S) as client:
+    with connect([groups.home.url], DEADLINE_S) as client:
         table = client.shards.table()
     home, other = table.groups
     table = replace(table, groups=(replace(home, urls=home.urls * 3), other))
@@ -129,31 +119,25 @@ def test_a_move_that_waits(groups: Groups) -> None:
     ]
     key = next(key for key in map(str, range(10_000)) if shard_of(key.encode()) == 0)
     assert run(groups.home, "shards", "where", key).output == (
-        f"SHARD  GROUP  MOVES TO  NODES\n0      g1     g2        {url_of(groups.home)}\n"
+        f"SHARD  GROUP  MOVES TO  NODES\n0      g1     g2        {groups.home.url}\n"
     )
     found = json.loads(run(groups.home, "shards", "where", key, "--output", "json").output)
-    assert (found["group"], found["wanted"], found["urls"]) == ("g1", "g2", [url_of(groups.home)])
+    assert (found["group"], found["wanted"], found["urls"]) == ("g1", "g2", [groups.home.url])
     assert [line[:16] for line in run(groups.other, "shards", "abort", "0").output.splitlines()[1:]] == [
         "g1     256     -",
         "g2     0       -",
     ]
 
 
-def test_an_aborted_move_fails(groups: Groups, thread: LoopThread) -> None:
-    with started(groups.home, "shards", "move", "0", "g2") as process:
-        thread.run(wanted(groups))
-        assert run(groups.home, "shards", "abort", "0").exit_code == 0
-        assert process.wait(DEADLINE_S) == 1
-        assert process.stderr is not None
-        assert process.stderr.read() == b"Error: the move was aborted: shard 0 is in group g1\n"
+def test_an_aborted_move_fails(loop: MemoryLoop, groups: Groups) -> None:
+    async def abort() -> None:
+        await advance(1_000)
+        async with AsyncClient(groups.home.url, learn=False) as client:
+            await client.shards.abort(0)
 
-
-async def wanted(groups: Groups) -> None:
-    """Until a move was requested."""
-    sharding = groups.home.service.database.sharding
-    async with asyncio.timeout(DEADLINE_S):
-        while sharding.table is None or not sharding.table.owners[0].wanted:  # noqa: ASYNC110
-            await asyncio.sleep(0)
+    loop.start(abort())
+    result = run(groups.home, "shards", "move", "0", "g2")
+    assert (result.exit_code, result.stderr) == (1, "Error: the move was aborted: shard 0 is in group g1\n")
 
 
 def table_of(document: dict[str, Any]) -> ShardTable:
@@ -161,19 +145,21 @@ def table_of(document: dict[str, Any]) -> ShardTable:
     return ShardTable("g1", document["version"], (), tuple(shards))
 
 
-def test_moves_are_followed(groups: Groups, thread: LoopThread) -> None:
-    command = ("shards", "--watch", "--output", "json")
-    with started(groups.home, *command) as process, mover(groups, thread):
-        before = json.loads(says(process))
-        assert before["shards"][7]["group"] == "g1"
-        assert run(groups.home, "shards", "move", "7", "g2").exit_code == 0
-        after = before
-        while after["shards"][7]["group"] != "g2":
-            after = json.loads(says(process))
-        assert after["version"] > before["version"]
-    tables = [table_of(each) for each in (before, before, after)]
-    assert list(_moved(iter(tables))) == ["7\tg1\tg2"]
-    assert run(groups.home, "shards", "--watch", "--limit", "1", "--output", "json").exit_code == 0
+def test_moves_are_followed(loop: MemoryLoop, groups: Groups) -> None:
+    async def move(to: str) -> None:
+        await advance(1_000)
+        async with AsyncClient(groups.home.url, learn=False) as client:
+            await client.shards.move(7, to)
+
+    with mover(groups):
+        loop.start(move("g2"))
+        result = run(groups.home, "shards", "--watch", "--limit", "1")
+        assert (result.exit_code, result.output) == (0, "7\tg1\tg2\n")
+        loop.start(move("g1"))
+        result = run(groups.home, "shards", "--watch", "--limit", "2", "--output", "json")
+    before, after = map(json.loads, result.output.splitlines())
+    assert (before["shards"][7]["group"], after["version"] > before["version"]) == ("g2", True)
+    assert "g1" in (after["shards"][7]["group"], after["shards"][7]["wanted"])
 
 
 def listed(version: int, wanted: str | None) -> dict[str, Any]:
@@ -188,23 +174,22 @@ def test_earlier_tables_of_other_nodes_do_not_count(monkeypatch: pytest.MonkeyPa
     assert settled(cast(Client, client), first, lambda table: moving(table, [0]), "json").version == 6
 
 
-async def test_a_wait_outlasts_an_outage_and_a_node_that_is_cut_off() -> None:
-    outage = [problem(502, "")] * 5  # with the pauses between them, longer than the timeout
-    async with (
-        Stub([*outage, Answer(listed(5, "g2"))], lists_shards=False) as cut_off,
-        Stub([*outage, Answer(listed(5, "g2")), Answer(listed(6, None))], lists_shards=False) as other,
-    ):
-        with connect([cut_off.url, other.url], 0.5) as client:
-            first = table_of(listed(5, "g2"))
-            waiting = asyncio.to_thread(settled, client, first, lambda each: moving(each, [0]), "json")
-            assert (await asyncio.wait_for(waiting, DEADLINE_S)).version == 6
+def test_a_wait_outlasts_an_outage_and_a_node_that_is_cut_off(
+    loop: MemoryLoop, start_node: StartNode
+) -> None:
+    moves, has_moved = (page(200, json.dumps(each).encode()) for each in (listed(5, "g2"), listed(6, None)))
+    cut_off, other = start_node(page(502, b"")), start_node(page(502, b""))
+    for at_s, node, response in ((5, cut_off, moves), (8, other, moves), (10, other, has_moved)):
+        loop.call_later(at_s, setattr, node, "fault", response)
+    with connect([cut_off.url, other.url], 0.5) as client:
+        assert settled(client, table_of(listed(5, "g2")), lambda each: moving(each, [0]), "json").version == 6
 
 
 def test_what_is_impossible_is_said(groups: Groups) -> None:
     for arguments, message in (
         (("move", "0", "g3"), "there is no group 'g3': raftkv shards lists the groups"),
         (("remove", "g1"), "g1 is the home cluster: it can't be removed"),
-        (("add", "g3", url_of(groups.other)), "these nodes belong to a group of this store already"),
+        (("add", "g3", groups.other.url), "these nodes belong to a group of this store already"),
         (
             ("confirm",),
             "all groups serve, so there is nothing to confirm. If a restored one is elsewhere, name "
