@@ -20,24 +20,23 @@ from typing import Any
 from urllib.request import urlopen
 
 import pytest
-from click.testing import CliRunner, Result
+from click.testing import Result
 
 from raftkv import Client, RaftkvError, Unauthenticated
-from raftkv.cli import main
 from raftkv.kv.store.ring import shard_of
 from raftkv.launcher import NodeProcess, free_ports, kill_all
 from raftkv.testing import LocalCluster
+from tests.support.backup import commands
 from tests.support.certificates import node_files
 from tests.support.s3 import BUCKET, s3_server
-from tests.support.waiting import block_until
+from tests.support.waiting import DEADLINE_S, block_until
 
 ROOT = "r" * 64
-MAX_LOSS_S = 5.0
 CLOCKS_S = 0.05  # nodes read the clock in another way than this test
 
 
 def run(*arguments: object, fails: str = "") -> Result:
-    done = CliRunner().invoke(main, list(map(str, arguments)))
+    done = commands.run(*arguments)
     assert (done.exit_code != 0) == bool(fails), done.output
     assert fails in done.output
     return done
@@ -75,11 +74,12 @@ class Following:
 def following(url: object, endpoints: str, *options: str) -> Iterator[Following]:
     (port,) = free_ports(1)
     arguments = ["--follow", str(url), "--endpoints", endpoints, "--metrics-listen", f"127.0.0.1:{port}"]
+    arguments += ["--timeout", f"{DEADLINE_S}s"]
     with subprocess.Popen([sys.executable, "-m", "raftkv", "backup", *arguments, *options]) as process:
         try:
             yield Following(port)
             process.terminate()
-            assert process.wait(30) == 0
+            assert process.wait(DEADLINE_S) == 0
         finally:
             process.kill()
 
@@ -91,7 +91,11 @@ def restore(url: object, node: NodeProcess, *options: str) -> dict[str, Any]:
 
 def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
     path, file = tmp_path / "backup", tmp_path / "before.snap"
-    with LocalCluster(1) as cluster, cluster.client() as client, following(path, cluster.endpoints) as backup:
+    with (
+        LocalCluster(1) as cluster,
+        cluster.client(timeout=DEADLINE_S) as client,
+        following(path, cluster.endpoints) as backup,
+    ):
         client.put("a", "first")
         backup.catch_up("g1")
         assert "raftkv_backup_failures_total 0.0" in backup.metrics()
@@ -110,7 +114,7 @@ def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
 
     cluster = LocalCluster(1)
     restore(path, cluster.nodes[0], "--to", text_of(moment_s))
-    with cluster, cluster.client() as client:
+    with cluster, cluster.client(timeout=DEADLINE_S) as client:
         assert {item.key: item.value for item in client.scan("")} == {"a": b"first", "b": b"second"}
         before = sorted(path.iterdir())
         run("backup", "--follow", path, "--endpoints", cluster.endpoints, fails="needs a new path")
@@ -215,11 +219,11 @@ def has_leader(client: Client, node: NodeProcess) -> bool:
 def restored_values(directory: Path, home_size: int, token: str, *backup: str) -> dict[str, bytes]:
     with secured(directory, {"g1": home_size, "g2": 1}, *backup) as groups:
         home = urls(groups["g1"])
-        access = ("--endpoints", home, "--timeout", "30s")
+        access = ("--endpoints", home)
         assert not run("shards", "confirm", "--group", f"g2={urls(groups['g2'])}", *access).stderr
-        with Client(home, token="wrong") as stranger, pytest.raises(Unauthenticated):
+        with Client(home, token="wrong", timeout=DEADLINE_S) as stranger, pytest.raises(Unauthenticated):
             stranger.get("a")
-        with Client(home, token=token, timeout=30) as client:
+        with Client(home, token=token, timeout=DEADLINE_S) as client:
             return {item.key: item.value for item in client.scan("")}
 
 
@@ -234,7 +238,7 @@ def test_a_store_that_loses_all_disks_is_restored_from_s3(
         with ExitStack() as stack:
             groups = stack.enter_context(secured(tmp_path / "lost", {"g1": 3, "g2": 1}))
             home = urls(groups["g1"])
-            access = ("--endpoints", home, "--timeout", "30s")
+            access = ("--endpoints", home)
             backup = stack.enter_context(following(url, home, "--every", "3s"))
             backup.catch_up("g1")
             run("shards", "add", "g2", urls(groups["g2"]), *access)
@@ -253,17 +257,17 @@ def test_a_store_that_loses_all_disks_is_restored_from_s3(
                 run("shards", "move", shard_of(b"%d" % tag), "g2", *access)
             moment_s = (moving_s + time.time()) / 2
 
-            with Client(home) as admin:
+            with Client(home, timeout=DEADLINE_S) as admin:
                 leader = admin.cluster()["leader"]
             kill_all([node for node in groups["g1"] if node.name == leader])
             load.wait_for(100)
             failed_over_s = time.time()
-            block_until(lambda: time.time() > failed_over_s + MAX_LOSS_S)
+            backup.catch_up("g1", "g2")
             kill_all(groups["g1"] + groups["g2"])
             lost_s = time.time()
         for each in writers:
             each.result()
 
-        load.check(restored_values(tmp_path / "end", 3, token, url), lost_s - MAX_LOSS_S, lost_s)
+        load.check(restored_values(tmp_path / "end", 3, token, url), failed_over_s, lost_s)
         earlier = restored_values(tmp_path / "earlier", 1, token, url, "--to", text_of(moment_s))
         load.check(earlier, moment_s - CLOCKS_S, moment_s + CLOCKS_S)

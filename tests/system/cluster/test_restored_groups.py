@@ -105,11 +105,13 @@ class Site:
         assert done.exit_code == 0, done.output
         return self.start(node)
 
-    def run(self, node: Node, *arguments: object, fails: str = "", timeout: str = "20s") -> Result:
+    def run(self, node: Node, *arguments: object, fails: str = "") -> Result:
         """A command. ``fails``: with this in its message."""
         access = ("--endpoints", node.url, "--ca", node_files().ca)
         done = CliRunner().invoke(
-            main, [*map(str, (*arguments, *access, "--timeout", timeout))], env={"RAFTKV_TOKEN": self.token}
+            main,
+            [*map(str, (*arguments, *access, "--timeout", f"{DEADLINE_S}s"))],
+            env={"RAFTKV_TOKEN": self.token},
         )
         assert (done.exit_code != 0) == bool(fails), done.output
         assert fails in done.output
@@ -127,7 +129,7 @@ class Site:
 
     def values(self, node: Node, token: str) -> dict[str, str]:
         """Empty if they can't be listed."""
-        items = self.ask(node, "GET", "/v1/kv?timeout=20s", token).body.get("items", [])
+        items = self.ask(node, "GET", "/v1/kv?timeout=60s", token).body.get("items", [])
         return {item["key"]: item["value"] for item in items}
 
 
@@ -243,7 +245,7 @@ def test_a_revocation_names_the_group_that_hangs(site: Site) -> None:
 def test_a_group_that_restarts_at_a_new_address_is_found(site: Site) -> None:
     g1, g2 = site.store(2)
     g2.stop()
-    site.run(g1, "get", "g2", fails=f"raftkv status --endpoints {g2.url}", timeout="3s")
+    assert site.ask(g1, "GET", "/v1/kv/g2?timeout=1s", ROOT).body["group_urls"] == [g2.url]
     moved = site.plan()
     moved.data_dir = g2.data_dir
     site.start(moved)

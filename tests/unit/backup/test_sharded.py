@@ -1,0 +1,192 @@
+"""When the parts of a backup cover a sharded store, and how each group is restored from them."""
+
+from __future__ import annotations
+
+import tarfile
+from collections.abc import Iterator
+from itertools import product
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from raftkv.backup import verify
+from raftkv.backup.parts import source_of
+from raftkv.kv.machine.restore import initial_chunks
+from raftkv.kv.machine.shards import Holding, Stage
+from raftkv.storage.segment import FileOwner
+from raftkv.storage.snapshot import SnapshotEncoder
+from tests.support.api.groups import KEY, SHARD, Groups
+from tests.support.api.node import BACKED_UP, OWNER, RestNode
+from tests.support.backup.commands import restore, run
+from tests.support.backup.files import started, tar_file
+from tests.support.database.sharded import ShardedStore
+from tests.support.logs import capture_logs
+from tests.support.virtual_time import MemoryLoop
+
+STAYS = "stays"  # a key of a shard that doesn't move
+
+
+@pytest.fixture(autouse=True)
+def _quiet() -> Iterator[None]:
+    with capture_logs():
+        yield
+
+
+@pytest.fixture
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    """Two groups with one key each."""
+    groups = Groups(loop)
+    for key in (KEY, STAYS):
+        assert groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"v").status == 201
+    groups.move("g2")
+    yield groups
+    groups.close()
+
+
+@pytest.fixture
+def file(groups: Groups, tmp_path: Path) -> Path:
+    """A backup that g2 was asked for, so that its part comes first."""
+    (directory := tmp_path / "parts").mkdir()
+    return tar_file(directory, g2=snapshot_of(groups.other), g1=snapshot_of(groups.home))
+
+
+def snapshot_of(node: RestNode) -> bytes:
+    return b"".join(node.run(node.service.backup()))
+
+
+def restored_keys(file: Path, directory: Path, *options: str) -> list[str]:
+    result = restore(file, directory, *options)
+    assert result.exit_code == 0, result.output
+    store = started(directory).machine.store
+    return [key for key in (KEY, STAYS) if store.get(key.encode())]
+
+
+class Moment(NamedTuple):
+    """What a group has of the shard from the time ``begin`` to ``end``. The key's value is a time."""
+
+    begin: int
+    end: int
+    held: Holding
+    table_epoch: int
+    value: int | None
+
+
+async def test_parts_of_any_moments_have_all_earlier_writes_or_are_refused() -> None:
+    """The shard moves around, and its key is written whenever a group begins to serve it."""
+    store = ShardedStore()
+    await store.begin()
+    moments: dict[str, list[Moment]] = {name: [] for name in store.services}
+    written: list[int] = []  # at each time, the value that was acknowledged last
+
+    def look() -> bool:
+        now = len(written)
+        table_epoch = store.table.owners[SHARD].epoch
+        written.append(written[-1] if written else 0)
+        for name, service in store.services.items():
+            machine, shards = service.machine, service.machine.shards
+            assert shards is not None
+            held = shards.held[SHARD]
+            if held.stage is Stage.SERVING and not (moments[name] and moments[name][-1].held == held):
+                machine.store.put(KEY.encode(), b"%d" % now, None)
+                written[now] = now
+            item = machine.store.get(KEY.encode())
+            state = held, table_epoch * (name == "g1"), item and int(item.value)
+            if moments[name] and moments[name][-1][2:] == state:
+                moments[name][-1] = moments[name][-1]._replace(end=now)
+            else:
+                moments[name].append(Moment(now, now, *state))
+        return False
+
+    store.fails = look
+    for group in ("g2", "g3", "g2", "g1"):
+        await store.admins["g1"].move(SHARD, group, store.deadline)
+        await store.settle()
+    accepted, refused = set(), 0
+    for parts in product(*moments.values()):
+        source = source_of([part.held for part in parts], parts[0].table_epoch)
+        first = min(part.end for part in parts)  # the latest time at which the backup may have begun
+        if source is None:
+            assert max(part.begin for part in parts) > first, "parts of one moment are always complete"
+            refused += 1
+        else:
+            assert (parts[source].value or 0) >= written[first], parts
+            accepted.add(parts[source].held.stage)
+    assert (accepted, refused > 0) == ({Stage.SERVING, Stage.FROZEN}, True)
+
+
+# -- verify ------------------------------------------------------------------------------------------------
+
+
+def test_a_key_in_two_parts_counts_once(groups: Groups, tmp_path: Path) -> None:
+    g2 = snapshot_of(groups.other)
+    groups.move("g1")
+    found = verify(tar_file(tmp_path, g1=snapshot_of(groups.home), g2=g2))
+    shares = [(group["group"], group["shards"], group["keys"]) for group in found["groups"]]
+    assert (found["keys"], shares) == (2, [("g1", 256, 2), ("g2", 0, 0)])
+
+
+def test_verify_needs_all_groups_and_shards(groups: Groups, tmp_path: Path) -> None:
+    g1, g2 = snapshot_of(groups.home), snapshot_of(groups.other)
+    groups.move("g1")
+    for parts, problem in (
+        ({"g1": g1}, "there is no part for group g2"),
+        ({"g2": g2}, "there is no part for the home cluster"),
+        ({"g1": g1, "g2": g1}, "it is not a snapshot of group g2"),
+        ({"g1": g1, "g2": snapshot_of(groups.other)}, f"the current keys of 1 shard: {SHARD}"),
+    ):
+        result = run("snapshot", "verify", tar_file(tmp_path, **parts))
+        assert (result.exit_code, problem in result.output) == (1, True), result.output
+
+
+def test_a_group_that_waits_for_its_confirmation_covers_nothing(groups: Groups, tmp_path: Path) -> None:
+    """The home cluster lists a restored group before it tells it which shards it still owns."""
+    service = groups.other.service
+    encoder = SnapshotEncoder(FileOwner(cluster_id=service.cluster_id, node_id=OWNER.node_id), BACKED_UP)
+    pieces = [encoder.begin(b""), *map(encoder.chunk, initial_chunks(service.machine.export(), 10**6))]
+    path = tar_file(tmp_path, g1=snapshot_of(groups.home), g2=b"".join([*pieces, encoder.end()]))
+    result = run("snapshot", "verify", path)
+    assert (result.exit_code, "group g2 wasn't confirmed" in result.output) == (1, True)
+
+
+def test_damage_is_found_and_spares_the_parts_before_it(file: Path, tmp_path: Path) -> None:
+    with tarfile.open(file) as packed:
+        last = packed.getmembers()[-1]
+    intact = file.read_bytes()
+    variants = [intact[:at] for at in (last.offset, last.offset + 100, last.offset_data + 600)]
+    variants += [intact[:at] + b"\xff" + intact[at + 1 :] for at in (last.offset, last.offset_data + 100)]
+    for number, content in enumerate(variants):
+        file.write_bytes(content)
+        for result in (run("snapshot", "verify", file), restore(file, tmp_path / "g1", "--group", "g1")):
+            assert (result.exit_code, result.output.startswith(f"Error: {file}")) == (1, True)
+        assert restored_keys(file, tmp_path / f"{number}") == [KEY]
+
+
+# -- restore -----------------------------------------------------------------------------------------------
+
+
+def test_the_first_group_is_restored_by_default(file: Path, tmp_path: Path) -> None:
+    assert restored_keys(file, tmp_path / "default") == [KEY]
+    assert restored_keys(file, tmp_path / "g1", "--group", "g1") == [STAYS]
+    result = restore(file, tmp_path / "g3", "--group", "g3")
+    assert (result.exit_code, result.output) == (1, f"Error: {file} has no group g3. Its groups are g2, g1\n")
+    assert not (tmp_path / "g3").exists()
+
+
+def test_restore_and_recover_say_how_to_confirm(file: Path, tmp_path: Path) -> None:
+    restored = restore(file, tmp_path / "old", cluster="n1=127.0.0.1:9001")
+    started(tmp_path / "old")
+    new = ("--new-data-dir", tmp_path / "new", "--id", "n1", "--cluster", "n1=127.0.0.1:9001")
+    recovered = run("recover", "--data-dir", tmp_path / "old", *new, "--force-new-cluster")
+    for result in (restored, recovered):
+        assert "to replace the old group g2: raftkv shards confirm --replace\n" in result.output
+        assert "Add --group NAME=URLS for each other group" in result.output
+
+
+def test_the_snapshot_of_one_group_says_so(groups: Groups, tmp_path: Path) -> None:
+    path = tmp_path / "g2.snap"
+    path.write_bytes(snapshot_of(groups.other))
+    for result in (run("snapshot", "verify", path), restore(path, tmp_path / "g2", "--group", "g2")):
+        assert (result.exit_code, "only group g2 of a sharded store" in result.output) == (0, True)
+    result = restore(path, tmp_path / "g1", "--group", "g1")
+    assert (result.exit_code, "it contains only group g2" in result.output) == (1, True)
