@@ -1,0 +1,59 @@
+"""The tests, golden scripts, mutants and symbols that the documentation names exist."""
+
+from __future__ import annotations
+
+import pkgutil
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from tools.mutants.table import MUTANTS
+
+ROOT = Path(__file__).parents[2]
+
+# Pages name tests and golden scripts relative to one of these folders.
+FOLDERS = (ROOT, ROOT / "tests/unit/consensus", ROOT / "tests/unit/scripts")
+
+
+def exists(name: str) -> bool:
+    """Whether there is such a ``file.py::test``, ``script.txt`` or ``mutant: name``."""
+    if name.startswith("mutant: "):
+        return any(name == f"mutant: {each.name}" for each in MUTANTS)
+    file, _, function = name.partition("::")
+    texts = [path.read_text(encoding="utf-8") for folder in FOLDERS if (path := folder / file).is_file()]
+    return any(not function or f"def {function}(" in text for text in texts)
+
+
+def symbol_exists(name: str) -> bool:
+    try:
+        pkgutil.resolve_name(f"raftkv.consensus.{name}")
+    except (ImportError, AttributeError):
+        return False
+    return True
+
+
+def missing(page: str) -> Iterator[str]:
+    """The names in ``page`` that refer to nothing. Symbols are those in the column Code, before Tests."""
+    names = re.findall(r"`(mutant: [^`]+|[\w/]+\.py::\w+|\w+/[\w/]+\.txt)`", page)
+    yield from (name for name in names if not exists(name))
+    for rows in re.findall(r"\| Code \| Tests \|\n((?:\|.*\n)+)", page):
+        for row in rows.splitlines():
+            symbols = re.findall(r"`([^`]+)`", row.split("|")[-3])
+            yield from (name for name in symbols if not symbol_exists(name))
+
+
+def test_what_the_pages_name_exists() -> None:
+    pages = sorted((ROOT / "docs").rglob("*.md"))
+    assert pages
+    assert [f"{page.name}: {name}" for page in pages for name in missing(page.read_text("utf-8"))] == []
+
+
+def test_names_of_nothing_are_found() -> None:
+    page = """
+| Rule | Code | Tests |
+|---|---|---|
+| `sound` | `log.Log.append` | `election/prevote.txt` `mutant: fsync does nothing` |
+| `wrong` | `log.Log.lost` | `election/lost.txt` `mutant: lost` `test_log.py::test_lost` `lost.py::test_it` |
+"""
+    tests = ["election/lost.txt", "mutant: lost", "test_log.py::test_lost", "lost.py::test_it"]
+    assert list(missing(page)) == [*tests, "log.Log.lost"]
