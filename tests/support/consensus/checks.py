@@ -49,7 +49,6 @@ class Checks:
         self.votes: dict[tuple[Term, NodeId], NodeId] = {}  # every vote that was ever heard of
         self.read_floors: dict[int, int] = {}  # what was committed anywhere when each read was asked
         self.granted: set[int] = set()
-        self.leases = 0  # how often somebody was seen to have one
         self._in_force: dict[NodeId, Membership] = {}  # at the end of each node's last turn
         self._commits: dict[NodeId, Index] = {}  # in this life of each node
         self._tails: dict[NodeId, tuple[int, int]] = {}  # (last index, last term) at the last look
@@ -107,13 +106,11 @@ class Checks:
         """
         last = max(node.current_term for node in nodes if isinstance(node.role, Leader))
         for node in nodes:
-            if left_ms[node.node_id] > 0:
-                self.leases += 1
-                if node.current_term < last:
-                    raise InvariantBroken(
-                        f"lease: {node.node_id} has one of term {node.current_term} for another "
-                        f"{left_ms[node.node_id]} ms, and term {last} has a leader"
-                    )
+            if left_ms[node.node_id] > 0 and node.current_term < last:
+                raise InvariantBroken(
+                    f"lease: {node.node_id} has one of term {node.current_term} for another "
+                    f"{left_ms[node.node_id]} ms, and term {last} has a leader"
+                )
 
     def _commit_moved(self, node: ConsensusNode, disks: Disks) -> None:
         known, after = self._commits.get(node.node_id, Index(0)), node.commit_index

@@ -45,8 +45,7 @@ Observer = Callable[[Server, Ready], None]
 
 class Cluster:
     """``names`` are the voters. ``seed`` drives the nodes' own chance, unless ``uniform`` is given, which
-    makes each node's from its name. Nodes learn the time by ``tick`` alone; with ``exact_clocks``, by every
-    message too. Those of ``paxos`` stand for election with Paxos.
+    makes each node's from its name. Those of ``paxos`` stand for election with Paxos.
     """
 
     def __init__(
@@ -55,7 +54,6 @@ class Cluster:
         *,
         seed: int = 0,
         uniform: Callable[[str], Callable[[float, float], float]] | None = None,
-        exact_clocks: bool = True,
         timing: Timing = Timing(),
         limits: Limits = Limits(),
         logs: Mapping[str, list[Entry]] | None = None,
@@ -66,7 +64,6 @@ class Cluster:
         self.timing, self.limits = timing, limits
         chance = random.Random(seed).uniform
         self.uniform = uniform or (lambda name: chance)
-        self.exact_clocks = exact_clocks
         self.paxos = paxos
         self.now_ms = 0.0
         self.rates: dict[str, float] = {}  # of the clocks that don't run at 1
@@ -243,18 +240,14 @@ class Cluster:
         if link not in self.cuts:
             self.links.setdefault(link, deque()).append(envelope)
 
-    def deliver(self, link: Link, position: int = 0) -> None:
-        """Deliver one message of a link (the oldest, unless told otherwise). The dead don't listen."""
-        queue = self.links[link]
-        envelope = queue[position]
-        del queue[position]
-        self.receive(envelope)
+    def deliver(self, link: Link) -> None:
+        """Deliver the oldest message of a link. The dead don't listen."""
+        self.receive(self.links[link].popleft())
 
     def receive(self, envelope: Envelope) -> None:
         server = self.servers[envelope.receiver]
         if server.node is not None and (envelope.sender, envelope.receiver) not in self.cuts:
-            if self.exact_clocks:
-                server.node.clock(self.clock_ms(server.node_id))
+            server.node.clock(self.clock_ms(server.node_id))
             server.node.step(envelope)
             self.turn(server)
 

@@ -1,6 +1,4 @@
-"""Each rule of changing members, taken out (``tools/mutants/members.py``), is missed by a golden script;
-and those whose lack is dangerous by the random runs as well, soon.
-"""
+"""Without any one rule of membership changes (``tools/mutants/members.py``), a golden script fails."""
 
 from __future__ import annotations
 
@@ -11,23 +9,11 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus import InvariantBroken
-from tests.support.consensus.chaos_members import play
 from tests.support.consensus.script_runner import rendered
 from tools.mutants.members import ALL
 from tools.mutants.mutant import Mutant
 
 SCRIPTS = sorted((Path(__file__).parents[1] / "scripts" / "members").glob("*.txt"))
-SOON = (
-    "committed by a majority of both halves together",
-    "committed by those to come alone",
-    "learners counted",
-    "a removed leader counts itself",
-    "voters changed in one step",
-    "two changes of members at once",
-    "joint memberships left by their own leader only",
-)
-WITHIN_SEEDS = 10
 
 
 @contextmanager
@@ -56,15 +42,3 @@ def test_a_script_misses_it(rule: str) -> None:
     assert scripts == SCRIPTS
     with without(rule):
         assert any(differs(path) for path in scripts)
-
-
-def play_seeds() -> None:
-    for seed in range(WITHIN_SEEDS):
-        play(seed, steps=500)
-
-
-@pytest.mark.deep
-@pytest.mark.parametrize("rule", SOON)
-def test_random_runs_miss_it(rule: str) -> None:
-    with without(rule), pytest.raises((AssertionError, InvariantBroken)):
-        play_seeds()

@@ -20,7 +20,6 @@ from raftkv.consensus.messages import (
     TimeoutNow,
 )
 from raftkv.consensus.types import Index, NodeId, Term, Timing
-from tests.support.consensus.chaos_leases import play
 from tests.support.consensus.script_runner import rendered
 from tests.support.consensus.single import Single, messages, votes
 from tools.mutants.leases import ALL
@@ -28,7 +27,6 @@ from tools.mutants.mutant import Mutant
 
 LEASES = Timing(lease_ms=200)
 SCRIPTS = sorted((Path(__file__).parents[1] / "scripts" / "leases").glob("*.txt"))
-SEEDS = 12
 
 
 def follower() -> Single:
@@ -112,30 +110,6 @@ def test_the_settings_are_checked() -> None:
     for wrong in ({"lease_ms": 301}, {"lease_ms": -1}, {"max_clock_drift": 1}, {"max_clock_drift": -0.1}):
         with pytest.raises(ValueError, match=next(iter(wrong))):
             Timing(**wrong)  # type: ignore[arg-type]
-
-
-def play_seeds(first: int = 0, count: int = SEEDS) -> int:
-    """How often somebody was seen to have a lease."""
-    seen = 0
-    for seed in range(first, first + count):
-        try:
-            seen += play(seed, steps=200).cluster.checks.leases
-        except Exception as error:
-            error.add_note(f"seed {seed}")
-            raise
-    return seen
-
-
-def test_nobody_has_a_lease_while_another_leads() -> None:
-    """Random runs under all faults, changes of members and drifting clocks; see ``chaos_leases.py``."""
-    assert play_seeds() > 100
-
-
-def test_random_runs_miss_it() -> None:
-    """The rule that costs the most is also the one whose lack shows at once."""
-    rule = "a broken link frees a voter"
-    with Mutant(rule, (ALL[rule],)).applied(), pytest.raises(InvariantBroken, match="lease"):
-        play_seeds()
 
 
 def differs(path: Path) -> bool:

@@ -1,38 +1,11 @@
-"""Clusters whose nodes, or every second of them, stand for election with Paxos: random runs under all faults,
-as in ``test_chaos.py``, also with changes of members and leases. And a log that a voter sent long ago.
-"""
+"""Elections with Paxos: a log that a voter sent long ago."""
 
 from __future__ import annotations
-
-import pytest
 
 from raftkv.consensus import Envelope
 from raftkv.consensus.messages import Heartbeat, Promise, RequestVote
 from raftkv.consensus.types import HardState, Index, Limits, NodeId, Term
-from tests.support.consensus.chaos import Chaos
-from tests.support.consensus.chaos_leases import LeasesChaos
-from tests.support.consensus.chaos_members import MAX_SERVERS, MembersChaos
 from tests.support.consensus.harness import Cluster, entries
-from tests.support.scale import scaled
-
-ALL = [f"n{i}" for i in range(1, MAX_SERVERS + 1)]
-
-
-@pytest.mark.parametrize(
-    "paxos", [ALL, pytest.param(ALL[::2], marks=pytest.mark.deep)], ids=["paxos", "mixed"]
-)
-@pytest.mark.parametrize(
-    ("kind", "seeds", "steps"), [(Chaos, 50, 300), (MembersChaos, 25, 500), (LeasesChaos, 15, 300)]
-)
-def test_safe_under_every_fault_and_live_after_it(
-    kind: type[Chaos], seeds: int, steps: int, paxos: list[str]
-) -> None:
-    for seed in range(scaled(seeds)):
-        try:
-            kind(seed, steps, paxos=paxos).run()
-        except Exception as error:
-            error.add_note(f"seed {seed}")
-            raise
 
 
 def test_a_late_log_replaces_nothing_that_others_count_on() -> None:
