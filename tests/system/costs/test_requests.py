@@ -21,7 +21,7 @@ from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.costs.requests import LIMITS, Sizes, each, fill, of_etcd
 from tests.support.kv.encoded import encode_delete_range, encode_level, encode_put
-from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop
 
 SIZES = Sizes(
     keys=40_000, changes=20_000, folders=400, large_values=8, leases=4_000, services=4_000, waiters=30_000
@@ -64,12 +64,9 @@ class Most:
 
 
 @pytest.fixture
-def node() -> Iterator[RestNode]:
-    thread = LoopThread()
-    node = RestNode(thread, LIMITS)
-    yield node
-    node.close()
-    thread.close()
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    with closing(RestNode(loop, LIMITS)) as node:
+        yield node
 
 
 @pytest.mark.deep

@@ -23,12 +23,12 @@ from raftkv.transport.wire.codec import decode_frame, encode_envelopes
 from raftkv.transport.wire.frames import WireError
 from raftkv.transport.wire.reports import encode_hello
 from tests.support.fuzz.cluster import Pair, quiet, serving_pair
+from tests.support.fuzz.frames import frames, hellos
 from tests.support.fuzz.mutations import mutated
 from tests.support.logs import capture_logs
 from tests.support.scale import examples
 from tests.support.transport.nodes import NOWHERE, Node, close_of, hello, raw_link, running, talk
 from tests.support.waiting import DEADLINE_S, until
-from tests.unit.fuzz.test_frames import frames, hellos
 
 LIMITS = LinkLimits(target_frame_bytes=64 << 10, max_frame_bytes=1 << 20, max_queue_bytes=4 << 20)
 UPGRADE = (

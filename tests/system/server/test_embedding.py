@@ -19,10 +19,10 @@ from raftkv.errors import BadRequest, StartError
 from raftkv.launcher import free_ports
 from raftkv.server.bootstrap.force_new_cluster import read_survivor
 from raftkv.storage.disk import OsFiles
+from tests.support.kv.words import Words
 from tests.support.server.embedded import configs, propose
 from tests.support.virtual_time import after
 from tests.support.waiting import DEADLINE_S
-from tests.unit.kv.test_custom_machine import Words
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "embedding.md"
 

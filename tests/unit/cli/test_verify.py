@@ -11,8 +11,8 @@ from click.testing import CliRunner, Result
 from raftkv.cli import main
 from raftkv.verify import write_history
 from raftkv.verify.history import Cas, Operation, Outcome, Written
+from tests.support.verify.histories import hopeless
 from tests.support.verify.notation import get, put
-from tests.unit.verify.test_bounds import hopeless
 
 WRITE = put("c1", "a=1", 0, 1, 1)
 GOOD = [WRITE, get("c2", "a=1", 2, 3, 1, mod=1)]

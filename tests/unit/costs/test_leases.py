@@ -20,7 +20,7 @@ from tests.support.kv.encoded import (
     encode_step,
     encode_tick,
 )
-from tests.unit.kv.test_snapshot import chunks_of, restored
+from tests.support.kv.snapshots import chunks_of, restored
 
 LEASES = range(1, 2_001)
 TTL_MS = 1_000

@@ -23,8 +23,8 @@ from raftkv.storage.disk import OsFiles
 from raftkv.storage.wal import Wal
 from tests.support.fuzz.mutations import mutated
 from tests.support.kv.dump import seen
+from tests.support.kv.strategies import COMMANDS, SCALARS, VALUES
 from tests.support.scale import examples
-from tests.unit.kv.test_machine import COMMANDS, SCALARS, VALUES
 
 NUMBERS = st.integers(1, 4) | st.sampled_from([-(2**63), -1, 0, 2**63, 2**64 - 1])
 NODES = st.sampled_from(["n1", "n2", "", "ü\n\x1b[31m"])

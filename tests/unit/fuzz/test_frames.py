@@ -15,28 +15,12 @@ from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import check_hello
 from raftkv.transport.wire.codec import decode_envelopes, decode_frame, encode_envelopes
-from raftkv.transport.wire.frames import PROTOCOL_VERSION, WireError
-from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello, encode_status
+from raftkv.transport.wire.frames import WireError
+from raftkv.transport.wire.reports import decode_hello, encode_hello, encode_status
+from tests.support.fuzz.frames import frames
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
 from tests.support.transport.nodes import identity
-from tests.support.transport.wire.strategies import envelopes, json_values, names, numbers
-
-hellos = st.builds(
-    Hello,
-    st.just(PROTOCOL_VERSION) | numbers,
-    st.just("c1") | names,
-    st.just("n2") | names,
-    st.just("n1") | names,
-    numbers,
-    st.text(st.characters(min_codepoint=33, max_codepoint=126), max_size=40),
-)
-statuses = st.dictionaries(st.text(max_size=10), json_values, max_size=6)
-frames = (
-    st.lists(envelopes, min_size=1, max_size=4).map(encode_envelopes)
-    | hellos.map(encode_hello)
-    | statuses.map(encode_status)
-)
 
 
 def read(decode: Callable[[bytes], Any], data: bytes) -> Any:

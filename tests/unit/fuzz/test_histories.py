@@ -16,7 +16,7 @@ from raftkv.cli import main
 from raftkv.verify.jsonl import BadHistory, read_history, write_history
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
-from tests.unit.verify.test_generated import history
+from tests.support.verify.histories import history
 
 NUMBERS = st.integers(-2, 5) | st.floats() | st.sampled_from([10**30, 10**400, -(10**400), 2**63, 1e308])
 SCALARS = st.none() | st.booleans() | NUMBERS | st.text(max_size=4) | st.sampled_from(["\ud800", "k", "YQ=="])

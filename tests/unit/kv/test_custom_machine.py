@@ -12,28 +12,7 @@ from raftkv.kv.commands.results import CustomResult, Malformed, PutResult
 from raftkv.kv.machine.custom_machine import Guest, HostMachine
 from raftkv.kv.machine.machine import KvMachine
 from tests.support.kv.encoded import encode_batch_of, encode_custom, encode_once, encode_put
-
-
-class Words:
-    """Remembers words; refuses one that it has."""
-
-    def __init__(self) -> None:
-        self.words: list[str] = []
-        self.times_ms: list[int] = []
-
-    def apply(self, time_ms: int, command: bytes) -> int:
-        word = command.decode()
-        if word in self.words:
-            raise ValueError(f"{word!r} is there already")
-        self.words.append(word)
-        self.times_ms.append(time_ms)
-        return len(self.words)
-
-    def snapshot(self) -> bytes:
-        return " ".join(self.words).encode()
-
-    def restore(self, data: bytes) -> None:
-        self.words = data.decode().split()
+from tests.support.kv.words import Words
 
 
 class Host:

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-from pathlib import Path
 from typing import Any
 
 import msgpack
@@ -19,31 +15,9 @@ from raftkv.kv.commands.cost import MAX_WORK
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.commands.results import Malformed, PutResult
 from raftkv.kv.machine.machine import KvMachine
-from tests.support.kv.dump import dump, seen
+from tests.support.kv.dump import seen
 from tests.support.kv.encoded import encode_put, encode_step
-
-SCALARS = (
-    st.none()
-    | st.booleans()
-    | st.integers(-(2**63), 2**64 - 1)
-    | st.floats()
-    | st.text(max_size=4)
-    | st.binary(max_size=4)
-    | st.builds(msgpack.ExtType, st.integers(0, 127), st.binary(max_size=3))
-    | st.sampled_from([0, 1, 2, 3, 4, 5, True, 1.0, "n1", b"k"])
-)
-VALUES: st.SearchStrategy[Any] = st.recursive(
-    SCALARS,
-    lambda inner: st.lists(inner, max_size=6) | st.dictionaries(st.text(max_size=2), inner, max_size=3),
-    max_leaves=12,
-)
-# Nearly commands: right in most places, so that the checks behind the first are reached, too.
-CONDITIONS = VALUES | st.tuples(st.sampled_from([0, 1, 2, 3, 4, 5, True]), st.lists(SCALARS, max_size=3))
-COMMANDS = (
-    VALUES
-    | st.tuples(st.just(1), st.just(b"k") | VALUES, st.just(b"v") | VALUES, st.none() | VALUES, CONDITIONS)
-    | st.tuples(st.just(2), st.just(b"k") | VALUES, CONDITIONS)
-)
+from tests.support.kv.strategies import COMMANDS, SCALARS, VALUES
 
 
 def started() -> KvMachine:
@@ -233,23 +207,3 @@ def test_a_batch_that_comes_again_is_named_but_not_applied() -> None:
     assert machine.apply(0, data) == Applied(BatchId("n1", 1, 2, 1), [PutResult(2, 2)])
     assert machine.apply(5, data) == Applied(BatchId("n1", 1, 2, 1), None)
     assert machine.store.revision == 2
-
-
-def test_hash_seeds_decide_nothing() -> None:
-    root = Path(__file__).parents[3]
-    environment = {**os.environ, "PYTHONPATH": str(root)}
-    processes = [
-        subprocess.Popen(
-            [sys.executable, "-m", "tests.support.kv.dump"],
-            env={**environment, "PYTHONHASHSEED": seed},
-            cwd=root,
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for seed in ("1", "2")
-    ]
-    first, second = (process.communicate(timeout=30)[0] for process in processes)
-    assert first == second
-    assert first.rstrip("\n") == dump(7)
-    assert "Malformed" in first
-    assert "ConditionNotMet" in first

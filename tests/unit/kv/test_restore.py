@@ -7,28 +7,11 @@ import pytest
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import PutResult
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import initial_chunks, unused_revision
 from raftkv.kv.store.row import MAX_REVISION
 from tests.support.kv.dump import seen
-from tests.support.kv.encoded import encode_delete, encode_grant, encode_level, encode_once, encode_put
-from tests.unit.kv.test_snapshot import chunks_of, filled, key_chunks, restored
-from tests.unit.kv.test_snapshot_checker import newer, sample
-
-
-def advanced() -> KvMachine:
-    """With a lease, an idempotency key, and more changes than one chunk holds."""
-    machine = KvMachine()
-    commands = [
-        encode_level(FEATURE_LEVEL),
-        encode_grant(60_000),
-        encode_put(b"leased", b"v", lease=1),
-        encode_once("token", b"print", encode_put(b"once", b"v")),
-        *[encode_put(b"%d" % number, b"v") for number in range(1_000)],
-        encode_delete(b"7"),
-    ]
-    machine.apply(0, machine.encode_batch(BatchId("n1", 1, 1, 1), commands))
-    return machine
+from tests.support.kv.encoded import encode_put
+from tests.support.kv.snapshots import advanced, chunks_of, filled, key_chunks, newer, restored, sample
 
 
 def test_a_new_cluster_has_the_keys_and_none_of_the_sessions() -> None:

@@ -6,7 +6,6 @@ import random
 from collections.abc import Iterable
 from typing import Any
 
-import msgpack
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -21,6 +20,7 @@ from raftkv.kv.store import store_snapshot
 from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from tests.support.kv.dump import seen
 from tests.support.kv.encoded import encode_delete, encode_put
+from tests.support.kv.snapshots import chunks_of, filled, key_chunks, restored
 
 KEYS = st.sampled_from([bytes([letter]) for letter in b"abcdefgh"] + [b"", b"a\0", b"\xff"])
 CONDITIONS = st.none() | st.builds(
@@ -43,32 +43,6 @@ Batch = tuple[BatchId, list[bytes]]
 
 def apply(machine: KvMachine, batches: Iterable[Batch]) -> list[Any]:
     return [machine.apply(0, machine.encode_batch(batch, commands)) for batch, commands in batches]
-
-
-def chunks_of(machine: KvMachine) -> list[bytes]:
-    return [chunk for chunk in machine.export() if chunk]
-
-
-def key_chunks(machine: KvMachine) -> list[bytes]:
-    """The last chunks, which have the keys. Only they begin with bytes."""
-    return [chunk for chunk in chunks_of(machine) if isinstance(msgpack.unpackb(chunk)[0], bytes)]
-
-
-def restored(chunks: Iterable[bytes]) -> KvMachine:
-    restore = KvMachine().restorer()
-    for chunk in chunks:
-        restore.feed(chunk)
-    return restore.finish()
-
-
-def filled(keys: int, *, seed: int = 1) -> KvMachine:
-    """``keys`` keys of 16 bytes, put in no order, and every tenth again."""
-    rng = random.Random(seed)
-    machine = KvMachine()
-    names = [b"%016d" % number for number in rng.sample(range(10 * keys), keys)]
-    for name in names + names[::10]:
-        machine.store.put(name, rng.randbytes(64), rng.choice([None, "", "text/plain"]))
-    return machine
 
 
 @given(

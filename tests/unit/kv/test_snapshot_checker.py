@@ -7,21 +7,8 @@ from collections.abc import Callable
 import msgpack
 import pytest
 
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import VERSION, SnapshotChecker, UnknownVersion
-from tests.support.kv.encoded import encode_put
-from tests.unit.kv.test_snapshot import chunks_of, filled
-
-
-def sample() -> KvMachine:
-    """With sessions of two nodes, one of which is in its ninth life."""
-    machine = filled(3_000)
-    for node, incarnation in (("n1", 9), ("n2", 1)):
-        machine.apply(
-            0, machine.encode_batch(BatchId(node, incarnation, 1, 1), [encode_put(b"last", node.encode())])
-        )
-    return machine
+from tests.support.kv.snapshots import chunks_of, newer, sample
 
 
 def surveyed(chunks: list[bytes]) -> SnapshotChecker:
@@ -40,10 +27,6 @@ def test_it_says_what_there_is() -> None:
 
 def without_a_row(chunks: list[bytes]) -> list[bytes]:
     return [*chunks[:-1], msgpack.packb(msgpack.unpackb(chunks[-1])[:-2])]
-
-
-def newer(chunks: list[bytes]) -> list[bytes]:
-    return [msgpack.packb([VERSION + 1, *msgpack.unpackb(chunks[0])[1:]]), *chunks[1:]]
 
 
 @pytest.mark.parametrize(

@@ -12,7 +12,7 @@ from tests.support.kv.encoded import (
     encode_tick,
 )
 from tests.support.replica.harness import Cluster
-from tests.unit.replica.test_work import ask, costly, upgraded
+from tests.support.replica.work import ask, costly, upgraded
 
 KEYS, TTL_MS, SLICE_MS = 300, 1_000, 10
 

@@ -6,28 +6,11 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
 from raftkv.kv.commands.cost import PLAIN
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import BatchResult, IncrementResult, PutResult
 from raftkv.replica.waiting import Answer, ReplicaLimits
-from tests.support.kv.encoded import encode_batch_of, encode_increment, encode_level, encode_puts
-from tests.support.replica.harness import Cluster, Server
-
-INCREMENTS = 200  # 5,600 steps: two of them are too many for one entry
-
-
-def upgraded(size: int = 3) -> Cluster:
-    cluster = Cluster(size)
-    ask(cluster.elect(), "level", encode_level(FEATURE_LEVEL))
-    cluster.settle()
-    return cluster
-
-
-def ask(server: Server, ticket: object, command: bytes, timeout_ms: float = 5_000) -> None:
-    server.replica.writes.propose(command, ticket, server.cluster.now_ms + timeout_ms)
-
-
-def costly() -> bytes:
-    return encode_batch_of([encode_increment(b"n", 1)] * INCREMENTS)
+from tests.support.kv.encoded import encode_puts
+from tests.support.replica.harness import Server
+from tests.support.replica.work import INCREMENTS, ask, costly, upgraded
 
 
 def note_turns(server: Server) -> list[int]:

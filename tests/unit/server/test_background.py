@@ -14,11 +14,11 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import StartError
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.monitors.housekeeping import Housekeeping
+from tests.support.kv.words import Words
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
-from tests.unit.kv.test_custom_machine import Words
 
 
 class Work:

@@ -22,9 +22,9 @@ from raftkv.server.bootstrap.rules import (
 from raftkv.storage.bootstrap import NewCluster, write_starting_data
 from tests.support.scale import scaled
 from tests.support.server.bootstrap import Machine, machines
+from tests.support.storage.bootstrap import META, machine
 from tests.support.storage.samples import DIRECTORY
 from tests.support.virtual_time import advance
-from tests.unit.storage.test_bootstrap import META, machine
 
 
 def check_one_cluster(*all_machines: Machine) -> None:

@@ -17,10 +17,10 @@ from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.server.monitors import log_monitor
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.transport.network import PeerNetwork
+from tests.support.kv.words import Words
 from tests.support.replica.harness import Cluster, Server
 from tests.support.server.embedded import configs, propose
 from tests.support.waiting import until
-from tests.unit.kv.test_custom_machine import Words
 
 INTERVAL_S = 0.25
 

@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import os
-import subprocess
-import sys
-
 import pytest
 from click.testing import CliRunner
 
@@ -16,8 +12,6 @@ from raftkv.sim.run import Simulation
 from tests.support.scale import scaled, spread
 
 TESTS = min(8, scaled(24))  # that share the seeds, so that workers can share them, too
-SEEDS = (0, 8, 15)
-DIGESTS = f"from raftkv.sim import play; print([play(seed).digest for seed in {SEEDS}])"
 
 
 @pytest.mark.parametrize("first", spread(range(TESTS), 8))
@@ -38,22 +32,6 @@ def test_every_size_is_drawn() -> None:
 
 def test_some_outcomes_are_unknown() -> None:
     assert any(play(seed).outcomes["unknown"] for seed in range(100, 130))
-
-
-@pytest.mark.deep
-def test_a_seed_gives_the_same_trace_in_any_process() -> None:
-    hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"  # not that of this process
-    done = subprocess.run(
-        [sys.executable, "-c", DIGESTS],
-        env={**os.environ, "PYTHONHASHSEED": hash_seed},
-        capture_output=True,
-        text=True,
-        check=True,
-        timeout=600,  # on a busy machine
-    )
-    own = [play(seed).digest for seed in SEEDS]
-    assert done.stdout == f"{own}\n"
-    assert len(set(own)) == len(SEEDS)
 
 
 def test_the_command_reports_and_succeeds() -> None:

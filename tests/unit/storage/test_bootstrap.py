@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftkv.consensus.membership import encode_membership
-from raftkv.consensus.types import EntryKind, HardState, Index, Membership, NodeId, SnapshotMeta, Term
+from raftkv.consensus.types import EntryKind, HardState, Index, Membership, NodeId, Term
 from raftkv.errors import StartError
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
@@ -25,22 +25,15 @@ from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
 from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.start import OpenedStorage, open_storage
 from tests.support.kv.dump import seen
+from tests.support.storage.bootstrap import META, machine
 from tests.support.storage.samples import DIRECTORY, open_wal
 
 N1, N2 = NodeId("n1"), NodeId("n2")
-META = SnapshotMeta(Index(4711), Term(9), 12_345)
 CLUSTER_ID, OLD_ID = "fedcba9876543210", "0123456789abcdef"
 MEMBERS = encode_membership(Membership.of("n1", "n2", addresses={"n1": "a:1", "n2": "b:2"}))
 BEGINNING = NewCluster(
     CLUSTER_ID, {N1: "a:1", N2: "b:2"}, ((EntryKind.CONFIG, MEMBERS), (EntryKind.BATCH, b"level"))
 )
-
-
-def machine(keys: int = 300) -> KvMachine:
-    machine = KvMachine()
-    for number in range(keys):
-        machine.store.put(b"k%05d" % number, bytes(40), None)
-    return machine
 
 
 def new_files(seed: int = 1) -> SimFiles:

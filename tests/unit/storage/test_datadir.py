@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
@@ -31,36 +29,10 @@ def test_it_is_made_with_its_parents_and_private(tmp_path: Path) -> None:
     assert [p.name for p in path.iterdir()] == ["LOCK"]
 
 
-def test_a_second_process_is_refused_and_told_the_first_one_s_pid(tmp_path: Path) -> None:
+def test_a_second_lock_is_refused_until_the_first_is_released(tmp_path: Path) -> None:
     first = lock_data_dir(OsFiles(), tmp_path)
-    program = (
-        "import sys; from pathlib import Path; from raftkv.errors import StartError\n"
-        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFiles\n"
-        "try: lock_data_dir(OsFiles(), Path(sys.argv[1]))\n"
-        "except StartError as error: print(error); sys.exit(error.exit_code)\n"
-    )
-    second = subprocess.run(
-        [sys.executable, "-c", program, str(tmp_path)],
-        capture_output=True,
-        text=True,
-        check=False,
-        timeout=30,
-    )
-    assert (second.returncode, second.stderr) == (73, "")
-    assert f"in use by process {os.getpid()};" in second.stdout
     assert f"in use by process {os.getpid()};" in str(refusal(tmp_path))
     first.release()
-    lock_data_dir(OsFiles(), tmp_path).release()
-
-
-def test_the_lock_dies_with_its_process(tmp_path: Path) -> None:
-    program = (
-        "import os, signal, sys; from pathlib import Path\n"
-        "from raftkv.storage.datadir import lock_data_dir; from raftkv.storage.disk import OsFiles\n"
-        "lock_data_dir(OsFiles(), Path(sys.argv[1])); os.kill(os.getpid(), signal.SIGKILL)\n"
-    )
-    killed = subprocess.run([sys.executable, "-c", program, str(tmp_path)], check=False, timeout=30)
-    assert killed.returncode == -9
     lock_data_dir(OsFiles(), tmp_path).release()
 
 

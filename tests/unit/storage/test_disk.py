@@ -17,10 +17,10 @@ from raftkv.errors import StartError
 from raftkv.replica import interfaces
 from raftkv.storage.disk import Disk, OsFiles
 from raftkv.storage.recovery import RecoveredLog
+from raftkv.storage.segment import HEADER_BYTES
 from tests.support.storage.faulty_files import FaultyFiles, Tear
 from tests.support.storage.samples import DIRECTORY, apply, entry, indexes, open_wal, write
-
-DEADLINE_S = 10.0
+from tests.support.waiting import DEADLINE_S
 
 
 class Gate(FaultyFiles):
@@ -304,3 +304,46 @@ async def test_with_asyncio_and_the_real_file_system(tmp_path: Path) -> None:
     wal, recovered = open_wal(OsFiles(), tmp_path)
     wal.close()
     assert indexes(recovered) == list(range(1, 301))
+
+
+class Room(FaultyFiles):
+    """Full until a segment is removed."""
+
+    def unlink(self, path: Path) -> None:
+        super().unlink(path)
+        self.is_full = False
+
+
+def test_a_waiting_log_makes_room_by_what_may_go() -> None:
+    """Though the removal stands behind the write that waits."""
+    files = Room()
+    owner = Owner(files, segment_bytes=HEADER_BYTES)
+    for index in range(1, 6):
+        owner.write(index)
+        owner.run_one()
+    segments = len(files.names(DIRECTORY))
+    files.is_full = True
+    owner.write(6)
+    owner.disk.drop_before(Index(3), lambda: owner.done.append(0))
+    while 0 not in owner.done:  # NB: the two may complete together
+        owner.run_one()
+    owner.disk.close()
+    assert owner.done == [1, 2, 3, 4, 5, 6, 0]
+    assert owner.failures == []
+    assert len(files.names(DIRECTORY)) < segments
+
+
+def test_a_node_that_stops_does_not_wait_for_room() -> None:
+    files = FaultyFiles()
+    owner = Owner(files)
+    owner.write(1)
+    owner.run_one()
+    files.is_full = True
+    owner.write(2)
+    owner.disk.close()
+    owner.run_rest()
+    assert owner.done == [1]
+    files.repair()
+    files.kill()
+    _, recovered = open_wal(files)
+    assert indexes(recovered) == [1]

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.consensus.types import Index, NodeId
+from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut
 from raftkv.storage.datadir import Reserve
@@ -17,7 +17,6 @@ from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.segment import HEADER_BYTES
 from tests.support.storage.faulty_files import FaultyFiles, Tear
 from tests.support.storage.samples import DIRECTORY, entry, indexes, open_wal, write
-from tests.unit.storage.test_disk import Owner
 
 
 @pytest.mark.parametrize("tear", list(Tear))
@@ -43,49 +42,6 @@ def test_what_finds_no_room_is_written_once_there_is(tear: Tear, segment_bytes: 
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1, 2, 3, 4]
     assert recovered.log.entries[1].data == b"x" * 3000
-
-
-class Room(FaultyFiles):
-    """Full until a segment is removed."""
-
-    def unlink(self, path: Path) -> None:
-        super().unlink(path)
-        self.is_full = False
-
-
-def test_a_waiting_log_makes_room_by_what_may_go() -> None:
-    """Though the removal stands behind the write that waits."""
-    files = Room()
-    owner = Owner(files, segment_bytes=HEADER_BYTES)
-    for index in range(1, 6):
-        owner.write(index)
-        owner.run_one()
-    segments = len(files.names(DIRECTORY))
-    files.is_full = True
-    owner.write(6)
-    owner.disk.drop_before(Index(3), lambda: owner.done.append(0))
-    while 0 not in owner.done:  # NB: the two may complete together
-        owner.run_one()
-    owner.disk.close()
-    assert owner.done == [1, 2, 3, 4, 5, 6, 0]
-    assert owner.failures == []
-    assert len(files.names(DIRECTORY)) < segments
-
-
-def test_a_node_that_stops_does_not_wait_for_room() -> None:
-    files = FaultyFiles()
-    owner = Owner(files)
-    owner.write(1)
-    owner.run_one()
-    files.is_full = True
-    owner.write(2)
-    owner.disk.close()
-    owner.run_rest()
-    assert owner.done == [1]
-    files.repair()
-    files.kill()
-    _, recovered = open_wal(files)
-    assert indexes(recovered) == [1]
 
 
 @pytest.mark.parametrize("tear", list(Tear))

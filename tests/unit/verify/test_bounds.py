@@ -12,11 +12,10 @@ from raftkv.verify import check, linearizability
 from raftkv.verify.history import Action, Delete, Get, Operation, Outcome, Put, Read, Result
 from raftkv.verify.models import KeyValue, Register
 from raftkv.verify.verdict import CheckResult
+from tests.support.verify.histories import History, hopeless, without_revisions
 from tests.support.verify.machine import Machine
-from tests.support.verify.notation import LOST, get, put
-from tests.unit.verify.test_generated import without_revisions
+from tests.support.verify.notation import LOST, put
 
-History = list[Operation]
 MAX_CHECK_S = 2.0
 
 
@@ -71,14 +70,6 @@ def test_long_histories() -> None:
     began = time.process_time()
     assert check(made)
     assert time.process_time() - began < 5 * MAX_CHECK_S
-
-
-def hopeless() -> History:
-    """Forty concurrent puts, reads of some, and at last a read of a value that nobody wrote: an order must be
-    sought among all their permutations.
-    """
-    puts = [put(f"c{n}", f"a={n}", n / 100, 10 + n / 100) for n in range(40)]
-    return [*puts, get("r", "a=nobody", 20, 21)]
 
 
 def test_the_deadline_makes_it_unknown() -> None:

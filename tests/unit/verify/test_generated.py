@@ -17,14 +17,11 @@ from raftkv.verify import check, linearizability, revisions
 from raftkv.verify.history import (
     Action,
     Cas,
-    Condition,
-    ConditionKind,
     ConditionNotMet,
     Delete,
     Deleted,
     Get,
     Item,
-    List,
     Listed,
     Operation,
     Outcome,
@@ -35,51 +32,14 @@ from raftkv.verify.history import (
 )
 from raftkv.verify.models import Model, Register
 from tests.support.scale import examples
+from tests.support.verify.histories import History, history, without_revisions
 from tests.support.verify.machine import Machine
 from tests.support.verify.notation import LOST
 
-History = list[Operation]
 CHECKED = examples(400)
 
 
 # -- making them -------------------------------------------------------------------------------------------
-
-
-def any_action(random: Random, keys: int, revision: int) -> Action:
-    key = b"k%d" % random.randrange(keys)
-    condition = None
-    if random.random() < 0.4:
-        kind = random.choice(list(ConditionKind))
-        wanted = tuple(random.randrange(revision + 2) for _ in range(random.randint(1, 2)))
-        condition = Condition(kind, wanted if "revision" in kind else ())
-    match random.randrange(10):
-        case 0 | 1 | 2 | 3:
-            return Put(key, b"%d" % random.randrange(6), condition)
-        case 4 | 5:
-            return Delete(key, condition)
-        case 6 | 7 | 8:
-            return Get(key)
-    return List(limit=random.randint(1, 3), reverse=random.random() < 0.5)
-
-
-def history(random: Random, size: int, *, keys: int, lost: float, overlap: float) -> History:
-    """A legal one: operation i takes effect at moment i, unless its answer is lost and it never happens."""
-    machine = Machine()
-    made: History = []
-    revision = 0
-    for moment in range(size):
-        action = any_action(random, keys, revision)
-        call, end = moment - random.random() * overlap, moment + random.random() * overlap
-        if random.random() < lost:
-            if random.random() < 0.6:
-                machine.do(action)
-            made.append(Operation(f"c{moment}", action, call, LOST, Outcome.UNKNOWN))
-            continue
-        result = machine.do(action)
-        revision = result.revision or 0
-        made.append(Operation(f"c{moment}", action, call, end, Outcome.OK, result))
-    random.shuffle(made)
-    return made
 
 
 def changed(random: Random, result: Result) -> Result:
@@ -188,21 +148,6 @@ def test_legal_histories_pass(seed: int, size: int, keys: int, lost: float, over
     assert verdict, verdict.reason
     stripped = [replace(o, result=without_revisions(o.result)) for o in made]
     assert linearizability.check(stripped), "less was observed, and that refused"
-
-
-def without_revisions(result: Result | None) -> Result | None:
-    match result:
-        case Written():
-            return Written()
-        case Deleted(deleted):
-            return Deleted(deleted)
-        case ConditionNotMet():
-            return ConditionNotMet()
-        case Read(item) if item is not None:
-            return Read(replace(item, create_revision=None, mod_revision=None, version=None))
-        case Read():
-            return Read(None)
-    return result
 
 
 @CHECKED

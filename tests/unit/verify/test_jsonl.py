@@ -22,7 +22,7 @@ from raftkv.verify.history import (
     Written,
 )
 from raftkv.verify.jsonl import BadHistory, read_history, write_history
-from tests.unit.verify.test_generated import history
+from tests.support.verify.histories import history
 
 GOOD = {
     "client": "c1",

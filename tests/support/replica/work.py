@@ -1,0 +1,24 @@
+"""Clusters of replicas that are asked to do much work."""
+
+from __future__ import annotations
+
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from tests.support.kv.encoded import encode_batch_of, encode_increment, encode_level
+from tests.support.replica.harness import Cluster, Server
+
+INCREMENTS = 200  # 5,600 steps: two of them are too many for one entry
+
+
+def upgraded(size: int = 3) -> Cluster:
+    cluster = Cluster(size)
+    ask(cluster.elect(), "level", encode_level(FEATURE_LEVEL))
+    cluster.settle()
+    return cluster
+
+
+def ask(server: Server, ticket: object, command: bytes, timeout_ms: float = 5_000) -> None:
+    server.replica.writes.propose(command, ticket, server.cluster.now_ms + timeout_ms)
+
+
+def costly() -> bytes:
+    return encode_batch_of([encode_increment(b"n", 1)] * INCREMENTS)

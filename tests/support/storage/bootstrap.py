@@ -1,0 +1,15 @@
+"""The state machine from which tests restore a new cluster."""
+
+from __future__ import annotations
+
+from raftkv.consensus.types import Index, SnapshotMeta, Term
+from raftkv.kv.machine.machine import KvMachine
+
+META = SnapshotMeta(Index(4711), Term(9), 12_345)
+
+
+def machine(keys: int = 300) -> KvMachine:
+    machine = KvMachine()
+    for number in range(keys):
+        machine.store.put(b"k%05d" % number, bytes(40), None)
+    return machine

@@ -1,0 +1,87 @@
+"""Generated histories for the checkers."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from random import Random
+
+from raftkv.verify.history import (
+    Action,
+    Condition,
+    ConditionKind,
+    ConditionNotMet,
+    Delete,
+    Deleted,
+    Get,
+    List,
+    Operation,
+    Outcome,
+    Put,
+    Read,
+    Result,
+    Written,
+)
+from tests.support.verify.machine import Machine
+from tests.support.verify.notation import LOST, get, put
+
+History = list[Operation]
+
+
+def any_action(random: Random, keys: int, revision: int) -> Action:
+    key = b"k%d" % random.randrange(keys)
+    condition = None
+    if random.random() < 0.4:
+        kind = random.choice(list(ConditionKind))
+        wanted = tuple(random.randrange(revision + 2) for _ in range(random.randint(1, 2)))
+        condition = Condition(kind, wanted if "revision" in kind else ())
+    match random.randrange(10):
+        case 0 | 1 | 2 | 3:
+            return Put(key, b"%d" % random.randrange(6), condition)
+        case 4 | 5:
+            return Delete(key, condition)
+        case 6 | 7 | 8:
+            return Get(key)
+    return List(limit=random.randint(1, 3), reverse=random.random() < 0.5)
+
+
+def history(random: Random, size: int, *, keys: int, lost: float, overlap: float) -> History:
+    """A legal one: operation i takes effect at moment i, unless its answer is lost and it never happens."""
+    machine = Machine()
+    made: History = []
+    revision = 0
+    for moment in range(size):
+        action = any_action(random, keys, revision)
+        call, end = moment - random.random() * overlap, moment + random.random() * overlap
+        if random.random() < lost:
+            if random.random() < 0.6:
+                machine.do(action)
+            made.append(Operation(f"c{moment}", action, call, LOST, Outcome.UNKNOWN))
+            continue
+        result = machine.do(action)
+        revision = result.revision or 0
+        made.append(Operation(f"c{moment}", action, call, end, Outcome.OK, result))
+    random.shuffle(made)
+    return made
+
+
+def without_revisions(result: Result | None) -> Result | None:
+    match result:
+        case Written():
+            return Written()
+        case Deleted(deleted):
+            return Deleted(deleted)
+        case ConditionNotMet():
+            return ConditionNotMet()
+        case Read(item) if item is not None:
+            return Read(replace(item, create_revision=None, mod_revision=None, version=None))
+        case Read():
+            return Read(None)
+    return result
+
+
+def hopeless() -> History:
+    """Forty concurrent puts, reads of some, and at last a read of a value that nobody wrote: an order must be
+    sought among all their permutations.
+    """
+    puts = [put(f"c{n}", f"a={n}", n / 100, 10 + n / 100) for n in range(40)]
+    return [*puts, get("r", "a=nobody", 20, 21)]
