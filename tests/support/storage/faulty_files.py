@@ -52,3 +52,11 @@ class FaultyFiles(SimFiles):
     def sync_error(self) -> int:
         self.syncs += 1
         return self.sync_errno if self.syncs == self.fail_sync_at else super().sync_error()
+
+
+class Room(FaultyFiles):
+    """Full until a segment is removed."""
+
+    def unlink(self, path: Path) -> None:
+        super().unlink(path)
+        self.is_full = False

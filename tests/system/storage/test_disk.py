@@ -18,7 +18,7 @@ from raftkv.replica import interfaces
 from raftkv.storage.disk import Disk, OsFiles
 from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import HEADER_BYTES
-from tests.support.storage.faulty_files import FaultyFiles, Tear
+from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
 from tests.support.storage.samples import DIRECTORY, apply, entry, indexes, open_wal, write
 from tests.support.waiting import DEADLINE_S
 
@@ -304,14 +304,6 @@ async def test_with_asyncio_and_the_real_file_system(tmp_path: Path) -> None:
     wal, recovered = open_wal(OsFiles(), tmp_path)
     wal.close()
     assert indexes(recovered) == list(range(1, 301))
-
-
-class Room(FaultyFiles):
-    """Full until a segment is removed."""
-
-    def unlink(self, path: Path) -> None:
-        super().unlink(path)
-        self.is_full = False
 
 
 def test_a_waiting_log_makes_room_by_what_may_go() -> None:

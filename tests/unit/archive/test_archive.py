@@ -21,6 +21,7 @@ from raftkv.kv.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.support.api.node import FakeService
 from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived
 from tests.support.kv.driven import restored
+from tests.support.scale import spread
 from tests.support.virtual_time import advance, after
 
 
@@ -56,7 +57,7 @@ async def pages(view: RangeView, limit: int, **options: Any) -> list[Any]:
 
 
 @pytest.mark.usefixtures("small_steps")
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seed", spread(range(5), 5))
 async def test_it_answers_as_memory_does(node: Archived, seed: int) -> None:
     rng = random.Random(seed)
     node.run(*(random_command(rng) for _ in range(60)))

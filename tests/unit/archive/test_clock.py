@@ -1,3 +1,5 @@
+"""The wall-clock times of changes: the median of the voters' clocks, which rarely goes back."""
+
 from __future__ import annotations
 
 from datetime import UTC, datetime, timedelta

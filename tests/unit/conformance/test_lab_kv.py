@@ -115,7 +115,7 @@ SCENARIOS = {
 }
 
 
-@pytest.mark.parametrize("name", spread(SCENARIOS, 8))
+@pytest.mark.parametrize("name", spread(SCENARIOS, 12))
 def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = SCENARIOS[name]
     monkeypatch.setattr(run_module, "draw_plan", lambda *_: scenario.plan())

@@ -6,11 +6,11 @@ least. ``scripts/bench costly-requests`` measures the same requests in ms, with 
 
 from __future__ import annotations
 
-import asyncio
 import sys
 from collections.abc import Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import Any
+from unittest.mock import patch
 
 import msgspec
 import pytest
@@ -38,26 +38,28 @@ class Most:
         self.calls = self.json_bytes = 0
         self._now = self._json_bytes = 0
         self._dumps = msgspec.json.encode
-        self._run = asyncio.Handle._run
 
-    def install(self, monkeypatch: pytest.MonkeyPatch) -> None:
-        def counted(handle: Any) -> None:
-            self._now = self._json_bytes = 0
+    @contextmanager
+    def counting(self, loop: MemoryLoop) -> Iterator[None]:
+        """What the test itself does between two callbacks is added to the second one."""
+        with (
+            patch.object(msgspec.json, "encode", self._encode),
+            patch.object(loop, "after_callback", self._end),
+        ):
             sys.setprofile(self._count)
             try:
-                self._run(handle)
+                yield
             finally:
                 sys.setprofile(None)
-                self.calls = max(self.calls, self._now)
 
-        def dumps(*arguments: Any, **options: Any) -> bytes:
-            encoded = self._dumps(*arguments, **options)
-            self._json_bytes += len(encoded)
-            self.json_bytes = max(self.json_bytes, self._json_bytes)
-            return encoded
+    def _end(self) -> None:
+        self.calls, self.json_bytes = max(self.calls, self._now), max(self.json_bytes, self._json_bytes)
+        self._now = self._json_bytes = 0
 
-        monkeypatch.setattr(asyncio.Handle, "_run", counted)
-        monkeypatch.setattr(msgspec.json, "encode", dumps)
+    def _encode(self, *arguments: Any, **options: Any) -> bytes:
+        encoded = self._dumps(*arguments, **options)
+        self._json_bytes += len(encoded)
+        return encoded
 
     def _count(self, frame: Any, event: str, arg: Any) -> None:
         self._now += event in ("call", "c_call")
@@ -70,35 +72,33 @@ def node(loop: MemoryLoop) -> Iterator[RestNode]:
 
 
 @pytest.mark.deep
-def test_no_request_keeps_the_loop(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_request_keeps_the_loop(node: RestNode, loop: MemoryLoop) -> None:
     fill(node.service.machine, SIZES)
-    most = Most()
-    most.install(monkeypatch)
     found = {}
     with Connection(node) as client:
+        # The first request to etcd's API imports its modules.
+        assert client.request("POST", "/v3/maintenance/status", [], b"{}").status == 200
         for name, method, path, body, status in [*each(SIZES, node.store.revision), *of_etcd(SIZES, "json")]:
-            most.calls = most.json_bytes = 0
-            reply = client.request(method, path, [], body)
+            most = Most()
+            with most.counting(loop):
+                reply = client.request(method, path, [], body)
             assert reply.status == status, name
-            node.run(asyncio.sleep(0))  # the callback that answered is over
+            assert most.calls, name
             assert most.json_bytes < MAX_JSON_BYTES, name
             found[name] = most.calls, MAX_READ_CALLS if method == "GET" else MAX_WRITE_CALLS
     assert len(found) > 30
     assert {name: calls for name, (calls, limit) in found.items() if calls > limit} == {}, found
 
 
-def test_a_revision_with_large_previous_values_is_sent_in_slices(
-    node: RestNode, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_revision_with_large_previous_values_is_sent_in_slices(node: RestNode, loop: MemoryLoop) -> None:
     node.run(node.service.propose(encode_level(FEATURE_LEVEL)))
     keys = [b"big/%d" % number for number in range(5)]
     for command in (*(encode_put(key, b"\n" * 400_000) for key in keys), encode_delete_range(b"a", b"z")):
         node.run(node.service.propose(command))
     most = Most()
-    most.install(monkeypatch)
-    with closing(Stream(node, "?prefix=big/&prev=true&from=6")) as stream:
+    with most.counting(loop), closing(Stream(node, "?prefix=big/&prev=true&from=6")) as stream:
         stream.event()
         events = [stream.event() for _ in keys]
     assert [event["id"] for event in events] == ["6.1", "6.2", "6.3", "6.4", "6"]
     assert {event["prev"]["value"] for event in events} == {"\n" * 400_000}
-    assert most.json_bytes < MAX_JSON_BYTES
+    assert 0 < most.json_bytes < MAX_JSON_BYTES

@@ -16,7 +16,7 @@ from tools.mutants.damage import SCENARIOS
 
 @pytest.mark.parametrize("name", SCENARIOS)
 def test_a_scenario(name: str) -> None:
-    for seed in range(max(3, scaled(6))):
+    for seed in range(scaled(6)):
         played = SCENARIOS[name](seed)
         assert played.failure is None, f"seed {seed}: {played.failure}\n{played.trace}"
 

@@ -26,6 +26,7 @@ def test_no_seed_fails(first: int) -> None:
     assert sum(successes) / len(successes) > 1 / 4, "a cluster that does nothing is safe, too"
 
 
+@pytest.mark.deep
 def test_every_size_is_drawn() -> None:
     assert {Simulation(seed).plan.size for seed in range(100)} == set(range(1, 8))
 
@@ -35,7 +36,7 @@ def test_some_outcomes_are_unknown() -> None:
 
 
 def test_the_command_reports_and_succeeds() -> None:
-    done = CliRunner().invoke(main, ["simulate", "--seeds", "2", "--from", "5", "--jobs", "1"])
+    done = CliRunner().invoke(main, ["simulate", "--seeds", "2", "--from", "0", "--jobs", "1"])
     assert done.exit_code == 0
     assert done.stdout.startswith("2 seeds, 0 failed; ")
 

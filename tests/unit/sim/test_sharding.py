@@ -28,6 +28,7 @@ def test_no_seed_fails() -> None:
     assert played < 99, f"a store whose shards stay is safe, too: {probes}"
 
 
+@pytest.mark.deep
 def test_a_seed_gives_the_same_trace() -> None:
     assert play(5, groups=2).digest == play(5, groups=2).digest
 

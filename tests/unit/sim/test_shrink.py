@@ -67,6 +67,7 @@ def test_it_gives_up_after_its_runs() -> None:
     assert len(shrunk.faults) == 100
 
 
+@pytest.mark.deep
 def test_a_run_keeps_its_faults_when_others_are_left_out() -> None:
     whole = play(2)
     kept = whole.faults[::3]

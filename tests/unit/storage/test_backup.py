@@ -17,11 +17,15 @@ from raftkv.sim.world.files import SimFiles
 from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
+from tests.support.scale import spread
 from tests.support.storage.samples import CLUSTER, NODE
 
 OLD, NEW = FileOwner(CLUSTER, NodeId("n2")), FileOwner("fedcba9876543210", NODE)
 META = SnapshotMeta(Index(4711), Term(9), 12_345)
 FILE = Path("/backups/tuesday")
+
+# By default, only every seventh position of a file is tried. The deep tests try the others.
+STRIDE = 7
 
 
 def machine(keys: int = 2_500) -> KvMachine:
@@ -60,18 +64,20 @@ def test_a_backup_says_what_it_is() -> None:
     assert other.digest != summary.digest
 
 
-def test_a_backup_cut_anywhere_is_refused_with_the_place() -> None:
+@pytest.mark.parametrize("first", spread(range(STRIDE), STRIDE))
+def test_a_backup_cut_anywhere_is_refused_with_the_place(first: int) -> None:
     content = backup_of(machine(30).export())
-    for cut in range(len(content)):
+    for cut in range(first, len(content), STRIDE):
         with pytest.raises(BadBackup, match=rf"^{FILE}: damaged at byte \d+: the file ends ") as refused:
             checked(files_with(content[:cut]))
         assert refused.value.exit_code == 65
         assert refused.value.offset <= cut
 
 
-def test_a_backup_with_any_byte_changed_is_refused() -> None:
+@pytest.mark.parametrize("first", spread(range(STRIDE), STRIDE))
+def test_a_backup_with_any_byte_changed_is_refused(first: int) -> None:
     content = backup_of(machine(30).export())
-    for at in range(len(content)):
+    for at in range(first, len(content), STRIDE):
         changed = content[:at] + bytes([content[at] ^ 4]) + content[at + 1 :]
         with pytest.raises(BadBackup, match="damaged at byte"):
             checked(files_with(changed))

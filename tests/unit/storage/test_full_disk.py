@@ -15,7 +15,7 @@ from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.segment import HEADER_BYTES
-from tests.support.storage.faulty_files import FaultyFiles, Tear
+from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
 from tests.support.storage.samples import DIRECTORY, entry, indexes, open_wal, write
 
 

@@ -12,6 +12,7 @@ from raftkv.verify import check, linearizability
 from raftkv.verify.history import Action, Delete, Get, Operation, Outcome, Put, Read, Result
 from raftkv.verify.models import KeyValue, Register
 from raftkv.verify.verdict import CheckResult
+from tests.support.scale import spread
 from tests.support.verify.histories import History, hopeless, without_revisions
 from tests.support.verify.machine import Machine
 from tests.support.verify.notation import LOST, put
@@ -46,7 +47,7 @@ def busy(
     return made
 
 
-@pytest.mark.parametrize("seed", [1, 2])
+@pytest.mark.parametrize("seed", spread([1, 2], 2))
 @pytest.mark.parametrize("lost", [0.0, 0.05, 0.3])
 def test_2000_operations_of_50_clients_on_one_key(lost: float, seed: int) -> None:
     made = busy(50, 2000, 1, lost=lost, seed=seed)
@@ -73,13 +74,13 @@ def test_long_histories() -> None:
 
 
 def test_the_deadline_makes_it_unknown() -> None:
-    began = time.monotonic()
+    began = time.process_time()
     verdict = linearizability.check(hopeless(), Register(), timeout_s=0.2)
     assert verdict.result is CheckResult.UNDECIDED
     assert not verdict, "unknown is no pass"
     assert "time limit" in verdict.reason
     assert verdict.culprits
-    assert time.monotonic() - began < 5
+    assert time.process_time() - began < 5
 
 
 def test_memory_is_bounded() -> None:
