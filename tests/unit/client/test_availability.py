@@ -10,7 +10,7 @@ import pytest
 from raftkv import AsyncClient, Client, ConnectionState, LeaseLost, RaftkvError, Unreachable
 from raftkv.client.http.availability import Availability
 from tests.support.client.stub import LOST, Answer, Stream, Stub, problem, until
-from tests.system.client.test_streams import progress, read, sent
+from tests.unit.client.test_streams import progress, read, sent
 
 CONNECTED, DISCONNECTED = ConnectionState.CONNECTED, ConnectionState.DISCONNECTED
 PUT = Answer({"revision": 1, "version": 1, "created": True})

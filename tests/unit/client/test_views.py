@@ -14,7 +14,7 @@ import pytest
 from raftkv import AsyncClient, Client, Item, PermissionDenied, Unreachable
 from raftkv.client.recipes.view_cache import ViewCache
 from tests.support.client.stub import DEADLINE_S, Answer, Stream, Stub, problem, until
-from tests.system.client.test_streams import progress, sent
+from tests.unit.client.test_streams import progress, sent
 
 NOWHERE = "http://127.0.0.1:1"
 DOWN = problem(503, "no_quorum")

@@ -17,7 +17,7 @@ from raftkv.client.http.proxies import proxy_for
 from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
 from tests.support.client.stub import DEADLINE_S
-from tests.system.client.test_connections import Exchange, exchange, server
+from tests.system.client.test_transports import Exchange, exchange, server
 
 __all__ = ["exchange"]
 
