@@ -10,10 +10,12 @@ from raftkv.client.runtime.interface import Runtime, Signal, Task
 
 T = TypeVar("T")
 
-LEAST_SHARE_S = 0.5  # less than that is not halved any more
+# With no more time than this left, one attempt gets all of it instead of half.
+MIN_HEDGE_AFTER_S = 0.5
 MAX_WAIT_S = 5.0  # of one attempt: then a node that hangs is noticed, and proxies see no idle connection
 
-_FIRST_SHARE_S = 2.0  # twice that in the second round, and so on
+# The silence that the first round of all nodes tolerates. Each further round doubles it.
+_FIRST_HEDGE_AFTER_S = 2.0
 _MAX_DOUBLINGS = 20  # a watch may try for days
 _LARGE_BYTES = 64 << 10
 _SLOW_LINK_BYTES_PER_S = 125_000  # 1 Mbit/s
@@ -24,33 +26,35 @@ _MAX_NODE_TIMEOUT_MS = 60_000  # nodes reject a longer ?timeout=
 class Attempt:  # NB: not a dataclass: importing that module would slow down every command
     """One request to one node. Durations are in seconds."""
 
-    __slots__ = ("clock", "endpoint", "limit_s", "overdue_at", "request", "share_s")
+    __slots__ = ("clock", "endpoint", "hedge_after_s", "limit_s", "overdue_at", "request")
 
     def __init__(
         self,
         endpoint: str,
         request: Request,
         *,
-        share_s: float,
+        hedge_after_s: float,
         limit_s: float,
         overdue_at: float,
         clock: Callable[[], float],
     ) -> None:
         self.endpoint = endpoint
         self.request = request  # with its ?timeout= and ?wait=
-        self.share_s = share_s  # how long the node may be silent, beyond its wait, before another is asked
         self.limit_s = limit_s  # after which the attempt ends
-        self.overdue_at = overdue_at  # when its share is over, by the ``clock``
+        # After this much silence, the request is also sent to another node. Long polls add their wait.
+        self.hedge_after_s = hedge_after_s
+        # At this time of ``clock``, the node will have been silent for that long.
+        self.overdue_at = overdue_at
         self.clock = clock
 
     def note_progress(self) -> None:
         """A part of the response has arrived."""
-        self.overdue_at = self.clock() + self.share_s
+        self.overdue_at = self.clock() + self.hedge_after_s
 
     @property
     def connect_s(self) -> float:
         """How long connecting may take. A request that can't be repeated can only move on before that."""
-        return self.limit_s if self.request.repeatable else self.share_s
+        return self.limit_s if self.request.repeatable else self.hedge_after_s
 
 
 class Running(Generic[T]):
@@ -107,25 +111,27 @@ def plan(
     """
     wait_s, size_bytes = min(wait_s, MAX_WAIT_S) if request.polls else 0.0, len(request.body or b"")
     is_large = size_bytes > _LARGE_BYTES
-    share_s = left_s if left_s <= LEAST_SHARE_S else left_s / 2
-    if rounds is not None and left_s > LEAST_SHARE_S:
+    hedge_after_s = left_s if left_s <= MIN_HEDGE_AFTER_S else left_s / 2
+    if rounds is not None and left_s > MIN_HEDGE_AFTER_S:
         sending_s = (running + 1) * size_bytes / _SLOW_LINK_BYTES_PER_S
-        share_s = min(share_s, _FIRST_SHARE_S * 2.0 ** min(rounds, _MAX_DOUBLINGS) + sending_s)
+        hedge_after_s = min(
+            hedge_after_s, _FIRST_HEDGE_AFTER_S * 2.0 ** min(rounds, _MAX_DOUBLINGS) + sending_s
+        )
     query = request.query
     if request.polls:
         query += (("wait", f"{max(1, round(wait_s * 1000))}ms"),)
     if request.timed:
         # NB: a node's timeout includes the time in which it receives the body.
-        node_s = left_s if is_large or (request.is_patient and request.repeatable) else share_s
+        node_s = left_s if is_large or (request.is_patient and request.repeatable) else hedge_after_s
         node_s -= min(_MAX_GRACE_S, node_s / 5)  # so that the client learns why the node gives up
         query += (("timeout", f"{max(1, round(min(node_s * 1000, _MAX_NODE_TIMEOUT_MS)))}ms"),)
     if request.is_urgent:
-        share_s = min(share_s, left_s / 4)
+        hedge_after_s = min(hedge_after_s, left_s / 4)
     return Attempt(
         endpoint,
         request._replace(query=query),
-        share_s=share_s,
+        hedge_after_s=hedge_after_s,
         limit_s=wait_s + left_s,
-        overdue_at=clock() + wait_s + share_s,
+        overdue_at=clock() + wait_s + hedge_after_s,
         clock=clock,
     )

@@ -45,7 +45,7 @@ class Download(NamedTuple):
 
 
 class Caller:
-    """Close it."""
+    """Sends requests to the cluster, and retries them at other nodes. Call ``close`` when done."""
 
     def __init__(
         self,

@@ -7,8 +7,8 @@ Rules:
 - An error that every node would return (400, 404, 409, 412 ...) is raised at once.
 - While a token's file is being replaced, a rejected request is retried with its other tokens.
 - No attempt is given up before the timeout: a slow node can't be told from one that hangs. If a node is
-  silent for its share of the time (half of the rest, and at first only seconds), the next one is asked, too.
-  The first complete response counts. For an urgent request, the share is a quarter.
+  silent for half of the remaining time (at first only for seconds), the request is hedged: the next node is
+  asked, too. The first complete response counts. An urgent request is hedged after a quarter of the time.
 - A request that waits on purpose has its timeout after the wait. Until then, every attempt has the whole
   timeout. A node waits only for seconds: the caller repeats a request whose response is "not yet".
 - A write isn't sent again just before the timeout: a late response would make its outcome unknown.
@@ -29,7 +29,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from raftkv.base.cluster_id import REFUSED, KnownCluster
 from raftkv.base.durations import Duration, seconds
 from raftkv.client.errors import BadAnswer, Unreachable, other_cluster
-from raftkv.client.http.attempts import LEAST_SHARE_S, Attempt, Running, plan
+from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, Running, plan
 from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
@@ -253,7 +253,11 @@ class Call(Generic[T]):
             raise error
         if not isinstance(error, Unreachable if self._answered is None else Unreachable | WrongCluster):
             self._answered = error
-        if self._tried < len(self._endpoints) or attempt.share_s > LEAST_SHARE_S or not self._failures:
+        if (
+            self._tried < len(self._endpoints)
+            or attempt.hedge_after_s > MIN_HEDGE_AFTER_S
+            or not self._failures
+        ):
             self._failures = self._endpoints.failures  # else it may just have had no time
         if attempt is self._latest:
             self._move_on(attempt, error)

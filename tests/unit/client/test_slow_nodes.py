@@ -164,7 +164,7 @@ async def test_no_attempt_outlives_its_call() -> None:
 
 
 async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.client.http.attempts._FIRST_SHARE_S", 0.01)
+    monkeypatch.setattr("raftkv.client.http.attempts._FIRST_HEDGE_AFTER_S", 0.01)
     async with Stub([NOT_KEPT]) as second:
 
         async def answer_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
