@@ -27,6 +27,7 @@ hooks:
   - docs/hooks.py
 exclude_docs: |
   hooks.py
+  wrapped_methods.py
   __pycache__/
 # decisions/index.md lists them.
 not_in_nav: |
@@ -58,6 +59,7 @@ plugins:
           options:
             docstring_style: google
             docstring_section_style: list
+            extensions: [docs/wrapped_methods.py]
             filters: ["!^_"]
             inherited_members: true
             members_order: source

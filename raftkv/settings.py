@@ -14,7 +14,7 @@ from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
 
 from raftkv.client.recipes.view import AsyncView
 from raftkv.client.results import Item
-from raftkv.client.sync.blocking import View
+from raftkv.client.sync.view import View
 
 __all__ = ["RaftkvSettingsSource"]
 

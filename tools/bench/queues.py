@@ -186,7 +186,7 @@ def main(arguments: Sequence[str] | None) -> int:
     if options.repetitions and not ZOOKEEPER.exists():
         parser.error(f"there is no {ZOOKEEPER}: run apt install zookeeper, or give --repetitions 0")
     get_context("forkserver").set_forkserver_preload(
-        ["raftkv.client.sync.blocking", "kazoo.client", "tools.bench.common.harness"]
+        ["raftkv.client.sync.client", "kazoo.client", "tools.bench.common.harness"]
     )
     with (
         tempfile.TemporaryDirectory(dir=options.directory) as directory,

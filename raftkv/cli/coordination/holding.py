@@ -20,8 +20,8 @@ from raftkv.cli.output import Failure, print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.encoding import key_bytes
 from raftkv.client.results import Holder, LockInfo
-from raftkv.client.sync.blocking import KeptLease
-from raftkv.client.sync.namespaces import Elections, Locks
+from raftkv.client.sync.calls import Elections, Locks
+from raftkv.client.sync.locks import KeptLease
 
 MIN_TTL_S = 0.1  # of a lease
 _CHECK_S = 0.05  # how often a process that waits checks its lease

@@ -40,7 +40,7 @@ from raftkv.cli.output import (
 from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.encoding import key_bytes, key_text
 from raftkv.client.recipes.base import is_temporary
-from raftkv.client.sync.blocking import KeptLease
+from raftkv.client.sync.locks import KeptLease
 
 COLUMNS = ("id", "address", "lease", "meta")
 STYLES = {"id": "cyan", "address": "green"}

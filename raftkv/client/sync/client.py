@@ -6,11 +6,10 @@ and they send with urllib3. Only background work, such as the renewal of a lease
 
 from __future__ import annotations
 
-import functools
 import threading
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Sequence
 from types import TracebackType
-from typing import Any, Concatenate, ParamSpec, Self, TypeVar
+from typing import Any, Self
 
 from raftkv.base.durations import Duration
 from raftkv.client.async_client import AsyncClient, BaseClient
@@ -22,20 +21,7 @@ from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.recipes.schedule import Missed, Run
 from raftkv.client.results import Holder, Instance, Listing
 from raftkv.client.runtime.interface import Runtime
-from raftkv.client.sync.blocking import (
-    KeptLease,
-    Leadership,
-    Lock,
-    Partitions,
-    ReadWriteLock,
-    Registration,
-    Steps,
-    TxnBuilder,
-    View,
-    Watch,
-)
-from raftkv.client.sync.blocking_recipes import Barrier, Queue, RateLimiter
-from raftkv.client.sync.namespaces import (
+from raftkv.client.sync.calls import (
     Elections,
     History,
     Imports,
@@ -45,38 +31,15 @@ from raftkv.client.sync.namespaces import (
     Shards,
     Snapshots,
     Tokens,
+    TxnBuilder,
     Users,
 )
+from raftkv.client.sync.iterators import Steps, Watch
+from raftkv.client.sync.locks import KeptLease, Leadership, Lock, ReadWriteLock
+from raftkv.client.sync.recipes import Barrier, Partitions, Queue, RateLimiter, Registration
 from raftkv.client.sync.runner import Runner
-
-P = ParamSpec("P")
-T = TypeVar("T")
-A = TypeVar("A")
-Face = TypeVar("Face")
-
-
-def _call(
-    method: Callable[Concatenate[AsyncClient, P], Coroutine[Any, Any, T]],
-) -> Callable[Concatenate[Client, P], T]:
-    """A blocking version of ``method``."""
-
-    @functools.wraps(method)
-    def call(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        return self._runner.run(method(self._client, *args, **kwargs))
-
-    return call
-
-
-def _made(
-    method: Callable[Concatenate[AsyncClient, P], A], face: Callable[[Runner, A], Face]
-) -> Callable[Concatenate[Client, P], Face]:
-    """A version of ``method`` whose result is converted to its blocking type."""
-
-    @functools.wraps(method)
-    def make(self: Client, /, *args: P.args, **kwargs: P.kwargs) -> Face:
-        return face(self._runner, method(self._client, *args, **kwargs))
-
-    return make
+from raftkv.client.sync.view import View
+from raftkv.client.sync.wrapper import Wrapper, blocking
 
 
 class _OnThreads(AsyncClient):
@@ -92,7 +55,7 @@ class _OnThreads(AsyncClient):
         return self._given_io
 
 
-class Client(BaseClient):
+class Client(BaseClient, Wrapper[AsyncClient]):
     """A client whose calls block. All threads of a program can share it. For example::
 
         with Client("http://10.0.0.1:8001,http://10.0.0.2:8001") as client:
@@ -163,74 +126,75 @@ class Client(BaseClient):
         given: dict[str, Any] = {"ca": ca, "cert": cert, "key": key}
         given |= {"token": token, "user": user, "password": password}
         given |= {} if timeout is None else {"timeout": timeout}
-        runner = self._runner = Runner()
+        runner = Runner()
         given |= {"idempotent": idempotent, "learn": learn}
-        self._client = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
-        super().__init__(self._client._caller)
-        self.history = History(runner, self._client.history)
-        self.users = Users(runner, self._client.users)
-        self.roles = Roles(runner, self._client.roles)
-        self.tokens = Tokens(runner, self._client.tokens)
-        self.locks = Locks(runner, self._client.locks)
-        self.elections = Elections(runner, self._client.elections)
-        self.nodes = Nodes(runner, self._client.nodes)
-        self.shards = Shards(runner, self._client.shards)
-        self.snapshots = Snapshots(runner, self._client.snapshots)
-        self.imports = Imports(runner, self._client.imports)
+        inner = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
+        BaseClient.__init__(self, inner._caller)
+        Wrapper.__init__(self, runner, inner)
+        self.history = History(runner, inner.history)
+        self.users = Users(runner, inner.users)
+        self.roles = Roles(runner, inner.roles)
+        self.tokens = Tokens(runner, inner.tokens)
+        self.locks = Locks(runner, inner.locks)
+        self.elections = Elections(runner, inner.elections)
+        self.nodes = Nodes(runner, inner.nodes)
+        self.shards = Shards(runner, inner.shards)
+        self.snapshots = Snapshots(runner, inner.snapshots)
+        self.imports = Imports(runner, inner.imports)
 
-    get = _call(AsyncClient.get)
-    read = _call(AsyncClient.read)
-    poll = _call(AsyncClient.poll)
-    put = _call(AsyncClient.put)
-    delete = _call(AsyncClient.delete)
-    delete_range = _call(AsyncClient.delete_range)
-    delete_prefix = _call(AsyncClient.delete_prefix)
-    page = _call(AsyncClient.page)
-    scan = _made(AsyncClient.scan, Runner.iterate)
-    increment = _call(AsyncClient.increment)
-    txn = _made(AsyncClient.txn, TxnBuilder)
-    commit = _call(AsyncClient.commit)
-    batch = _call(AsyncClient.batch)
-    compact = _call(AsyncClient.compact)
-    grant = _call(AsyncClient.grant)
-    keep_alive = _call(AsyncClient.keep_alive)
-    revoke = _call(AsyncClient.revoke)
-    lease = _call(AsyncClient.lease)
-    leases = _call(AsyncClient.leases)
-    kept_lease = _made(AsyncClient.kept_lease, KeptLease)
-    lock = _made(AsyncClient.lock, Lock)
-    semaphore = _made(AsyncClient.semaphore, Lock)
-    read_write_lock = _made(AsyncClient.read_write_lock, ReadWriteLock)
-    lock_info = _call(AsyncClient.lock_info)
-    campaign = _made(AsyncClient.campaign, Leadership)
-    leader = _call(AsyncClient.leader)
-    observe = _made(AsyncClient.observe, Steps[Holder | None])
-    register = _made(AsyncClient.register, Registration)
-    add_instance = _call(AsyncClient.add_instance)
-    deregister = _call(AsyncClient.deregister)
-    services = _call(AsyncClient.services)
-    instances = _call(AsyncClient.instances)
-    follow_instances = _made(AsyncClient.follow_instances, Steps[Listing[Instance]])
-    partitions = _made(AsyncClient.partitions, Partitions)
-    barrier = _made(AsyncClient.barrier, Barrier)
-    queue = _made(AsyncClient.queue, Queue)
-    rate_limiter = _made(AsyncClient.rate_limiter, RateLimiter)
-    schedule_runs = _call(AsyncClient.schedule_runs)
-    partition_table = _call(AsyncClient.partition_table)
-    watch = _made(AsyncClient.watch, Watch)
-    view = _made(AsyncClient.view, View)
-    status = _call(AsyncClient.status)
-    cluster = _call(AsyncClient.cluster)
-    ready = _call(AsyncClient.ready)
-    transfer = _call(AsyncClient.transfer)
-    members = _call(AsyncClient.members)
-    add_member = _call(AsyncClient.add_member)
-    replace_member = _call(AsyncClient.replace_member)
-    promote_member = _call(AsyncClient.promote_member)
-    remove_member = _call(AsyncClient.remove_member)
-    move_member = _call(AsyncClient.move_member)
-    take_snapshot = _call(AsyncClient.take_snapshot)
-    backup = _made(AsyncClient.backup, Runner.iterate)
+    get = blocking(AsyncClient.get)
+    read = blocking(AsyncClient.read)
+    poll = blocking(AsyncClient.poll)
+    put = blocking(AsyncClient.put)
+    delete = blocking(AsyncClient.delete)
+    delete_range = blocking(AsyncClient.delete_range)
+    delete_prefix = blocking(AsyncClient.delete_prefix)
+    page = blocking(AsyncClient.page)
+    scan = blocking(AsyncClient.scan, Runner.iterate)
+    increment = blocking(AsyncClient.increment)
+    txn = blocking(AsyncClient.txn, TxnBuilder)
+    commit = blocking(AsyncClient.commit)
+    batch = blocking(AsyncClient.batch)
+    compact = blocking(AsyncClient.compact)
+    grant = blocking(AsyncClient.grant)
+    keep_alive = blocking(AsyncClient.keep_alive)
+    revoke = blocking(AsyncClient.revoke)
+    lease = blocking(AsyncClient.lease)
+    leases = blocking(AsyncClient.leases)
+    kept_lease = blocking(AsyncClient.kept_lease, KeptLease)
+    lock = blocking(AsyncClient.lock, Lock)
+    semaphore = blocking(AsyncClient.semaphore, Lock)
+    read_write_lock = blocking(AsyncClient.read_write_lock, ReadWriteLock)
+    lock_info = blocking(AsyncClient.lock_info)
+    campaign = blocking(AsyncClient.campaign, Leadership)
+    leader = blocking(AsyncClient.leader)
+    observe = blocking(AsyncClient.observe, Steps[Holder | None])
+    register = blocking(AsyncClient.register, Registration)
+    add_instance = blocking(AsyncClient.add_instance)
+    deregister = blocking(AsyncClient.deregister)
+    services = blocking(AsyncClient.services)
+    instances = blocking(AsyncClient.instances)
+    follow_instances = blocking(AsyncClient.follow_instances, Steps[Listing[Instance]])
+    partitions = blocking(AsyncClient.partitions, Partitions)
+    barrier = blocking(AsyncClient.barrier, Barrier)
+    queue = blocking(AsyncClient.queue, Queue)
+    rate_limiter = blocking(AsyncClient.rate_limiter, RateLimiter)
+    schedule_runs = blocking(AsyncClient.schedule_runs)
+    partition_table = blocking(AsyncClient.partition_table)
+    watch = blocking(AsyncClient.watch, Watch)
+    view = blocking(AsyncClient.view, View)
+    status = blocking(AsyncClient.status)
+    cluster = blocking(AsyncClient.cluster)
+    ready = blocking(AsyncClient.ready)
+    transfer = blocking(AsyncClient.transfer)
+    members = blocking(AsyncClient.members)
+    add_member = blocking(AsyncClient.add_member)
+    replace_member = blocking(AsyncClient.replace_member)
+    promote_member = blocking(AsyncClient.promote_member)
+    remove_member = blocking(AsyncClient.remove_member)
+    move_member = blocking(AsyncClient.move_member)
+    take_snapshot = blocking(AsyncClient.take_snapshot)
+    backup = blocking(AsyncClient.backup, Runner.iterate)
 
     def run_as_leader(
         self,
@@ -272,7 +236,7 @@ class Client(BaseClient):
             finally:
                 await runner.runtime.sleep(0)  # ``close`` interrupts this, rather than the resignation
 
-        runner.run(self._client.run_as_leader(name, work, ttl=ttl, value=value))
+        runner.run(self._inner.run_as_leader(name, work, ttl=ttl, value=value))
 
     def schedule(
         self,
@@ -291,7 +255,7 @@ class Client(BaseClient):
             function(run)
 
         self._runner.run(
-            self._client.schedule(name, cron, work, timezone=timezone, missed=missed, retry=retry, ttl=ttl)
+            self._inner.schedule(name, cron, work, timezone=timezone, missed=missed, retry=retry, ttl=ttl)
         )
 
     schedule.__doc__ = AsyncClient.schedule.__doc__

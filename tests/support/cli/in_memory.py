@@ -22,7 +22,7 @@ from raftkv.base import threads
 from raftkv.cli.coordination.child import GRACE_SHARE
 from raftkv.client.http.loop_transport import LoopTransport
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.client.sync.blocking import Steps
+from raftkv.client.sync.iterators import Steps
 from raftkv.client.sync.runner import Runner
 from tests.support.virtual_time import MemoryLoop, advance
 

@@ -229,7 +229,7 @@ def test_a_view_starts_again_in_the_child(url: str) -> None:
             async def fail(**_):
                 raise raftkv.NoQuorum("down")
 
-            client._client.page = fail
+            client._inner.page = fail
             return len(used), used.is_current
 
         assert in_child(during_an_outage) == "(3, False)"
@@ -420,7 +420,7 @@ def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
     )
 
 
-@pytest.mark.parametrize("owner", ["view._made", "WriteKeys()"])
+@pytest.mark.parametrize("owner", ["view._unchecked", "WriteKeys()"])
 def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, owner: str) -> None:
     """With a lock of gevent, it would wait until the greenlet that has released it yields."""
     program = f"""

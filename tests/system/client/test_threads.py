@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import Client, LockLost
 from raftkv.client.runtime import threads
-from raftkv.client.sync.blocking import Steps
+from raftkv.client.sync.iterators import Steps
 from raftkv.client.sync.runner import Runner
 from tests.support.client.stub import Answer, Stub, until
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import builtins
 import inspect
+import pydoc
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, get_args, get_origin, get_type_hints
@@ -13,7 +14,7 @@ import pytest
 import raftkv
 import raftkv.testing
 from raftkv.client import operations as client_operations
-from raftkv.client.sync import blocking, blocking_recipes
+from raftkv.client.sync.wrapper import ContextWrapper, Wrapper
 from raftkv.consensus.types import Timing
 from raftkv.database.embedded import EmbeddedDatabase
 from raftkv.kv.commands import operations
@@ -70,12 +71,30 @@ def test_every_returned_type_is_exported() -> None:
     assert reached - set(CLASSES) == OF_OTHER_PACKAGES
 
 
+def subclasses(kind: type) -> Iterator[type]:
+    for each in kind.__subclasses__():
+        yield each
+        yield from subclasses(each)
+
+
 def test_the_blocking_types_are_exported() -> None:
     """The methods of ``Client`` have the annotations of ``AsyncClient``, which don't name them."""
-    named = vars(blocking) | vars(blocking_recipes)
-    defined = {each for name, each in named.items() if inspect.isclass(each) and name[0] != "_"}
-    own = {each for each in defined if each.__module__ in (blocking.__name__, blocking_recipes.__name__)}
-    assert own - {blocking.Entered} <= set(CLASSES)
+    public = {each for each in subclasses(Wrapper) if each.__name__[0] != "_"}
+    assert public - {ContextWrapper} <= set(CLASSES)
+
+
+@pytest.mark.parametrize(
+    ("method", "result"),
+    [
+        (raftkv.Client.get, "Item | None"),
+        (raftkv.Client.lock, "Lock"),
+        (raftkv.Client.observe, "Steps[Holder | None]"),
+        (raftkv.Queue.get, "Job | None"),
+    ],
+)
+def test_help_shows_a_blocking_method_with_its_own_result(method: Callable[..., Any], result: str) -> None:
+    shown = pydoc.plain(pydoc.render_doc(method))
+    assert re.search(rf"(?s)\n{method.__name__}\(\s*self,.*\) -> '{re.escape(result)}'\n.*Args:", shown)
 
 
 @pytest.mark.parametrize("kind", [raftkv.Client, raftkv.AsyncClient])
@@ -136,7 +155,7 @@ def test_documented_errors_are_exported() -> None:
 
 
 def test_the_blocking_client_is_described_without_asyncio() -> None:
-    blocking_types = ("Client.", *(f"{name}." for name in vars(blocking)))
+    blocking_types = tuple(f"{kind.__name__}." for kind in CLASSES if ".sync." in kind.__module__)
     assert not [
         name
         for name, each in (FUNCTIONS | PROPERTIES).items()

@@ -61,7 +61,7 @@ async def test_a_view_that_is_dropped_stops() -> None:
         with Client(node.url) as client:
             view = client.view("")
             await asyncio.to_thread(view.start)
-            inner = view._made
+            inner = view._unchecked
             del view
             await until(lambda: not inner._is_following)
 

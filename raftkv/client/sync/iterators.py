@@ -1,0 +1,122 @@
+"""Blocking iterators whose items take a while to arrive, such as the changes of a watch."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from types import TracebackType
+from typing import Self, TypeVar
+
+from raftkv.base.durations import Duration, limit
+from raftkv.client.calls.watching import AsyncWatch
+from raftkv.client.results import Event
+from raftkv.client.runtime.interface import Task, wait_for
+from raftkv.client.runtime.threads import CLOSED_MEANWHILE, ThreadTask
+from raftkv.client.sync.runner import Runner, next_of
+from raftkv.client.sync.wrapper import Wrapper
+
+T = TypeVar("T")
+
+
+class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
+    """An iterator whose items may take a while to arrive. Close it, or use it in a ``with`` block.
+
+    If the wait for an item is interrupted, for example by Ctrl-C, the next call continues that wait.
+    """
+
+    def __init__(self, runner: Runner, inner: AsyncIterator[T]) -> None:
+        super().__init__(runner, inner)
+        self._step: ThreadTask[T] | None = None  # in another thread: an interruption would end the iterator
+
+    def __next__(self) -> T:
+        try:
+            return self._take()
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+    def poll(self, timeout: Duration) -> T | None:
+        """Wait for the next item, but only for a limited time.
+
+        Args:
+            timeout: How long to wait, in seconds.
+
+        Returns:
+            The next item, or None if there was none in time. No item is lost by that.
+
+        Raises:
+            RuntimeError: The iteration has ended, or was closed.
+            RaftkvError: The iteration has failed, as it would in a ``for`` loop.
+        """
+        try:
+            return self._take() if self._wait(timeout).done() else None
+        except StopAsyncIteration:
+            raise RuntimeError("this has ended: it was closed, or has raised an error before") from None
+
+    def _wait(self, timeout: Duration | None) -> Task[T]:
+        self._begin()
+        runtime = self._runner.runtime
+        step = self._step = self._step or ThreadTask(next_of(self._inner))
+        runtime.start(step)  # NB: after it is stored, because Ctrl-C may come while its thread starts
+        self._runner.run(wait_for(runtime, step, limit(timeout)))
+        return step
+
+    def _take(self) -> T:
+        step, self._step = self._wait(None), None
+        if step.cancelled():
+            raise RuntimeError(CLOSED_MEANWHILE if self._runner.runtime.is_closed else "this was closed")
+        return step.result()
+
+    def close(self) -> None:
+        """End the iteration, and close its connection if it has one."""
+        if self._belongs_to_parent:
+            return
+        step, self._step = self._step, None
+        if step is not None:
+            self._runner.runtime.start(step)
+            self._runner.run(self._runner.runtime.stop(step))
+        if self._process is not None and isinstance(self._inner, AsyncGenerator):
+            self._runner.run(self._inner.aclose())
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+
+class Watch(Steps[Event]):
+    """An endless stream of changes. Get one from ``Client.watch``, and read it with ``for`` or ``poll``.
+
+    Without ``from_revision``, it starts with its ``with`` block, or else with the first read. To end it,
+    leave the block or call ``close``.
+    """
+
+    def __init__(self, runner: Runner, inner: AsyncWatch) -> None:
+        super().__init__(runner, aiter(inner))
+        self._watch = inner
+
+    def __enter__(self) -> Self:
+        self._begin()
+        if self._step is None:
+            self._runner.run(self._watch.start())
+        return self
+
+    @property
+    def revision(self) -> int:
+        """All changes up to this revision were received.
+
+        Once you have handled them, a new watch from ``revision + 1`` misses nothing.
+        """
+        return self._watch.revision
+
+    def together(self) -> Steps[tuple[Event, ...]]:
+        return Steps(self._runner, self._watch.together())
+
+    together.__doc__ = AsyncWatch.together.__doc__
+
+    def close(self) -> None:
+        """End the watch, and close its connection."""
+        super().close()
+        if not self._belongs_to_parent:
+            self._runner.run(self._watch.aclose())

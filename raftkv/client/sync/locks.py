@@ -1,0 +1,134 @@
+"""Blocking locks and leaderships, and the leases on which they depend."""
+
+from __future__ import annotations
+
+from collections.abc import Coroutine
+from typing import Any, TypeVar
+
+from raftkv.base.durations import Duration, limit
+from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.errors import LeaseLost, LockLost
+from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock, Held
+from raftkv.client.runtime.interface import Runtime
+from raftkv.client.sync.wrapper import ContextWrapper, Wrapper, blocking
+
+H = TypeVar("H", bound=Held)
+K = TypeVar("K", bound=Held | AsyncKeptLease)
+
+
+async def _happens(runtime: Runtime, event: Coroutine[Any, Any, None], timeout: Duration | None) -> bool:
+    try:
+        async with runtime.timeout(limit(timeout)):
+            await event
+    except TimeoutError:
+        return False
+    return True
+
+
+class _Renewed(ContextWrapper[K]):
+    @property
+    def lost(self) -> bool:
+        """Whether it isn't held, or no longer, as far as this process can know."""
+        return self._belongs_to_parent or self._inner.lost
+
+    def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until it is lost or given up.
+
+        Args:
+            timeout: How long to wait, in seconds. None means no limit.
+
+        Returns:
+            True if it is lost or given up, and False if it is still held after that time.
+        """
+        runner = self._runner
+        return self._belongs_to_parent or runner.run(
+            _happens(runner.runtime, self._inner.wait_lost(), timeout)
+        )
+
+
+class KeptLease(_Renewed[AsyncKeptLease]):
+    """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
+
+    It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
+    was *sent*. That is never later than the cluster ends it, however slow the network is. It is also lost
+    when the cluster is restored or recovered.
+
+    A call into C code that doesn't release the interpreter lock stops the renewals, so the TTL must be longer
+    than any such call.
+    """
+
+    _error = LeaseLost
+
+    @property
+    def id(self) -> int:
+        """The id of the lease. Reading this raises ``LeaseLost`` before the lease is granted."""
+        return self._inner.id
+
+    @property
+    def ttl_s(self) -> float:
+        """How long the lease lives after each renewal, in seconds."""
+        return self._inner.ttl_s
+
+    @property
+    def valid_until(self) -> float:
+        """Until when the lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
+        return self._inner.valid_until
+
+    @property
+    def why_lost(self) -> str:
+        """If the lease is lost, a text that says when and why."""
+        return self._inner.why_lost
+
+    check = blocking(AsyncKeptLease.check)
+    start = blocking(AsyncKeptLease.start, starts=True)
+    end = blocking(AsyncKeptLease.end)
+
+
+class _Held(_Renewed[H]):
+    _error = LockLost
+
+    @property
+    def name(self) -> str:
+        """The name of the lock or election."""
+        return self._unchecked.name
+
+    @property
+    def fencing_token(self) -> int:
+        """A number that grows with each new holder. Reading this raises ``LockLost`` unless it was acquired.
+
+        Pass it to whatever the lock protects, and let that reject tokens below the largest one it has seen.
+        """
+        return self._inner.fencing_token
+
+    @property
+    def lease(self) -> int:
+        """The id of its lease. Reading this raises ``LockLost`` unless it was acquired."""
+        return self._inner.lease
+
+    check = blocking(Held.check)
+    held = blocking(Held.held)
+    acquire = blocking(Held.acquire, starts=True)
+    release = blocking(Held.release)
+
+
+class Lock(_Held[AsyncLock]):
+    """A distributed lock, or a permit of a semaphore. Get one from ``Client.lock`` or ``semaphore``.
+
+    Use it in a ``with`` block.
+    """
+
+
+class ReadWriteLock(Wrapper[AsyncReadWriteLock]):
+    """A lock for many readers or one writer. Get one from ``Client.read_write_lock``."""
+
+    read = blocking(AsyncReadWriteLock.read, Lock)
+    write = blocking(AsyncReadWriteLock.write, Lock)
+
+
+class Leadership(_Held[AsyncLeadership]):
+    """A candidacy in an election. Get one from ``Client.campaign``.
+
+    Within its ``with`` block, this client is the leader.
+    """
+
+    proclaim = blocking(AsyncLeadership.proclaim)

@@ -1,0 +1,161 @@
+"""Blocking barriers, rate limiters, job queues, service registrations and partitions."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any
+
+from raftkv.base.durations import Duration
+from raftkv.client.encoding import Key
+from raftkv.client.operations import Compare
+from raftkv.client.recipes.barrier import AsyncBarrier
+from raftkv.client.recipes.partitions import AsyncPartitions
+from raftkv.client.recipes.queue import AsyncJob, AsyncQueue
+from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
+from raftkv.client.recipes.services import AsyncRegistration
+from raftkv.client.results import PartitionChange
+from raftkv.client.sync.runner import Runner
+from raftkv.client.sync.wrapper import ContextWrapper, Wrapper, blocking
+
+
+class Barrier(ContextWrapper[AsyncBarrier]):
+    """One party of a barrier. Get one from ``Client.barrier``, and use it in one thread.
+
+    From its first ``wait`` to the end of its ``with`` block, the others count on this party: if it dies or
+    its block raises an error, their ``wait`` raises ``BarrierBroken``. Without a block, that holds only
+    during ``wait``.
+    """
+
+    wait = blocking(AsyncBarrier.wait)
+
+
+class RateLimiter(Wrapper[AsyncRateLimiter]):
+    """A limit that all processes share. Get one from ``Client.rate_limiter``. Threads can share it."""
+
+    try_acquire = blocking(AsyncRateLimiter.try_acquire)
+    acquire = blocking(AsyncRateLimiter.acquire)
+
+
+class Job(ContextWrapper[AsyncJob]):
+    """One delivery of a job. As a context manager, it calls ``ack``, or ``retry`` after an error.
+
+    Attributes:
+        id: The id of the job, which is the same in all its deliveries. Use it as an idempotency key.
+        value: What was put.
+        attempt: 1 for the first delivery, 2 for the second, and so on.
+        fencing_token: A number that is larger for each later delivery.
+    """
+
+    def __init__(self, runner: Runner, inner: AsyncJob) -> None:
+        super().__init__(runner, inner)
+        self._begin()
+        self.id, self.value, self.attempt = inner.id, inner.value, inner.attempt
+        self.fencing_token = inner.fencing_token
+
+    @property
+    def text(self) -> str:
+        """The value as UTF-8 text."""
+        return self._unchecked.text
+
+    def json(self) -> Any:
+        return self._unchecked.json()
+
+    json.__doc__ = AsyncJob.json.__doc__
+
+    @property
+    def lost(self) -> bool:
+        """Whether this delivery has ended, or another worker may have the job by now."""
+        return self._belongs_to_parent or self._inner.lost
+
+    def held(self) -> Compare:
+        return self._unchecked.held()
+
+    held.__doc__ = AsyncJob.held.__doc__
+
+    ack = blocking(AsyncJob.ack)
+    retry = blocking(AsyncJob.retry)
+
+    def __repr__(self) -> str:
+        return repr(self._unchecked)
+
+
+def _job_or_none(runner: Runner, job: AsyncJob | None) -> Job | None:
+    return None if job is None else Job(runner, job)
+
+
+class Queue(Wrapper[AsyncQueue]):
+    """A queue of jobs. Get one from ``Client.queue``. Threads can share it. A ``for`` loop takes its jobs."""
+
+    put = blocking(AsyncQueue.put)
+    dead_letters = blocking(AsyncQueue.dead_letters)
+    get = blocking(AsyncQueue.get, _job_or_none)
+
+    def __iter__(self) -> Iterator[Job]:
+        return (Job(self._runner, job) for job in self._runner.iterate(aiter(self._inner)))
+
+
+class Registration(ContextWrapper[AsyncRegistration]):
+    """Keeps an instance of a service registered. Get one from the client's ``register``.
+
+    If its lease is lost, the instance is registered again with a new one.
+    """
+
+    @property
+    def id(self) -> str:
+        """The id of the instance."""
+        return self._unchecked.id
+
+    @property
+    def listed(self) -> bool:
+        """Whether the instance is registered, as far as this process can know."""
+        return not self._belongs_to_parent and self._inner.listed
+
+
+class Partitions(ContextWrapper[AsyncPartitions]):
+    """The partitions that this process owns. Get them from ``Client.partitions``.
+
+    Use them in one loop, which is either::
+
+        for change in partitions.changes():  # for work that goes on between the changes
+            ...                              # finish the work on change.lost, begin it on change.gained
+
+        for owned in partitions.rounds():    # for work that is done within the loop
+            ...
+
+    No partition is given to another worker while the loop's body runs, unless the lease expires. In that case
+    ``owned`` is empty. So the body should not take long. With ``stall_timeout``, a body that takes too long
+    loses the lease.
+
+    A process that was paused may believe that it still owns its partitions. Use ``held``, or pass the fencing
+    tokens to whatever the work changes, as with locks.
+    """
+
+    @property
+    def owned(self) -> dict[int, int]:
+        """The numbers of the partitions that this process owns, each with its fencing token."""
+        return {} if self._belongs_to_parent else self._inner.owned
+
+    def partition_of(self, key: Key) -> int:
+        return self._unchecked.partition_of(key)
+
+    partition_of.__doc__ = AsyncPartitions.partition_of.__doc__
+
+    owner_of = blocking(AsyncPartitions.owner_of)
+    held = blocking(AsyncPartitions.held)
+
+    def changes(self) -> Iterator[PartitionChange]:
+        while True:
+            change = self.changed()
+            if change is not None:
+                yield change
+
+    changes.__doc__ = AsyncPartitions.changes.__doc__
+
+    def rounds(self, pause: Duration = 1.0) -> Iterator[dict[int, int]]:
+        # NB: not ``Steps``, whose ``poll`` would let partitions move during the loop's body.
+        while True:
+            yield self._runner.run(self._inner.round(pause))
+
+    rounds.__doc__ = AsyncPartitions.rounds.__doc__
+
+    changed = blocking(AsyncPartitions.changed)

@@ -1,0 +1,153 @@
+"""The blocking view. Unlike all other objects, it starts again in a forked child process."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import weakref
+from collections.abc import Iterator, Mapping
+from types import TracebackType
+from typing import Self, TypeVar
+
+from raftkv.client.encoding import Key
+from raftkv.client.recipes.view import AsyncView, OnChange
+from raftkv.client.results import Item
+from raftkv.client.sync.iterators import Steps
+from raftkv.client.sync.runner import Runner
+from raftkv.client.sync.wrapper import Wrapper, blocking
+from raftkv.errors import RaftkvError
+
+F = TypeVar("F", bound=OnChange)
+
+
+class View(Wrapper[AsyncView], Mapping[str, Item]):
+    """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
+
+    It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
+    be slightly behind the cluster: to see your own write, call ``wait_for`` with its revision.
+
+    It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
+    restored or recovered.
+
+    It starts with its ``with`` block, or else when it is first used, so it can be a global variable. It
+    starts again in a forked process. The first use waits for the cluster, and can fail as ``start`` does.
+    """
+
+    def __init__(self, runner: Runner, inner: AsyncView) -> None:
+        super().__init__(runner, inner)
+        self._must_start = True
+        self._is_closed = False
+        _views[id(self)] = self
+        weakref.finalize(self, inner._cancel).atexit = False
+
+    @property
+    def _inner(self) -> AsyncView:
+        if self._must_start:
+            self.start()
+        return self._unchecked
+
+    def start(self) -> None:
+        self._runner.run(self._unchecked.start())
+        self._must_start = self._is_closed = False
+
+    start.__doc__ = AsyncView.start.__doc__
+
+    def close(self) -> None:
+        """Stop following the keys, as the end of its block does. The view keeps its last state."""
+        self._must_start, self._is_closed = False, True
+        _with_callbacks.pop(id(self), None)
+        if not self._runner.runtime.is_closed:
+            self._runner.run(self._unchecked.stop())
+
+    def __enter__(self) -> Self:
+        self.start()
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
+
+    def _after_fork(self) -> None:
+        self._unchecked._after_fork()
+        self._must_start = not self._is_closed and not self._runner.runtime.is_closed
+        if self._must_start and self._unchecked._callbacks:  # this process may never read it
+            self._runner.runtime.spawn(self._unchecked.start())
+
+    @property
+    def is_current(self) -> bool:
+        """Whether the view receives changes now. If not, it shows the last state that it knows.
+
+        A broken connection is noticed at once, and a silent one after 30 seconds. A view that can't start
+        isn't current.
+        """
+        try:
+            return self._inner.is_current
+        except RaftkvError:
+            return False
+
+    def on_change(self, callback: F) -> F:
+        """Call a function with the state of the view: at once, and again after each change.
+
+        The calls are made in a thread of their own, one at a time, until the view or its client is closed. If
+        changes arrive faster than the function returns, it only gets the latest state. Its exceptions are
+        logged. In a forked process, the calls begin anew.
+
+        Args:
+            callback: A function that gets a new dict with all items of one revision.
+
+        Returns:
+            ``callback``, so that this can be a decorator.
+
+        Raises:
+            TypeError: It is a coroutine function, which needs the view of an ``AsyncClient``.
+            RaftkvError: The view couldn't start.
+        """
+        if inspect.iscoroutinefunction(callback):
+            raise TypeError("a blocking view can't call a coroutine function: use the view of an AsyncClient")
+        self._inner.on_change(callback)
+        _with_callbacks[id(self)] = self
+        return callback
+
+    copy = blocking(AsyncView.copy)
+
+    def __getitem__(self, key: Key) -> Item:
+        return self._inner[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._inner)
+
+    def __len__(self) -> int:
+        return len(self._inner)
+
+    @property
+    def revision(self) -> int:
+        """The revision of the store that the view shows."""
+        return self._inner.revision
+
+    value = blocking(AsyncView.value)
+    wait_for = blocking(AsyncView.wait_for)
+    changed = blocking(AsyncView.changed)
+
+    def changes(self) -> Steps[dict[str, Item]]:
+        steps = Steps(self._runner, self._inner.changes())
+        weakref.finalize(steps, id, self).atexit = False  # keeps the view alive
+        return steps
+
+    changes.__doc__ = AsyncView.changes.__doc__
+
+
+# By their ids, because mappings have no hash. A view that is dropped stops, unless it has callbacks.
+_views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
+_with_callbacks: dict[int, View] = {}
+
+
+def _restart_views() -> None:
+    for each in list(_views.values()):
+        each._after_fork()
+
+
+if hasattr(
+    os, "register_at_fork"
+):  # NB: after the modules above, so their threads and sockets are reset first
+    os.register_at_fork(after_in_child=_restart_views)

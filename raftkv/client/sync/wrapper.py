@@ -1,0 +1,120 @@
+"""Turns the methods of asynchronous objects into blocking methods, without repeating their signatures."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+import os
+import re
+from collections.abc import Callable, Coroutine
+from types import TracebackType
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, get_origin, overload
+
+from raftkv.client.sync.runner import Runner
+
+P = ParamSpec("P")
+T = TypeVar("T")
+A = TypeVar("A")
+B = TypeVar("B")
+A_co = TypeVar("A_co", covariant=True)
+
+
+class Wrapper(Generic[A_co]):
+    """The blocking version of an asynchronous object.
+
+    Once it is started, it belongs to its process. In a forked child, its methods raise ``_error``.
+    """
+
+    _error: type[Exception] = RuntimeError
+
+    def __init__(self, runner: Runner, inner: A_co) -> None:
+        self._runner = runner
+        self._unchecked = inner
+        self._process: int | None = None
+
+    @property
+    def _inner(self) -> A_co:
+        """The asynchronous object. Use ``_unchecked`` only for what is also safe in a forked child."""
+        self._check_process()
+        return self._unchecked
+
+    @property
+    def _belongs_to_parent(self) -> bool:
+        return self._process is not None and self._process != os.getpid()
+
+    def _begin(self) -> None:
+        self._check_process()
+        self._process = os.getpid()
+
+    def _check_process(self) -> None:
+        if self._belongs_to_parent:
+            raise self._error(
+                f"this {type(self).__name__} belongs to process {self._process}, the parent of this "
+                "one: create a new one here"
+            )
+
+
+class ContextWrapper(Wrapper[A_co]):
+    """The blocking version of an asynchronous context manager."""
+
+    def __enter__(self) -> Self:
+        self._begin()
+        inner: Any = self._inner
+        self._runner.run(inner.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        # The parent process ends the object. A child only learns that it never held the lock or lease.
+        if self._belongs_to_parent and (error is not None or self._error is RuntimeError):
+            return
+        inner: Any = self._inner
+        self._runner.run(inner.__aexit__(kind, error, trace))
+
+
+@overload
+def blocking(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], *, starts: bool = False
+) -> Callable[Concatenate[Wrapper[A], P], T]: ...
+@overload
+def blocking(method: Callable[Concatenate[A, P], T]) -> Callable[Concatenate[Wrapper[A], P], T]: ...
+@overload
+def blocking(
+    method: Callable[Concatenate[A, P], Coroutine[Any, Any, T]], convert: Callable[[Runner, T], B]
+) -> Callable[Concatenate[Wrapper[A], P], B]: ...
+@overload
+def blocking(
+    method: Callable[Concatenate[A, P], T], convert: Callable[[Runner, T], B]
+) -> Callable[Concatenate[Wrapper[A], P], B]: ...
+def blocking(
+    method: Callable[..., Any], convert: Callable[[Runner, Any], Any] | None = None, *, starts: bool = False
+) -> Callable[..., Any]:
+    """Create a method of a ``Wrapper`` that has the parameters and the docstring of ``method``.
+
+    Args:
+        method: A method of the wrapped object. If it is a coroutine function, the new method waits for it.
+        convert: Turns the result into its blocking version, such as an ``AsyncLock`` into a ``Lock``.
+        starts: Whether a call starts the object, so that it belongs to the calling process.
+    """
+    is_coroutine = inspect.iscoroutinefunction(method)
+
+    @functools.wraps(method)
+    def call(self: Wrapper[Any], /, *args: Any, **kwargs: Any) -> Any:
+        if starts:
+            self._begin()
+        result = method(self._inner, *args, **kwargs)
+        if is_coroutine:
+            result = self._runner.run(result)
+        return result if convert is None else convert(self._runner, result)
+
+    if convert is not None:
+        vars(call)["__signature__"] = _converted_signature(method, get_origin(convert) or convert)
+    return call
+
+
+def _converted_signature(method: Callable[..., Any], convert: object) -> inspect.Signature:
+    """The signature that ``help`` and the reference show. It names the blocking type of the result."""
+    signature = inspect.signature(method)
+    name = convert.__name__ if isinstance(convert, type) else r"\1"
+    return signature.replace(return_annotation=re.sub(r"Async(\w+)", name, signature.return_annotation))
