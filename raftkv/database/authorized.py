@@ -32,9 +32,9 @@ from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.database.types import LeaseState, Statistics
 from raftkv.database.watching import Watch
 from raftkv.errors import LockHeld
-from raftkv.kv.commands.commands import UserCommand
+from raftkv.kv.commands.commands import Grant, KeepAlive, Revoke, UserCommand
 from raftkv.kv.commands.operations import Put
-from raftkv.kv.commands.results import CompactResult, DeleteResult, LeaseResult, PutResult, RevokeResult
+from raftkv.kv.commands.results import DeleteResult
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.locks import LockEntries, LockEntry, LockId
 from raftkv.kv.store.row import FIRST_KEY, Item
@@ -54,34 +54,44 @@ class UserDatabase:
         self.locks = UserLocks(database.locks, session, database.sharding, self._require_lease)
         self.etcd = database.etcd.through(self)
 
-    # -- keys ----------------------------------------------------------------------------------------------
+    # -- writes: the permissions follow from the command ---------------------------------------------------
 
-    def put(
-        self, key: bytes, value: bytes, *, deadline: float, content_type: str | None = None, **options: Any
-    ) -> Awaitable[PutResult]:
-        self.session.require_key(WRITE, key)
-        if not options:  # NB: nearly always, and passing them on takes longer than the check
-            return self._all.put(
-                key, value, deadline=deadline, content_type=content_type, user=self.session.user
-            )
-        if lease := options.get("lease"):
-            self.sharding.require_command(Put(key, b"", lease=lease))
-            self._require_lease(WRITE, lease)
-        return self._all.put(
-            key, value, deadline=deadline, content_type=content_type, user=self.session.user, **options
+    async def execute(
+        self,
+        command: UserCommand,
+        *,
+        deadline: float,
+        idempotency_key: str | None = None,
+        user: str = NO_USER,
+        adds_bytes: int = 0,
+        fingerprint: bytes | None = None,
+    ) -> Any:
+        """``user`` is ignored: the command is always that of the session's user."""
+        if isinstance(command, Revoke) and not self.session.access.is_admin:
+            # All keys of the lease are checked, and this node may not know the latest ones yet.
+            await self._all.service.barrier(deadline)
+        self.authorize(command)
+        return await self._all.execute(
+            command,
+            deadline=deadline,
+            idempotency_key=idempotency_key,
+            user=self.session.user,
+            adds_bytes=adds_bytes,
+            fingerprint=fingerprint,
         )
-
-    def delete(self, key: bytes, **options: Any) -> Awaitable[DeleteResult]:
-        self.session.require_key(WRITE, key)
-        return self._all.delete(key, user=self.session.user, **options)
-
-    async def delete_range(self, start: bytes, end: bytes | None, **options: Any) -> DeleteResult:
-        self.session.require(WRITE, start, end)
-        return await self._all.delete_range(start, end, user=self.session.user, **options)
 
     def authorize(self, command: UserCommand) -> None:
         if self.session.access.is_admin:
             return
+        match command:
+            case Grant():
+                self.session.require_any(WRITE)
+            case KeepAlive() | Revoke():
+                self._require_lease(WRITE, command.lease)
+            case _:
+                self._require_needs(command)
+
+    def _require_needs(self, command: UserCommand) -> None:
         needs = dict.fromkeys(needs_of(command))  # a lease has many keys
         for action, start, end, lease in needs:
             if action is Action.ADMIN:
@@ -101,13 +111,7 @@ class UserDatabase:
         self.session.require_any(WRITE)
         await self._all.require_room(adds_bytes, deadline, idempotency_key, self.session.user)
 
-    async def transact(self, command: UserCommand, **options: Any) -> Any:
-        self.authorize(command)
-        return await self._all.transact(command, user=self.session.user, **options)
-
-    async def execute(self, command: UserCommand, **options: Any) -> Any:
-        self.authorize(command)
-        return await self._all.execute(command, user=self.session.user, **options)
+    # -- reads ---------------------------------------------------------------------------------------------
 
     async def get(
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
@@ -166,25 +170,7 @@ class UserDatabase:
         self.session.require_admin()
         await self._all.admit_moved(adds_bytes, deadline)
 
-    async def compact(self, revision: int, **options: Any) -> CompactResult:
-        self.session.require_admin()
-        return await self._all.compact(revision, user=self.session.user, **options)
-
     # -- leases: using one needs the permissions for all of its keys ---------------------------------------
-
-    async def grant_lease(self, ttl_ms: int, **options: Any) -> LeaseResult:
-        self.session.require_any(WRITE)
-        return await self._all.grant_lease(ttl_ms, user=self.session.user, **options)
-
-    async def renew_lease(self, lease: int, *, deadline: float) -> LeaseResult:
-        self._require_lease(WRITE, lease)
-        return await self._all.renew_lease(lease, deadline=deadline)
-
-    async def revoke_lease(self, lease: int, *, deadline: float, **options: Any) -> RevokeResult:
-        if not self.session.access.is_admin:
-            await self._all.service.barrier(deadline)  # this node may not know all of its keys yet
-        self._require_lease(WRITE, lease)
-        return await self._all.revoke_lease(lease, deadline=deadline, user=self.session.user, **options)
 
     def lease(self, lease: int) -> LeaseState | None:
         self._require_lease(READ, lease)
@@ -300,7 +286,9 @@ class UserLocks:
         self._session.require_key(WRITE, service.name)
         self._all.require_room(service, key, value)
 
-    async def acquire(self, lock: LockId, candidate: AcquireRequest, **options: Any) -> LockEntry:
+    async def acquire(
+        self, lock: LockId, candidate: AcquireRequest, *, wait_ms: float, timeout_ms: float
+    ) -> LockEntry:
         self._session.require_key(WRITE, lock.name)
         if candidate.lease:
             self._sharding.require_command(Put(lock.name, b"", lease=candidate.lease))
@@ -311,19 +299,48 @@ class UserLocks:
 
         own = replace(candidate, user=self._session.user, check=check)
         try:
-            return await self._all.acquire(lock, own, **options)
+            return await self._all.acquire(lock, own, wait_ms=wait_ms, timeout_ms=timeout_ms)
         except LockHeld:
             if self._session.access.permits_key(READ, lock.name):
                 raise
             raise held(lock) from None  # not by whom
 
-    async def release(self, lock: LockId, **options: Any) -> DeleteResult:
+    async def release(
+        self,
+        lock: LockId,
+        *,
+        deadline: float,
+        lease: int = 0,
+        token: int = 0,
+        if_revision: int = 0,
+        idempotency_key: str | None = None,
+        user: str = NO_USER,
+    ) -> DeleteResult:
         self._session.require_key(WRITE, lock.name)
-        return await self._all.release(lock, user=self._session.user, **options)
+        return await self._all.release(
+            lock,
+            user=self._session.user,
+            deadline=deadline,
+            lease=lease,
+            token=token,
+            if_revision=if_revision,
+            idempotency_key=idempotency_key,
+        )
 
-    async def proclaim(self, lock: LockId, lease: int, value: bytes, **options: Any) -> LockEntry:
+    async def proclaim(
+        self,
+        lock: LockId,
+        lease: int,
+        value: bytes,
+        *,
+        deadline: float,
+        idempotency_key: str | None = None,
+        user: str = NO_USER,
+    ) -> LockEntry:
         self._session.require_key(WRITE, lock.name)
-        return await self._all.proclaim(lock, lease, value, user=self._session.user, **options)
+        return await self._all.proclaim(
+            lock, lease, value, user=self._session.user, deadline=deadline, idempotency_key=idempotency_key
+        )
 
 
 class UserNode:

@@ -73,7 +73,7 @@ async def apply_batch(
     """Apply ``parts`` one after the other, so that other requests are served in between.
 
     Returns their results together; ``results`` is None if those of a repeated part were too large to store.
-    Raises as ``Database.transact``. If earlier parts were applied, the error's outcome is "unknown", and its
+    Raises as ``Database.execute``. If earlier parts were applied, the error's outcome is "unknown", and its
     detail says how many operations that were.
     """
     if len(parts) > 1:
@@ -88,7 +88,7 @@ async def apply_batch(
         if number:
             await let_others_run()  # even if the result was there at once
         try:
-            result = await database.transact(
+            result = await database.execute(
                 part.command,
                 deadline=deadline,
                 adds_bytes=adds_bytes if number == 0 else 0,  # there was room for all
@@ -129,10 +129,9 @@ async def apply_in_shards(
     async def apply(shard: int, number: int) -> BatchResult | None:
         """None: the shard has moved."""
         with suppress(ShardMoved):
-            result: BatchResult = await database.transact(
+            result: BatchResult = await database.execute(
                 parts[shard][number].command,
                 deadline=deadline,
-                adds_bytes=0,
                 idempotency_key=key_of(shard, number),
                 fingerprint=None if key is None else key.fingerprint,
             )

@@ -20,7 +20,7 @@ from raftkv.database.consistency import (
     compacted,
     wait_until_fresh,
 )
-from raftkv.database.deletions import Range, check_deletion, freed_bytes
+from raftkv.database.deletions import check_deletion, deleted_ranges, freed_bytes
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.history.reading import HistoryPage, HistoryReader, KeyChanges, KeyQuestion, PageQuestion
@@ -46,23 +46,15 @@ from raftkv.errors import (
 )
 from raftkv.kv.commands.commands import (
     AsUser,
-    Compact,
     Grant,
-    KeepAlive,
     Once,
     OnceForClient,
-    Revoke,
     UserCommand,
     encode,
 )
-from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, DeleteRange, Put
+from raftkv.kv.commands.operations import Delete, Put
 from raftkv.kv.commands.results import (
-    CompactResult,
     ConditionNotMet,
-    DeleteResult,
-    LeaseResult,
-    PutResult,
-    RevokeResult,
 )
 from raftkv.kv.idempotency.numbers import applied_once
 from raftkv.kv.machine.machine import KvMachine
@@ -291,97 +283,8 @@ class NodeDatabase:
 
     # -- writes --------------------------------------------------------------------------------------------
 
-    def put(
-        self,
-        key: bytes,
-        value: bytes,
-        *,
-        deadline: float,
-        content_type: str | None = None,
-        if_revision: int | Condition | None = None,
-        lease: int = 0,
-        ttl_ms: int = 0,
-        idempotency_key: str | None = None,
-        user: str = NO_USER,
-    ) -> Awaitable[PutResult]:
-        adds_bytes = len(key) + len(value)
-        if (
-            if_revision is None
-            and idempotency_key is None
-            and not (lease or ttl_ms)
-            and self._admits(adds_bytes)
-        ):
-            if self._machine.shards is not None:
-                self.sharding.take(key)
-            return self.service.propose(_encoded(Put(key, value, content_type), user), deadline)
-        condition = _condition(if_revision)
-        command = Put(key, value, content_type, condition, lease=lease, ttl_ms=ttl_ms)
-        return self._execute_if(
-            condition, command, deadline, idempotency_key, user=user, adds_bytes=adds_bytes
-        )
-
-    def delete(
-        self,
-        key: bytes,
-        *,
-        deadline: float,
-        if_revision: int | Condition | None = None,
-        idempotency_key: str | None = None,
-        user: str = NO_USER,
-    ) -> Awaitable[DeleteResult]:
-        condition = _condition(if_revision)
-        return self._execute_if(condition, Delete(key, condition), deadline, idempotency_key, user=user)
-
-    async def delete_range(
-        self,
-        start: bytes,
-        end: bytes | None,
-        *,
-        deadline: float,
-        limit: int = 0,
-        idempotency_key: str | None = None,
-        user: str = NO_USER,
-    ) -> DeleteResult:
-        if not limit:
-            await check_deletion(self, self._machine, [(start, end)], deadline, idempotency_key, user=user)
-        command = DeleteRange(start, end, limit)
-        deleted: DeleteResult = await self.execute(
-            command, deadline=deadline, idempotency_key=idempotency_key, user=user
-        )
-        return deleted
-
     def authorize(self, command: UserCommand) -> None:
         pass  # the node itself may do everything
-
-    async def transact(
-        self,
-        command: UserCommand,
-        *,
-        deadline: float,
-        adds_bytes: int,
-        deletes: Sequence[Range] = (),
-        idempotency_key: str | None = None,
-        user: str = NO_USER,
-        fingerprint: bytes | None = None,
-    ) -> Any:
-        if deletes:
-            await check_deletion(self, self._machine, deletes, deadline, idempotency_key, user=user)
-        if self._used_bytes + adds_bytes > self.quota_bytes:  # so a full store can still move a value
-            adds_bytes = max(0, adds_bytes - freed_bytes(self._store, command))
-        return await self.execute(
-            command,
-            deadline=deadline,
-            idempotency_key=idempotency_key,
-            user=user,
-            adds_bytes=adds_bytes,
-            fingerprint=fingerprint,
-        )
-
-    def compact(
-        self, revision: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
-    ) -> Awaitable[CompactResult]:
-        command = Compact(revision)
-        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, user=user)
 
     async def execute(
         self,
@@ -390,35 +293,32 @@ class NodeDatabase:
         deadline: float,
         idempotency_key: str | None = None,
         user: str = NO_USER,
-        feature: str | None = None,
         adds_bytes: int = 0,
         fingerprint: bytes | None = None,
     ) -> Any:
         if self._machine.shards is not None:
             self.sharding.take_command(command)
+        elif isinstance(command, Grant):
+            # The key only chooses the lease's shard, so it needn't take room in the log.
+            command = Grant(command.lease, command.ttl_ms)
         once = command if idempotency_key is None else _applied_once(command, idempotency_key, fingerprint)
-        encoded = _encoded(once, user)
+        encoded = encode(once if user == NO_USER else AsUser(user, once))
+        if isinstance(command, Put):
+            adds_bytes = len(command.key) + len(command.value)
+        elif ranges := deleted_ranges(command):
+            await check_deletion(self, self._machine, ranges, deadline, idempotency_key, user=user)
+        if adds_bytes and self._used_bytes + adds_bytes > self.quota.limit_bytes:
+            # What a transaction deletes is subtracted, so that a full store can still move a value.
+            adds_bytes = max(0, adds_bytes - freed_bytes(self._store, command))
         if adds_bytes:
             await self.require_room(adds_bytes, deadline, idempotency_key, user)
-        if feature is not None:
-            await self.service.require(feature, deadline)
-        return await self.service.propose(encoded, deadline)
-
-    async def _execute_if(
-        self,
-        condition: Condition | None,
-        command: UserCommand,
-        deadline: float,
-        idempotency_key: str | None,
-        **options: Any,
-    ) -> Any:
         try:
-            return await self.execute(command, deadline=deadline, idempotency_key=idempotency_key, **options)
+            return await self.service.propose(encoded, deadline)
         except ConditionFailed as failed:
-            refused = failed.result
-            if not isinstance(refused, ConditionNotMet):
-                raise
-            raise condition_failed(refused.mod_revision, refused.revision, condition) from None
+            # The state machine's result doesn't say what the request required.
+            if isinstance(command, Put | Delete) and isinstance(unmet := failed.result, ConditionNotMet):
+                raise condition_failed(unmet.mod_revision, unmet.revision, command.condition) from None
+            raise
 
     def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
         return idempotency_key is not None and self._machine.knows(user, idempotency_key)
@@ -500,34 +400,6 @@ class NodeDatabase:
                 )
             await asyncio.sleep(_LOOK_S)
 
-    # -- leases --------------------------------------------------------------------------------------------
-
-    def grant_lease(
-        self,
-        ttl_ms: int,
-        *,
-        deadline: float,
-        lease: int = 0,
-        key: bytes | None = None,
-        idempotency_key: str | None = None,
-        user: str = NO_USER,
-    ) -> Awaitable[LeaseResult]:
-        command = Grant(lease, ttl_ms, key if self._machine.shards is not None else None)
-        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, user=user)
-
-    def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
-        return self.execute(KeepAlive(lease), deadline=deadline)
-
-    def revoke_lease(
-        self, lease: int, *, deadline: float, idempotency_key: str | None = None, user: str = NO_USER
-    ) -> Awaitable[RevokeResult]:
-        command = Revoke(lease)
-        return self.execute(command, deadline=deadline, idempotency_key=idempotency_key, user=user)
-
-
-def _encoded(command: UserCommand | Once | OnceForClient, user: str) -> bytes:
-    return encode(command if user == NO_USER else AsUser(user, command))
-
 
 def _applied_once(command: UserCommand, key: str, fingerprint: bytes | None) -> Once | OnceForClient:
     """See ``kv/machine/idempotency.py``. Raises ``BadRequest``."""
@@ -536,12 +408,6 @@ def _applied_once(command: UserCommand, key: str, fingerprint: bytes | None) -> 
             f"Idempotency-Key must be 1 to {_MAX_KEY_CHARS} printable ASCII characters, such as a UUID"
         )
     return applied_once(key, fingerprint or fingerprint_of(encode(command)), command)
-
-
-def _condition(if_revision: int | Condition | None) -> Condition | None:
-    if isinstance(if_revision, int):
-        return Condition(ConditionKind.REVISION_IN, (if_revision,))
-    return if_revision
 
 
 class WriteSpace:

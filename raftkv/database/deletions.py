@@ -17,12 +17,21 @@ from raftkv.kv.commands.cost import (
     VISITED,
     deletion_limits,
 )
-from raftkv.kv.commands.operations import Delete, Txn
+from raftkv.kv.commands.operations import Delete, DeleteRange, Txn
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.store import Store
 
 Range = tuple[bytes, bytes | None]
 """The keys from a first one to before a second one; None: to the last."""
+
+
+def deleted_ranges(command: UserCommand) -> list[Range]:
+    """The ranges that a command deletes completely, whatever is stored."""
+    if isinstance(command, DeleteRange) and not command.limit:
+        return [(command.start, command.end)]
+    if isinstance(command, Txn) and not command.compares:
+        return [each for operation in command.then for each in deleted_ranges(operation)]
+    return []
 
 
 async def check_deletion(

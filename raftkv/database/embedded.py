@@ -5,45 +5,85 @@ so no key reaches a reserved row (decision 70).
 from __future__ import annotations
 
 from collections.abc import Awaitable
-from typing import Any
+from typing import Required, TypedDict, Unpack
 
+from raftkv.database.consistency import LINEARIZABLE, Consistency
 from raftkv.database.interface import Database
 from raftkv.database.node_interface import Backup
 from raftkv.errors import BadRequest
-from raftkv.kv.commands.results import DeleteResult, LeaseResult, PutResult
+from raftkv.kv.commands.commands import Grant, KeepAlive, Revoke
+from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
+from raftkv.kv.commands.results import DeleteResult, LeaseResult, PutResult, RevokeResult
 from raftkv.kv.store.row import Item, stored_key
 
 
+class WriteOptions(TypedDict, total=False):
+    """The keyword arguments of writes. ``interface.py`` explains them."""
+
+    deadline: Required[float]
+    idempotency_key: str | None
+    user: str
+
+
 class EmbeddedDatabase:
-    """Single keys and leases. The methods have the options and errors of those of ``Database``."""
+    """Single keys and leases. Writes raise as ``Executor.execute``, and reads as ``Database.get``."""
 
     def __init__(self, database: Database) -> None:
         self._all = database
-        self.renew_lease = database.renew_lease
-        self.revoke_lease = database.revoke_lease
 
     @property
     def revision(self) -> int:
         """The last one that this node has applied."""
         return self._all.revision
 
-    async def get(self, key: bytes, *, deadline: float, **options: Any) -> Item | None:
+    async def get(
+        self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
+    ) -> Item | None:
         """The key's value and revisions; None: it doesn't exist."""
-        return await self._all.get(_stored(key), deadline=deadline, **options)
+        return await self._all.get(
+            _stored(key), deadline=deadline, consistency=consistency, revision=revision
+        )
 
-    def put(self, key: bytes, value: bytes, *, deadline: float, **options: Any) -> Awaitable[PutResult]:
-        """Set ``key``."""
-        return self._all.put(_stored(key), value, deadline=deadline, **options)
+    def put(
+        self,
+        key: bytes,
+        value: bytes,
+        *,
+        content_type: str | None = None,
+        if_revision: int | Condition | None = None,
+        lease: int = 0,
+        ttl_ms: int = 0,
+        **options: Unpack[WriteOptions],
+    ) -> Awaitable[PutResult]:
+        """Set ``key``. ``if_revision``: only if the key is at this revision (0: doesn't exist), or meets this
+        condition. ``lease``: delete the key with this lease; or ``ttl_ms``: after this time.
 
-    def delete(self, key: bytes, *, deadline: float, **options: Any) -> Awaitable[DeleteResult]:
-        """Delete ``key``, if it exists."""
-        return self._all.delete(_stored(key), deadline=deadline, **options)
+        Raises ``ConditionFailed`` and ``NoSuchLease``.
+        """
+        command = Put(_stored(key), value, content_type, _condition(if_revision), lease, ttl_ms)
+        return self._all.execute(command, **options)
+
+    def delete(
+        self, key: bytes, *, if_revision: int | Condition | None = None, **options: Unpack[WriteOptions]
+    ) -> Awaitable[DeleteResult]:
+        """Delete ``key``, if it exists. ``if_revision``: as for ``put``."""
+        return self._all.execute(Delete(_stored(key), _condition(if_revision)), **options)
 
     def grant_lease(
-        self, ttl_ms: int, *, deadline: float, key: bytes | None = None, **options: Any
+        self, ttl_ms: int, *, lease: int = 0, key: bytes | None = None, **options: Unpack[WriteOptions]
     ) -> Awaitable[LeaseResult]:
-        """A new lease. ``key``: in a sharded store, one of the keys that it is for."""
-        return self._all.grant_lease(ttl_ms, deadline=deadline, key=key and _stored(key), **options)
+        """Create a lease. ``lease``: its id; 0: the next free one. ``key``: in a sharded store, one of the
+        keys that it is for. Raises ``LeaseExists`` and ``TooManyLeases``.
+        """
+        return self._all.execute(Grant(lease, ttl_ms, key and _stored(key)), **options)
+
+    def renew_lease(self, lease: int, *, deadline: float) -> Awaitable[LeaseResult]:
+        """Restart the lease's time to live. Raises ``NoSuchLease``."""
+        return self._all.execute(KeepAlive(lease), deadline=deadline)
+
+    def revoke_lease(self, lease: int, **options: Unpack[WriteOptions]) -> Awaitable[RevokeResult]:
+        """End the lease now, and delete its keys. Raises ``NoSuchLease``."""
+        return self._all.execute(Revoke(lease), **options)
 
     async def backup(self) -> Backup:
         """The pieces of a backup of this node's state. Close it after use."""
@@ -54,3 +94,9 @@ def _stored(key: bytes) -> bytes:
     if not key:
         raise BadRequest("the key is empty: give at least one byte")
     return stored_key(key)
+
+
+def _condition(if_revision: int | Condition | None) -> Condition | None:
+    if isinstance(if_revision, int):
+        return Condition(ConditionKind.REVISION_IN, (if_revision,))
+    return if_revision

@@ -10,10 +10,12 @@ from raftkv.kv.store.fair_share import NO_USER
 
 
 class Executor(Protocol):
-    """Applies commands. The methods are those of ``Database``, which documents them."""
+    """Applies commands. Every ``Database`` is one."""
 
     @property
-    def service(self) -> NodeInterface: ...
+    def service(self) -> NodeInterface:
+        """The node that it runs on."""
+        ...
 
     async def execute(
         self,
@@ -22,9 +24,25 @@ class Executor(Protocol):
         deadline: float,
         idempotency_key: str | None = None,
         user: str = NO_USER,
-        feature: str | None = None,
         adds_bytes: int = 0,
         fingerprint: bytes | None = None,
-    ) -> Any: ...
+    ) -> Any:
+        """Apply a command, and return the state machine's result, such as a ``PutResult`` for a ``Put``.
 
-    def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool: ...
+        ``adds_bytes``: of the keys and values that the command may store; for a ``Put``, they are counted
+        here. ``fingerprint``: ``fingerprint_of`` the request, if the command is only a part of it, or isn't
+        the same each time.
+
+        Raises:
+
+        - ``ShardMoved`` or ``CrossShard`` unless all of the command is for one shard of this group;
+        - ``TooCostly`` if it deletes more keys than one request can;
+        - ``QuotaExceeded``, ``DiskFull`` or ``Overloaded`` if there is no room for it;
+        - ``TokenReused`` if ``idempotency_key`` belongs to another request;
+        - as ``NodeInterface.propose``, which includes what the state machine rejects (``rejections``).
+        """
+        ...
+
+    def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
+        """Whether this node has applied a write with this key, and remembers it."""
+        ...

@@ -82,9 +82,8 @@ class TerraformState:
         names: list[bytes] = []
         for at in range(0, len(data), PART_BYTES) if len(data) > PART_BYTES else ():
             names.append(b"%b%d" % (own, len(names)))
-            await self._database.put(
-                self._parts + names[-1], data[at : at + PART_BYTES], deadline=self._deadline
-            )
+            part = Put(self._parts + names[-1], data[at : at + PART_BYTES])
+            await self._database.execute(part, deadline=self._deadline)
         # NB: a client that doesn't lock may have finished meanwhile, and deleted them.
         are_there = [Compare(self._parts + name, Target.EXISTS, Relation.EQUAL, 1) for name in names]
         put = Put(self._state, b" ".join(names) or data, _PARTS if names else _JSON)
@@ -140,7 +139,7 @@ class TerraformState:
         self, compares: Sequence[Compare], then: Sequence[Operation], adds_bytes: int = 0
     ) -> bool:
         command = Txn(compares, then, [])
-        result = await self._database.transact(command, deadline=self._deadline, adds_bytes=adds_bytes)
+        result = await self._database.execute(command, deadline=self._deadline, adds_bytes=adds_bytes)
         return bool(result.succeeded)
 
 

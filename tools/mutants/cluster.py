@@ -13,6 +13,8 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftkv.database import Database
+from raftkv.kv.commands.operations import Put
+from raftkv.kv.commands.results import PutResult
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.server import SimServer
@@ -107,10 +109,12 @@ class ScriptedCluster(Simulation):
 
     def put(self, server: SimServer, value: bytes, idempotency_key: str | None = None) -> int:
         """Write the key ``k``. Returns the revision."""
-        return self.call(
+        command = Put(b"k", value)
+        written: PutResult = self.call(
             server,
-            lambda db, deadline: db.put(b"k", value, deadline=deadline, idempotency_key=idempotency_key),
-        ).revision
+            lambda db, deadline: db.execute(command, deadline=deadline, idempotency_key=idempotency_key),
+        )
+        return written.revision
 
 
 class CheckedCluster(ScriptedCluster):

@@ -11,6 +11,7 @@ from unittest.mock import patch
 from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
+from raftkv.kv.commands.commands import Grant, Revoke
 from raftkv.kv.commands.cost import SHORT_WORK, most_leased
 from raftkv.kv.commands.operations import Put, Txn
 from raftkv.kv.idempotency import keys as idempotency_keys
@@ -60,7 +61,8 @@ def large_values_for_a_full_leader(cluster: ScriptedCluster) -> None:
     """All nodes get a large value at once, and the leader has room for one. None may wait for seconds."""
     value, began_ms = bytes(1 << 20), cluster.world.now_ms
     puts = [
-        cluster.send(each, lambda db, until: db.put(b"k", value, deadline=until)) for each in cluster.nodes
+        cluster.send(each, lambda db, until: db.execute(Put(b"k", value), deadline=until))
+        for each in cluster.nodes
     ]
     cluster.wait_until(lambda: all(each.done() for each in puts), "a put doesn't end")
     took_ms = cluster.world.now_ms - began_ms
@@ -108,16 +110,18 @@ def too_many_keys_of_a_lease(cluster: ScriptedCluster) -> None:
     """A client attaches keys until that is rejected. The end of the lease must not delete more."""
     leader, most = cluster.leader, most_leased(SHORT_WORK)
     leader.machine.work_limit, step = SHORT_WORK, most // 10
-    lease = cluster.call(leader, lambda db, deadline: db.grant_lease(MINUTE_MS, deadline=deadline)).lease
+    lease = cluster.call(
+        leader, lambda db, deadline: db.execute(Grant(0, MINUTE_MS), deadline=deadline)
+    ).lease
 
     def attach(keys: range) -> None:
         command = Txn((), [Put(b"%d" % key, b"", lease=lease) for key in keys], ())
-        cluster.call(leader, lambda db, deadline: db.transact(command, deadline=deadline, adds_bytes=0))
+        cluster.call(leader, lambda db, deadline: db.execute(command, deadline=deadline))
 
     with suppress(TooCostly):
         for first in range(0, 2 * most, step):
             attach(range(first, first + step))
-    revoked = cluster.call(leader, lambda db, deadline: db.revoke_lease(lease, deadline=deadline))
+    revoked = cluster.call(leader, lambda db, deadline: db.execute(Revoke(lease), deadline=deadline))
     assert revoked.deleted == most, f"a lease ends with {revoked.deleted} keys at one revision"
 
 

@@ -40,7 +40,9 @@ from raftkv.api.sharding.history import HistoryRange
 from raftkv.database.listing import item_at
 from raftkv.database.rejections import condition_failed
 from raftkv.errors import BadRequest, DiskFull, KeyNotFound, QuotaExceeded, UpgradeUnfinished
+from raftkv.kv.commands import operations
 from raftkv.kv.commands.operations import ConditionKind
+from raftkv.kv.commands.results import DeleteResult, PutResult
 from raftkv.kv.store.row import client_key
 
 routes = Routes("keys", are_large=True)
@@ -92,15 +94,9 @@ async def put_key(request: Request) -> Response:
         raise BadRequest("give lease or ttl, not both")
     condition, content_type = write_condition(request), _content_type_of(request.headers)
     key = request[KEY]
-    result = await request.database.put(
-        key,
-        await request.body(request.limits.max_value_bytes, "the value", "--max-value-bytes"),
-        content_type=content_type,
-        if_revision=condition,
-        lease=request[LEASE] or 0,
-        ttl_ms=request[TTL] or 0,
-        **request.write_options,
-    )
+    value = await request.body(request.limits.max_value_bytes, "the value", "--max-value-bytes")
+    command = operations.Put(key, value, content_type, condition, request[LEASE] or 0, request[TTL] or 0)
+    result: PutResult = await request.database.execute(command, **request.write_options)
     key = key if key[0] else client_key(key)
     put = Put(key, result.revision, result.version, result.version == 1, result.lease or UNSET)
     headers = common_headers(request.database.service, put.revision, JSON) | {"ETag": f'"{put.revision}"'}
@@ -118,7 +114,8 @@ async def delete_key(request: Request) -> Response:
     """Delete a key."""
     condition = write_condition(request)
     await request.body(request.limits.max_value_bytes, "the body")
-    result = await request.database.delete(request[KEY], if_revision=condition, **request.write_options)
+    command = operations.Delete(request[KEY], condition)
+    result: DeleteResult = await request.database.execute(command, **request.write_options)
     return request.respond(Deleted(result.deleted, result.revision), result.revision)
 
 

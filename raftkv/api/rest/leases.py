@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Awaitable
 from operator import attrgetter
 from typing import Annotated, Any
 
@@ -37,6 +38,8 @@ from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
 from raftkv.errors import LeaseExists, NoSuchLease, RaftkvError, TooManyLeases
+from raftkv.kv.commands import commands
+from raftkv.kv.commands.results import LeaseResult, RevokeResult
 from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_ID, MAX_TTL_MS, MIN_ID, MIN_TTL_MS
 from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
 
@@ -138,9 +141,8 @@ async def grant_lease(request: Request) -> Response:
     """
     body = await request.document(Grant)
     key = bytes_of("key", body.key, body.key_base64)
-    result = await request.database.grant_lease(
-        ttl_ms(body.ttl), lease=body.id or 0, key=key and stored_key(key), **request.write_options
-    )
+    command = commands.Grant(body.id or 0, ttl_ms(body.ttl), key and stored_key(key))
+    result: LeaseResult = await request.database.execute(command, **request.write_options)
     return request.respond(Granted(result.lease, result.ttl_ms, request.database.revision), status=201)
 
 
@@ -177,7 +179,9 @@ async def revoke_lease(request: Request) -> Response:
     `new_ttl` saves a request if you need another lease next. The old one is revoked even if the new one can't
     be granted. Each repetition of the request grants another one, which expires unless it is renewed.
     """
-    revoking = request.database.revoke_lease(request[LEASE_ID], **request.write_options)
+    revoking: Awaitable[RevokeResult] = request.database.execute(
+        commands.Revoke(request[LEASE_ID]), **request.write_options
+    )
     if (new_ttl_ms := request[_NEW_TTL]) is None:
         result, new_lease = await revoking, None
     else:  # NB: commands of the same pass of the event loop are committed together
@@ -187,10 +191,9 @@ async def revoke_lease(request: Request) -> Response:
 
 async def _maybe_grant(request: Request, lasts_ms: int) -> int | None:
     key = request[_NEW_KEY]
+    command = commands.Grant(0, lasts_ms, stored_key(key) if key else None)
     try:
-        granted = await request.database.grant_lease(
-            lasts_ms, key=stored_key(key) if key else None, deadline=request.deadline
-        )
+        granted: LeaseResult = await request.database.execute(command, deadline=request.deadline)
     except RaftkvError:
         return None
     return granted.lease
@@ -208,5 +211,6 @@ async def _maybe_grant(request: Request, lasts_ms: int) -> int | None:
 async def keep_lease_alive(request: Request) -> Response:
     """Renew a lease."""
     await request.document(Empty)
-    result = await request.database.renew_lease(request[LEASE_ID], deadline=request.deadline)
+    command = commands.KeepAlive(request[LEASE_ID])
+    result: LeaseResult = await request.database.execute(command, deadline=request.deadline)
     return request.respond(KeptAlive(request[LEASE_ID], result.ttl_ms))

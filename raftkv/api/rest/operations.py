@@ -26,7 +26,6 @@ from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import check_content_type, parse_key, ttl_ms
 from raftkv.api.rest.key_ranges import SELECTIONS, Keys, OneKey
 from raftkv.database.batches import PART_OPERATIONS, BatchPart
-from raftkv.database.deletions import Range
 from raftkv.errors import BadRequest, TooCostly, TooLarge
 from raftkv.kv.commands import cost
 from raftkv.kv.commands.commands import Batch, is_plain
@@ -159,7 +158,6 @@ class Parser:
         self._txn_until: int | None = None  # within a transaction: the number of its last allowed operation
         self._items = 0
         self.adds_bytes = 0  # of keys and values that it may store
-        self.deletes: list[Range] = []  # the ranges that it deletes in any case
 
     def txn(self, document: Transaction) -> Txn:
         """Raises ``TooCostly`` if no branch is within the work budget (``kv/commands/cost.py``)."""
@@ -194,7 +192,6 @@ class Parser:
             case DeleteFields():
                 if isinstance(keys := fields.selection, bytes):
                     return Delete(parse_key(keys, self._limits))
-                self.deletes.append(keys)
                 return DeleteRange(*keys)
             case IncrementFields():
                 key = self._key(fields)
@@ -212,11 +209,9 @@ class Parser:
             raise BadRequest(f"transactions are nested deeper than {MAX_DEPTH}")
         if not depth:
             self._txn_until = self.operations + self._limits.max_txn_operations
-        compares, deletes = [self._compare(each) for each in document.compares], len(self.deletes)
+        compares = [self._compare(each) for each in document.compares]
         then = [self._operation(each, depth) for each in document.then]
-        deletes = deletes if compares else len(self.deletes)
         otherwise = [self._operation(each, depth) for each in document.otherwise]
-        del self.deletes[deletes:]
         if not depth:
             self._txn_until = None
         return Txn(compares, then, otherwise)

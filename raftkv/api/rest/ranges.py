@@ -43,6 +43,8 @@ from raftkv.database.listing import Listing, merged
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, TooLarge
 from raftkv.kv.commands.cost import MAX_DELETED
+from raftkv.kv.commands.operations import DeleteRange
+from raftkv.kv.commands.results import DeleteResult
 from raftkv.kv.store.row import client_key, stored_key
 
 routes = Routes("keys", are_large=True)
@@ -194,9 +196,8 @@ async def delete_keys(request: Request) -> Response:
     """
     start, end = key_range(*(request[each] for each in RANGE))
     await request.body(request.limits.max_request_bytes, "the body")
-    result = await request.database.delete_range(
-        start, end, limit=request[_DELETED_LIMIT] or 0, **request.write_options
-    )
+    command = DeleteRange(start, end, request[_DELETED_LIMIT] or 0)
+    result: DeleteResult = await request.database.execute(command, **request.write_options)
     deleted = DeletedPage(result.deleted, result.revision, result.more if request[_DELETED_LIMIT] else UNSET)
     return request.respond(deleted, result.revision)
 

@@ -22,6 +22,8 @@ from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooCostly, TooManyLeases
+from raftkv.kv.commands.operations import Delete, Put
+from raftkv.kv.commands.results import DeleteResult, PutResult
 from raftkv.kv.store.locks import SERVICE, LockEntry, LockId
 
 routes = Routes("services")
@@ -144,7 +146,8 @@ async def register_instance(request: Request) -> web.Response:
     key = service.key(parse_name(body.id.encode(), request.limits))
     value = msgspec.json.encode(_Stored(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
     request.database.locks.require_room(service, key, value)
-    result = await request.database.put(key, value, lease=lease, ttl_ms=ttl_ms, **request.write_options)
+    command = Put(key, value, lease=lease, ttl_ms=ttl_ms)
+    result: PutResult = await request.database.execute(command, **request.write_options)
     return request.respond(
         Registered(service.name, body.id, result.lease, result.revision), result.revision, status=201
     )
@@ -159,9 +162,8 @@ async def register_instance(request: Request) -> web.Response:
 )
 async def deregister_instance(request: Request) -> web.Response:
     """Remove an instance."""
-    result = await request.database.delete(
-        LockId(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]), **request.write_options
-    )
+    command = Delete(LockId(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]))
+    result: DeleteResult = await request.database.execute(command, **request.write_options)
     return request.respond(Deleted(result.deleted, result.revision), result.revision)
 
 

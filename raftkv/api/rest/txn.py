@@ -24,7 +24,8 @@ from raftkv.errors import (
     RevisionCompacted,
     TooManyLeases,
 )
-from raftkv.kv.commands.results import read_bytes
+from raftkv.kv.commands.commands import Compact
+from raftkv.kv.commands.results import CompactResult, read_bytes
 
 routes = Routes("transactions", are_large=True)
 
@@ -87,8 +88,8 @@ async def transact(request: Request) -> StreamResponse:
     request.note(command)
     await pause_if_large(parser.adds_bytes)
     try:
-        result = await request.database.transact(
-            command, adds_bytes=parser.adds_bytes, deletes=parser.deletes, **request.write_options
+        result = await request.database.execute(
+            command, adds_bytes=parser.adds_bytes, **request.write_options
         )
     except RaftkvError as error:
         name_keys(error, document)
@@ -154,5 +155,5 @@ async def compact(request: Request) -> Response:
     `revision` is the oldest one that can still be read afterwards.
     """
     body = await request.document(Compaction)
-    result = await request.database.compact(body.revision, **request.write_options)
+    result: CompactResult = await request.database.execute(Compact(body.revision), **request.write_options)
     return request.respond(Compacted(result.compacted, result.revision), result.revision)

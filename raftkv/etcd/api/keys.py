@@ -16,6 +16,7 @@ from raftkv.etcd.api.maintenance import check_alarms, raise_no_space
 from raftkv.etcd.api.status import invalid
 from raftkv.etcd.formats.messages import Fields, Message, Repeated, key_value, key_values, slices
 from raftkv.kv.commands import cost
+from raftkv.kv.commands.commands import Compact
 from raftkv.kv.commands.etcd import (
     MAX_DEPTH,
     EtcdDelete,
@@ -26,8 +27,8 @@ from raftkv.kv.commands.etcd import (
     Order,
     SortBy,
 )
-from raftkv.kv.commands.operations import Compare, Relation, Target
-from raftkv.kv.commands.results import EtcdResult, Pairs
+from raftkv.kv.commands.operations import Compare, Put, Relation, Target
+from raftkv.kv.commands.results import CompactResult, EtcdResult, Pairs
 from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Pair, RowPage, Selection
 from raftkv.kv.store.row import stored_key
 
@@ -114,7 +115,7 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
     await database.service.barrier(call.deadline)
     if request.revision <= (database.etcd.compacted or -1):
         raise RevisionCompacted("it is compacted already")
-    result = await database.compact(request.revision, deadline=call.deadline)
+    result: CompactResult = await database.execute(Compact(request.revision), deadline=call.deadline)
     return {"header": call.header(result.revision)}
 
 
@@ -128,7 +129,7 @@ async def write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> An
             case EtcdPut(
                 key, bytes(value), lease=0, with_previous=False
             ):  # a plain put costs every node less
-                return await database.put(key, value, deadline=call.deadline)
+                return await database.execute(Put(key, value), deadline=call.deadline)
         return await _counted(call, await database.etcd.write(operation, call.deadline, adds_bytes))
     except QuotaExceeded:
         await raise_no_space(call)

@@ -10,6 +10,8 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.maintenance import check_alarms
 from raftkv.etcd.api.status import Code, Status
 from raftkv.etcd.formats.messages import Fields, Message, Repeated, slices
+from raftkv.kv.commands.commands import KeepAlive, Revoke
+from raftkv.kv.commands.results import LeaseResult, RevokeResult
 from raftkv.kv.store.lease import MAX_ETCD_TTL_MS
 from raftkv.kv.store.row import FIRST_KEY, client_key
 
@@ -30,7 +32,7 @@ async def grant(call: EtcdCall, request: Message) -> Fields:
 
 @method("etcdserverpb.Lease.LeaseRevoke", "lease/revoke", "kv/lease/revoke")
 async def revoke(call: EtcdCall, request: Message) -> Fields:
-    revoked = await call.database.revoke_lease(request.ID, deadline=call.deadline)
+    revoked: RevokeResult = await call.database.execute(Revoke(request.ID), deadline=call.deadline)
     return {"header": call.header(revoked.revision)}
 
 
@@ -38,7 +40,8 @@ async def revoke(call: EtcdCall, request: Message) -> Fields:
 async def keep_alive(call: EtcdCall) -> None:
     async def renew(lease: int) -> Fields:
         try:
-            ttl_s = _seconds((await call.database.renew_lease(lease, deadline=call.deadline)).ttl_ms)
+            renewed: LeaseResult = await call.database.execute(KeepAlive(lease), deadline=call.deadline)
+            ttl_s = _seconds(renewed.ttl_ms)
         except NoSuchLease:
             ttl_s = 0
         return {"header": call.header(), "ID": lease, "TTL": ttl_s}

@@ -17,6 +17,7 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import check_key, span_of, write
 from raftkv.etcd.api.status import Code, Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, key_value
+from raftkv.kv.commands.commands import Revoke
 from raftkv.kv.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn, Order, SortBy
 from raftkv.kv.commands.operations import Compare, Relation, Target
 from raftkv.kv.machine.etcd.ranges import Pair
@@ -114,7 +115,7 @@ async def _acquire(call: EtcdCall, name: bytes, lease: int, value: bytes | None)
         with suppress(RaftkvError):
             await joining
             if not has_lease:
-                await call.context.database.revoke_lease(lease, deadline=call.deadline)
+                await call.context.database.execute(Revoke(lease), deadline=call.deadline)
             elif call.failure is None and not call.context.traffic.is_draining:  # else it tries another node
                 await _leave(call, query, key)
         raise

@@ -135,7 +135,7 @@ class Counters:
             try:
                 if request.idempotency_key:
                     command = Txn([], [Increment(request.key.name, 1)], [])
-                    done = await database.transact(
+                    done = await database.execute(
                         command, deadline=deadline, adds_bytes=10, idempotency_key=request.idempotency_key
                     )
                     (result,) = done.results

@@ -3,18 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
+from raftkv.database import Database
 from raftkv.database.sharding.mover import Mover
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.database.types import GroupApi
 from raftkv.errors import NoQuorum, ShardMoved
+from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.machine.sharding.owners import GroupIdentity, Table
+from raftkv.kv.store.ring import shard_of
 from tests.support.api.node import FakeService
 
+KEY = b"job"
+SHARD = shard_of(KEY)
 _MAX_ROUNDS = 2_000
 
 
@@ -135,11 +140,41 @@ class ShardedStore:
         ]
         assert not any(sum(each) > 1 for each in zip(*serving, strict=True))
 
-    async def call(self, method: str, *arguments: Any, **options: Any) -> Any:
-        """A call of the ``Database`` that serves it. Raises ``ShardMoved`` if none does now."""
+    async def get(self, key: bytes) -> Any:
+        return await self._where_served(lambda database: database.get(key, deadline=self.deadline))
+
+    async def execute(self, command: UserCommand, *, idempotency_key: str | None = None) -> Any:
+        return await self._where_served(
+            lambda database: database.execute(
+                command, deadline=self.deadline, idempotency_key=idempotency_key
+            )
+        )
+
+    async def _where_served(self, call: Callable[[Database], Awaitable[Any]]) -> Any:
+        """Make a call in the group that serves it. Raises ``ShardMoved`` if none does now."""
         for service in self.services.values():
             try:
-                return await getattr(service.database, method)(*arguments, deadline=self.deadline, **options)
+                return await call(service.database)
             except ShardMoved:
                 continue
         raise ShardMoved("no group serves it")
+
+
+async def move(store: ShardedStore, to: str) -> None:
+    """Move the shard of ``KEY``."""
+    await store.admins[HOME].move(SHARD, to, store.deadline)
+    await store.settle()
+    assert store.owners(SHARD) == [to]
+
+
+def before_each(store: ShardedStore, name: str, method: str, do: Any) -> None:
+    """``await do(*arguments)`` before each call of ``method`` of a group."""
+    own = store.admins[name].own
+    call = own.call
+
+    async def changed(called: str, *arguments: Any, deadline: float) -> Any:
+        if called == method:
+            await do(*arguments)
+        return await call(called, *arguments, deadline=deadline)
+
+    own.call = changed  # type: ignore[method-assign]

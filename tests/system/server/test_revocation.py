@@ -12,6 +12,7 @@ from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.client.requests import Request
 from raftkv.database.auth.account_rows import User
 from raftkv.kv.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
+from raftkv.kv.commands.operations import Delete
 from tests.support.server.embedded import OLD, create_token, put, running, with_token
 from tests.support.waiting import DEADLINE_S
 
@@ -25,7 +26,7 @@ def deadline() -> float:
 async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     database = node._started.database
     if state in ("loading", "following"):
-        await database.delete(b"k", deadline=deadline())
+        await database.execute(Delete(b"k"), deadline=deadline())
         parts: list[ImportPart] = [BeginImport(), FollowImport()]
         for number, part in enumerate(parts[: 1 + (state == "following")], 1):
             await database.etcd.import_part(EtcdImport(7, number, part), 0, deadline())

@@ -266,12 +266,12 @@ async def test_writes_wait_while_the_archive_is_behind(
     await node.archive.flush()
     node.run(*[Put(b"k", bytes(1000))] * 20)
     for _ in range(3):  # so far, the load has come through another node
-        await database.put(b"k", b"v", deadline=after(1000))
-    await database.put(b"k", bytes(1000), deadline=after(1000))
+        await database.execute(Put(b"k", b"v"), deadline=after(1000))
+    await database.execute(Put(b"k", bytes(1000)), deadline=after(1000))
     with pytest.raises(Overloaded, match="history"):
-        await database.put(b"k", b"v", deadline=after(1000))
-    await database.delete(b"k", deadline=after(1000))
-    waiting = asyncio.ensure_future(database.put(b"k", b"v", deadline=after(60_000)))
+        await database.execute(Put(b"k", b"v"), deadline=after(1000))
+    await database.execute(Delete(b"k"), deadline=after(1000))
+    waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(60_000)))
     await advance(5_000)
     assert not waiting.done()
     await (advance(5_000) if is_stalled else node.archive.flush())

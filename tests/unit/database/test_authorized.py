@@ -18,8 +18,8 @@ from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.history.reading import KeyQuestion, PageQuestion
 from raftkv.database.locks import Locks
 from raftkv.errors import PermissionDenied, Unauthenticated
-from raftkv.kv.commands.commands import AsUser, Batch, encode
-from raftkv.kv.commands.operations import Put
+from raftkv.kv.commands.commands import AsUser, Batch, Compact, Grant, KeepAlive, Revoke, UserCommand, encode
+from raftkv.kv.commands.operations import Delete, DeleteRange, Put, Txn
 from raftkv.kv.store.locks import LOCK, LockId
 from tests.support.api.node import FakeService
 from tests.support.kv.encoded import encode_delete, encode_put
@@ -35,14 +35,10 @@ DATABASE: dict[str, Any] = {
     "authorize": (PUT,),
     "check_watches": None,
     "close_watches": (),
-    "compact": (1, SOON),
-    "delete": (b"k", SOON),
-    "delete_range": (b"a", None, SOON),
     "etcd": None,  # its operations check for themselves
     "etcd_logins": (),
     "execute": (PUT, SOON),
     "get": (b"k", SOON),
-    "grant_lease": (1000, SOON),
     "has_applied": None,
     "item": (b"k",),
     "key_changes": (KeyQuestion(b"k", None, 2), inf),
@@ -50,22 +46,18 @@ DATABASE: dict[str, Any] = {
     "leased_keys": (1,),
     "leases": (0, 9),
     "other_groups": (),
-    "put": (b"k", b"v", SOON),
     "locks": None,
     "quota_bytes": (),
     "refresh": None,
-    "renew_lease": (1, SOON),
     "require_history": None,
     "require_room": (1, inf, None),
     "revision": None,
-    "revoke_lease": (1, SOON),
     "service": None,
     "session": None,
     "shard_admin": (),
     "shard_load": (),
     "sharding": None,
     "statistics": (),
-    "transact": (PUT, {"adds_bytes": 1, **SOON}),
     "user": None,
     "view": (b"a", None),
     "wait_for_change": (b"k", 0, {"until": inf}),
@@ -150,6 +142,29 @@ async def test_every_operation_checks(part: str, name: str, is_valid: bool) -> N
     assert not service.machine.store.revision
 
 
+@pytest.mark.parametrize(
+    "command",
+    [
+        PUT,
+        Delete(b"k"),
+        DeleteRange(b"a", None),
+        Txn([], [], []),
+        Grant(0, 1000),
+        KeepAlive(1),
+        Revoke(1),
+        Compact(1),
+    ],
+    ids=lambda command: command.op,
+)
+@pytest.mark.parametrize("is_valid", [True, False])
+async def test_every_command_is_checked(command: UserCommand, is_valid: bool) -> None:
+    service = FakeService(root_token=TOKEN)
+    session = Session(service.database.accounts, "nobody", "the password", lambda: is_valid)
+    with pytest.raises(PermissionDenied if is_valid else Unauthenticated):
+        await UserDatabase(service.database, session).execute(command, deadline=inf)
+    assert service.commands == []
+
+
 def test_a_service_has_only_what_is_listed() -> None:
     service = FakeService()
     known = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True)).service
@@ -166,11 +181,25 @@ def database_of(service: FakeService, *permissions: Permission) -> UserDatabase:
 ON_K = Permission(frozenset({Action.WRITE}), b"k", b"k\0")
 
 
-async def test_a_put_without_options_names_its_user() -> None:
-    """For the history. etcd's API sends such puts."""
+async def test_a_command_names_the_user_of_its_session() -> None:
+    """The history shows this name, and a caller can't choose another."""
     service = FakeService(root_token=TOKEN)
-    await database_of(service, ON_K).put(b"k", b"v", deadline=inf)
+    await database_of(service, ON_K).execute(PUT, deadline=inf, user="root")
     assert service.commands == [encode(AsUser("ada", PUT))]
+
+
+async def test_a_lease_is_renewed_only_with_permissions_for_all_of_its_keys() -> None:
+    service = FakeService(root_token=TOKEN)
+    database = database_of(service, ON_K)
+    lease = (await database.execute(Grant(0, 1000), deadline=inf)).lease
+    await database.execute(Put(b"k", b"v", lease=lease), deadline=inf)
+    assert (await database.execute(KeepAlive(lease), deadline=inf)).ttl_ms == 1000
+    await service.propose(encode_put(b"x", b"v", lease=lease))
+    for command in (KeepAlive(lease), Put(b"k", b"v", lease=lease)):
+        with pytest.raises(PermissionDenied, match=f"write on all keys of lease {lease}"):
+            await database.execute(command, deadline=inf)
+    with pytest.raises(PermissionDenied, match="admin"):
+        await database.execute(Batch([Revoke(lease)]), deadline=inf)
 
 
 async def test_a_batch_is_checked_as_a_whole() -> None:
@@ -185,7 +214,7 @@ async def test_a_batch_is_checked_as_a_whole() -> None:
 async def test_a_lease_is_revoked_with_all_keys_that_it_has_anywhere() -> None:
     """This node doesn't know of the last one yet."""
     service = FakeService(root_token=TOKEN)
-    lease = (await service.database.grant_lease(1000, deadline=inf)).lease
+    lease = (await service.database.execute(Grant(0, 1000), deadline=inf)).lease
     await service.propose(encode_put(b"k", b"v", lease=lease))
     database, barrier = database_of(service, ON_K), service.barrier
 
@@ -195,10 +224,10 @@ async def test_a_lease_is_revoked_with_all_keys_that_it_has_anywhere() -> None:
 
     service.barrier = catch_up  # type: ignore[method-assign]
     with pytest.raises(PermissionDenied, match=f"write on all keys of lease {lease}"):
-        await database.revoke_lease(lease, deadline=inf)
+        await database.execute(Revoke(lease), deadline=inf)
     service.barrier = barrier  # type: ignore[method-assign]
     await service.propose(encode_delete(b"x"))
-    assert (await database.revoke_lease(lease, deadline=inf)).deleted == 1
+    assert (await database.execute(Revoke(lease), deadline=inf)).deleted == 1
 
 
 async def test_all_other_attributes_are_missing() -> None:

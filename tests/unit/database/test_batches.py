@@ -12,10 +12,9 @@ import pytest
 from raftkv.database import Database
 from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, apply_batch, apply_in_shards
 from raftkv.kv.commands.commands import Batch
-from raftkv.kv.commands.operations import Get, Increment
+from raftkv.kv.commands.operations import Get, Increment, Put
 from raftkv.kv.commands.results import MAX_KEPT_BYTES
 from tests.support.api.node import FakeService
-from tests.support.old_clocks import in_connected_time
 from tests.support.virtual_time import advance
 
 PARTS = [BatchPart(Batch([Get(b"large"), Increment(b"n", 1)]), PART_OPERATIONS)] * 5
@@ -25,10 +24,10 @@ class AtNode:
     """``database`` at a node that learns of each result after ``delay_s``."""
 
     def __init__(self, database: Database, delay_s: float) -> None:
-        self.authorize, self._transact, self._delay_s = database.authorize, database.transact, delay_s
+        self.authorize, self._execute, self._delay_s = database.authorize, database.execute, delay_s
 
-    async def transact(self, command: bytes, **options: Any) -> Any:
-        result = await self._transact(command, **options)
+    async def execute(self, command: bytes, **options: Any) -> Any:
+        result = await self._execute(command, **options)
         await advance(self._delay_s * 1000)
         return result
 
@@ -45,11 +44,10 @@ async def in_shards(database: Database) -> bool:
 
 
 @pytest.mark.parametrize("has_results", [in_one_group, in_shards])
-@in_connected_time
 async def test_one_of_them_gets_all_results(has_results: Callable[[Database], Awaitable[bool]]) -> None:
     """Both have waited for an election, and the second one is at the faster node."""
     database = FakeService().database
-    await database.put(b"large", bytes(2 * MAX_KEPT_BYTES), deadline=inf)
+    await database.execute(Put(b"large", bytes(2 * MAX_KEPT_BYTES)), deadline=inf)
     nodes = [cast(Database, AtNode(database, delay_s)) for delay_s in (0.02, 0.01)]
     assert await asyncio.gather(*map(has_results, nodes)) == [True, False]
     assert getattr(database.item(b"n"), "value", None) == b"5"

@@ -11,14 +11,15 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import NoQuorum, ShardMoved
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.operations import Put, Txn
+from raftkv.kv.commands.commands import Grant, KeepAlive
+from raftkv.kv.commands.operations import DeleteRange, Put, Txn
 from raftkv.kv.idempotency.keys import KEPT_MS
 from raftkv.kv.machine.sharding import copying
 from tests.support.api.node import FakeService
-from tests.support.database.sharded import ShardedStore
+from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each, move
+from tests.support.kv.driven import restored
 from tests.support.kv.encoded import encode_step, encode_tick
 from tests.support.virtual_time import settle
-from tests.unit.database.test_kept_promises import KEY, SHARD, before_each, move, restored
 
 PIECE_BYTES = 4_000
 CLIENT = f"client:{'0' * 32}"
@@ -78,27 +79,27 @@ async def move_in_pieces(store: ShardedStore, during: Any = None, before: str = 
 async def test_large_values_that_are_written_during_the_copy(before: str, is_recreated: bool) -> None:
     store, keys, value = await begun(), [b"{job}%d" % number for number in range(30)], bytes(1_000)
     for key in keys:
-        await store.call("put", key, b"")
+        await store.execute(Put(key, b""))
 
     async def write() -> None:
         if is_recreated:
-            await store.call("delete_range", b"{job}", b"{job}~")
+            await store.execute(DeleteRange(b"{job}", b"{job}~"))
             for key in keys:
-                await store.call("put", key, value)
+                await store.execute(Put(key, value))
         else:
-            await store.call("execute", Txn([], [Put(key, value) for key in keys], []))
+            await store.execute(Txn([], [Put(key, value) for key in keys], []))
 
     await move_in_pieces(store, write, before)
-    assert [(await store.call("get", key)).value for key in keys] == [value] * len(keys)
+    assert [(await store.get(key)).value for key in keys] == [value] * len(keys)
 
 
 @pytest.mark.usefixtures("small_pieces")
 async def test_long_keys_are_copied_deleted_and_swept() -> None:
     store, keys = await begun(), [b"{job}%02d" % number + bytes(1_000) for number in range(40)]
     for key in keys:
-        await store.call("put", key, b"")
-    await move_in_pieces(store, lambda: store.call("delete_range", keys[0], keys[20]))
-    assert [key for key in keys if await store.call("get", key)] == keys[20:]
+        await store.execute(Put(key, b""))
+    await move_in_pieces(store, lambda: store.execute(DeleteRange(keys[0], keys[20])))
+    assert [key for key in keys if await store.get(key)] == keys[20:]
 
 
 @pytest.mark.usefixtures("small_pieces")
@@ -107,15 +108,15 @@ async def test_long_keys_are_copied_deleted_and_swept() -> None:
 )
 async def test_many_idempotency_keys(pattern: str) -> None:
     store, keys = await begun(), [pattern % number for number in range(1, 400)]
-    results = [await store.call("put", KEY, b"", idempotency_key=key) for key in keys]
+    results = [await store.execute(Put(KEY, b""), idempotency_key=key) for key in keys]
     await move_in_pieces(store)
-    assert [await store.call("put", KEY, b"", idempotency_key=key) for key in keys] == results
+    assert [await store.execute(Put(KEY, b""), idempotency_key=key) for key in keys] == results
 
 
 @pytest.mark.usefixtures("small_pieces")
 async def test_many_leases_without_keys() -> None:
     store = await begun()
-    leases = [(await store.call("grant_lease", 3_600_000, key=KEY)).lease for _ in range(1_500)]
+    leases = [(await store.execute(Grant(0, 3_600_000, key=KEY))).lease for _ in range(1_500)]
     await move_in_pieces(store)
     assert store.services["g2"].machine.leases.of_shard(SHARD) == leases
 
@@ -128,7 +129,7 @@ async def test_a_move_ends_although_clients_write_faster_than_it_copies() -> Non
         assert len(keys) < 2_000, "it never catches up"
         for _ in range(6 if store.owners(SHARD) else 0):
             keys.append(b"{job}%d" % len(keys))
-            await store.call("put", keys[-1], bytes(1_000))
+            await store.execute(Put(keys[-1], bytes(1_000)))
 
     before_each(store, HOME, "changes", write)
     await move(store, "g2")
@@ -141,16 +142,16 @@ async def test_the_pieces_of_two_movers_are_not_mixed() -> None:
 
     async def interfere(*_: Any) -> None:
         if others and not others.pop():
-            await store.call("put", KEY, b"old")
+            await store.execute(Put(KEY, b"old"))
             store.fails = lambda: bool(store.services["g2"].machine.store.row(KEY))
             with pytest.raises(NoQuorum):
                 await store.mover().round()
             store.fails = lambda: False
-            await store.call("put", KEY, b"new")
+            await store.execute(Put(KEY, b"new"))
 
     before_each(store, HOME, "freeze", interfere)
     await move(store, "g2")
-    assert (await store.call("get", KEY)).value == b"new"
+    assert (await store.get(KEY)).value == b"new"
 
 
 # -- room in the target ------------------------------------------------------------------------------------
@@ -167,7 +168,7 @@ async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None
 
     async def write(*_: Any) -> None:
         while waiting:
-            await store.call("put", waiting.pop(), bytes(1_000))
+            await store.execute(Put(waiting.pop(), bytes(1_000)))
 
     async def measure(*_: Any) -> None:
         sizes_bytes.append(target.machine.store.size_bytes)
@@ -181,14 +182,14 @@ async def test_a_move_that_would_fill_the_target_is_refused(before: str) -> None
     assert 80_000 < max(sizes_bytes) < 91_000
     assert target.machine.store.count(b"{job}", b"{job}~") == 0
 
-    await store.call("delete_range", b"{job}5", b"{job}~")
+    await store.execute(DeleteRange(b"{job}5", b"{job}~"))
     await move(store, "g2")
     assert store.table.owners[SHARD].refusal == ""
 
 
 async def test_a_move_to_full_disks_is_refused() -> None:
     store = await begun()
-    await store.call("put", KEY, b"")
+    await store.execute(Put(KEY, b""))
     store.services["g2"].database.write_space.renew(0, 1, 0, is_freeing=False)
     await store.admins[HOME].move(SHARD, "g2", store.deadline)
     await store.settle()
@@ -204,15 +205,15 @@ async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]
     store = await begun()
     for name, ms in zip((HOME, "g2"), clocks_ms, strict=True):
         await pass_time(store, name, ms)
-    leases = [(await store.call("grant_lease", 10_000, key=KEY)).lease for _ in range(3)]
+    leases = [(await store.execute(Grant(0, 10_000, key=KEY))).lease for _ in range(3)]
     _without_keys, with_key, renewed = leases
-    await store.call("put", b"{job}a", b"", lease=with_key)
-    await store.call("put", b"{job}b", b"", lease=renewed)
+    await store.execute(Put(b"{job}a", b"", lease=with_key))
+    await store.execute(Put(b"{job}b", b"", lease=renewed))
     await pass_time(store, HOME, 3_000)
 
     async def renew(*_: Any) -> None:
         await pass_time(store, HOME, 1_000)
-        await store.call("renew_lease", renewed)
+        await store.execute(KeepAlive(renewed))
         await pass_time(store, HOME, 500)
 
     async def be_slow(*_: Any) -> None:
@@ -232,7 +233,7 @@ async def test_leases_keep_the_time_that_they_have_left(clocks_ms: Sequence[int]
     assert [remaining_ms(store, HOME, lease) for lease in leases] == [1, 1, 4_001]
     await pass_time(store, HOME, 1)
     assert [remaining_ms(store, HOME, lease) for lease in leases] == [None, None, 4_000]
-    assert await store.call("get", b"{job}a") is None
+    assert await store.get(b"{job}a") is None
 
 
 async def abort_when_frozen(store: ShardedStore, frozen_ms: int = 0) -> None:
@@ -250,7 +251,7 @@ async def abort_when_frozen(store: ShardedStore, frozen_ms: int = 0) -> None:
 
 async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
     store = await begun()
-    lease = (await store.call("put", KEY, b"", ttl_ms=10_000)).lease
+    lease = (await store.execute(Put(KEY, b"", ttl_ms=10_000))).lease
     await pass_time(store, HOME, 7_000)
     await abort_when_frozen(store, 60_000)
     assert remaining_ms(store, HOME, lease) == 3_000
@@ -258,19 +259,19 @@ async def test_a_ttl_stands_still_during_a_move_that_is_aborted() -> None:
 
 async def test_an_idempotency_key_keeps_its_age() -> None:
     store = await begun()
-    first = await store.call("put", KEY, b"", idempotency_key="once")
+    first = await store.execute(Put(KEY, b""), idempotency_key="once")
     await pass_time(store, HOME, KEPT_MS - 2_000)
-    await store.call("put", KEY, b"", idempotency_key="newer, and copied first")
+    await store.execute(Put(KEY, b""), idempotency_key="newer, and copied first")
     await pass_time(store, HOME, 1_000)
     await move(store, "g2")
     await pass_time(store, "g2", 999)
-    assert await store.call("put", KEY, b"", idempotency_key="once") == first
+    assert await store.execute(Put(KEY, b""), idempotency_key="once") == first
     assert restored(store.services["g2"].machine).knows("", "once")
     await pass_time(store, "g2", 1)
-    second = await store.call("put", KEY, b"", idempotency_key="once")
+    second = await store.execute(Put(KEY, b""), idempotency_key="once")
     assert second.revision > first.revision
     await move(store, HOME)  # which still has the first result
-    assert await store.call("put", KEY, b"", idempotency_key="once") == second
+    assert await store.execute(Put(KEY, b""), idempotency_key="once") == second
 
 
 # -- reads that are under way --------------------------------------------------------------------------------
@@ -279,7 +280,7 @@ async def test_an_idempotency_key_keeps_its_age() -> None:
 async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> None:
     """It is read in several steps, and the rows may be swept between them."""
     store = await begun()
-    await store.call("put", b"{job}a", b"")
+    await store.execute(Put(b"{job}a", b""))
     view = store.services[HOME].database.view(b"{job}", b"{job}~")
     await move(store, "g2")
     with pytest.raises(ShardMoved):

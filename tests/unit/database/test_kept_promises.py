@@ -11,52 +11,25 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.commands import Grant, KeepAlive, Revoke, encode
+from raftkv.kv.commands.operations import Delete, DeleteRange, Put
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, pack_row
-from tests.support.database.sharded import ShardedStore
+from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each, move
+from tests.support.kv.driven import restored
 from tests.support.kv.encoded import encode_step, encode_tick
 
-KEY = b"job"
-SHARD = shard_of(KEY)
 TAG = 1  # of another shard
 OTHER = shard_of(b"{%d}" % TAG)
-
-
-async def move(store: ShardedStore, to: str) -> None:
-    await store.admins[HOME].move(SHARD, to, store.deadline)
-    await store.settle()
-    assert store.owners(SHARD) == [to]
-
-
-def before_each(store: ShardedStore, name: str, method: str, do: Any) -> None:
-    """``await do(*arguments)`` before each call of ``method`` of a group."""
-    own = store.admins[name].own
-    call = own.call
-
-    async def changed(called: str, *arguments: Any, deadline: float) -> Any:
-        if called == method:
-            await do(*arguments)
-        return await call(called, *arguments, deadline=deadline)
-
-    own.call = changed  # type: ignore[method-assign]
-
-
-def restored(machine: KvMachine) -> KvMachine:
-    copy = KvMachine()
-    restoring = copy.restorer()
-    for chunk in machine.export():
-        restoring.feed(chunk)
-    return restoring.finish()
 
 
 async def test_a_snapshot_after_any_command_can_be_restored() -> None:
     store = ShardedStore()
     await store.begin()
     for _ in range(2):
-        lease = (await store.call("grant_lease", 10_000, key=KEY)).lease
-    await store.call("put", KEY, b"1", lease=lease, idempotency_key="once")
+        lease = (await store.execute(Grant(0, 10_000, key=KEY))).lease
+    await store.execute(Put(KEY, b"1", lease=lease), idempotency_key="once")
     for service in store.services.values():
 
         def apply(time_ms: int, data: bytes, machine: KvMachine = service.machine) -> Any:
@@ -74,15 +47,15 @@ async def test_a_snapshot_after_any_command_can_be_restored() -> None:
 async def test_a_snapshot_has_the_history_of_a_key_that_was_away(is_deleted: bool) -> None:
     store = ShardedStore()
     await store.begin()
-    await store.call("put", KEY, b"1")
+    await store.execute(Put(KEY, b"1"))
     if is_deleted:
-        await store.call("delete", KEY)
+        await store.execute(Delete(KEY))
     await move(store, "g2")
-    await store.call("put", KEY, b"2")
+    await store.execute(Put(KEY, b"2"))
     await move(store, HOME)
     machine = store.services[HOME].machine
     before = machine.store.revision
-    await store.call("delete", KEY)
+    await store.execute(Delete(KEY))
     for each in (machine, restored(machine)):
         item = each.store.get_at(KEY, before)
         assert item is not None
@@ -93,23 +66,23 @@ async def test_a_lease_that_ends_during_the_copy_stays_so() -> None:
     """Otherwise, the former holder of a lock could renew its lease."""
     store = ShardedStore()
     await store.begin()
-    lease = (await store.call("grant_lease", 10_000, key=KEY)).lease
-    await store.call("put", KEY, b"", lease=lease)
+    lease = (await store.execute(Grant(0, 10_000, key=KEY))).lease
+    await store.execute(Put(KEY, b"", lease=lease))
 
     async def revoke(*_: Any) -> None:
-        await store.call("revoke_lease", lease)
+        await store.execute(Revoke(lease))
 
     before_each(store, HOME, "freeze", revoke)
     await move(store, "g2")
     with pytest.raises(NoSuchLease):
-        await store.call("renew_lease", lease)
+        await store.execute(KeepAlive(lease))
 
 
 async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     store = ShardedStore()
-    old = (await store.services[HOME].database.grant_lease(5_000, deadline=store.deadline)).lease
+    old = (await store.services[HOME].database.execute(Grant(0, 5_000), deadline=store.deadline)).lease
     await store.begin()
-    await store.call("put", KEY, b"", ttl_ms=5_000)
+    await store.execute(Put(KEY, b"", ttl_ms=5_000))
     store.restore(HOME, store.backup(HOME))
     home = store.services[HOME]
     home.time_ms = 100_000
@@ -117,35 +90,35 @@ async def test_leases_stand_still_until_a_restored_group_is_confirmed() -> None:
     await store.admins[HOME].confirm(store.deadline, replace=True)
     home.time_ms += 4_999
     await home.propose(encode_tick())
-    assert await store.call("get", KEY) is not None
+    assert await store.get(KEY) is not None
     assert home.database.lease(old) is not None
     home.time_ms += 1
     await home.propose(encode_tick())
-    assert await store.call("get", KEY) is None
+    assert await store.get(KEY) is None
 
 
 async def test_keys_with_older_leases_stay_and_others_move() -> None:
     store = ShardedStore()
     database = store.services[HOME].database
-    lease = (await database.grant_lease(10_000, deadline=store.deadline)).lease
-    await database.put(KEY, b"", lease=lease, deadline=store.deadline)
+    lease = (await database.execute(Grant(0, 10_000), deadline=store.deadline)).lease
+    await database.execute(Put(KEY, b"", lease=lease), deadline=store.deadline)
     await store.begin()
     await store.admins[HOME].move(SHARD, "g2", store.deadline)
     await store.admins[HOME].move(SHARD - 1, "g2", store.deadline)
     await store.settle()
     assert (store.owners(SHARD), store.owners(SHARD - 1)) == ([HOME], ["g2"])
     assert "leases from before" in store.table.owners[SHARD].refusal
-    await store.call("revoke_lease", lease)
+    await store.execute(Revoke(lease))
     await move(store, "g2")
     with pytest.raises(CrossShard, match="at least"):  # nobody can make such leases later
-        await store.call("grant_lease", 10_000, lease=lease)
+        await store.execute(Grant(lease, 10_000))
 
 
 async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None:
     store = ShardedStore()
     for number in range(1_000):
-        await store.services[HOME].database.put(
-            b"%d" % number, b"", deadline=store.deadline, idempotency_key=f"{number:032}"
+        await store.services[HOME].database.execute(
+            Put(b"%d" % number, b""), deadline=store.deadline, idempotency_key=f"{number:032}"
         )
     await store.begin()
     sizes_bytes = []
@@ -160,8 +133,8 @@ async def test_idempotency_keys_from_before_the_shards_are_copied_once() -> None
     assert max(sizes_bytes) < 200_000
     for number in range(1_000):
         key = b"%d" % number
-        found = await store.call("get", key)
-        again = await store.call("put", key, b"", idempotency_key=f"{number:032}")
+        found = await store.get(key)
+        again = await store.execute(Put(key, b""), idempotency_key=f"{number:032}")
         assert again.revision == found.mod_revision
 
 
@@ -173,12 +146,12 @@ async def test_a_client_is_remembered_from_its_last_write_in_any_group() -> None
     await store.settle()
     there = next(b"%d" % number for number in range(10_000) if shard_of(b"%d" % number) == SHARD - 1)
     name = f"client:{'0' * 32}"
-    await store.call("put", there, b"", idempotency_key=f"{name}:1:1")
+    await store.execute(Put(there, b""), idempotency_key=f"{name}:1:1")
     other.time_ms = 599_000
-    written = await store.call("put", KEY, b"", idempotency_key=f"{name}:2:1")
+    written = await store.execute(Put(KEY, b""), idempotency_key=f"{name}:2:1")
     await move(store, "g2")
     other.time_ms = 601_000
-    assert await store.call("put", KEY, b"", idempotency_key=f"{name}:2:1") == written
+    assert await store.execute(Put(KEY, b""), idempotency_key=f"{name}:2:1") == written
 
 
 async def test_accounts_are_only_read_when_they_have_changed() -> None:
@@ -206,7 +179,7 @@ async def test_a_list_has_no_rows_that_are_still_being_copied() -> None:
     await move(store, "g2")
     service = store.services["g2"]
     for number in range(2_000):
-        await service.database.put(b"{job}%d" % number, b"", deadline=store.deadline)
+        await service.database.execute(Put(b"{job}%d" % number, b""), deadline=store.deadline)
     layout = service.database.sharding.layout
     row = pack_row(b"", 1, 1, 1, None)
     await service.propose(encode_step(store.table.author, steps.Prepare, OTHER, 9))
@@ -225,9 +198,9 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
     database, revision = store.services[HOME].database, store.services[HOME].database.revision
     for operation in (
         lambda: database.get(b"{job}", deadline=store.deadline),
-        lambda: database.put(b"{job}", b"", deadline=store.deadline),
-        lambda: database.delete_range(b"{job}", b"{job}~", deadline=store.deadline),
-        lambda: database.grant_lease(1000, key=b"job", deadline=store.deadline),
+        lambda: database.execute(Put(b"{job}", b""), deadline=store.deadline),
+        lambda: database.execute(DeleteRange(b"{job}", b"{job}~"), deadline=store.deadline),
+        lambda: database.execute(Grant(0, 1000, key=b"job"), deadline=store.deadline),
     ):
         with pytest.raises(ShardMoved) as refused:
             await operation()
@@ -243,17 +216,17 @@ async def test_without_http_keys_of_other_groups_are_an_error_that_changes_nothi
 async def test_it_learns_of_groups_that_have_joined_since() -> None:
     store = ShardedStore((HOME, "g2", "g3"))
     await store.admins[HOME].add("g2", ["g2"], store.deadline)
-    await store.call("put", KEY, b"in the backup")
+    await store.execute(Put(KEY, b"in the backup"))
     backup = store.backup(HOME)
     await store.admins[HOME].add("g3", ["g3"], store.deadline)
     await move(store, "g3")
-    await store.call("put", KEY, b"newer")
+    await store.execute(Put(KEY, b"newer"))
     store.restore(HOME, backup)
     await store.settle()
     await store.admins[HOME].confirm(store.deadline, replace=True)
     await store.settle()
     assert store.owners(SHARD) == ["g3"]
-    assert (await store.call("get", KEY)).value == b"newer"
+    assert (await store.get(KEY)).value == b"newer"
 
 
 async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten() -> None:
@@ -273,7 +246,7 @@ async def test_a_shard_can_move_after_moves_that_the_home_cluster_has_forgotten(
 async def test_what_an_unfinished_copy_has_left_is_removed() -> None:
     store = ShardedStore()
     await store.begin()
-    await store.call("put", KEY, b"")
+    await store.execute(Put(KEY, b""))
     own = store.admins["g2"].own
     row = store.services[HOME].machine.store.row(KEY)
     revision = store.services[HOME].machine.store.revision
@@ -293,7 +266,7 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
     store, first = ShardedStore(), SHARD - 1
     await store.begin()
     numbered = f"client:{'0' * 32}:1:1"
-    written = await store.call("put", KEY, b"", idempotency_key=numbered)
+    written = await store.execute(Put(KEY, b""), idempotency_key=numbered)
     for shard in (first, SHARD):
         await store.admins[HOME].move(shard, "g2", store.deadline)
 
@@ -304,4 +277,4 @@ async def test_a_retry_is_recognized_if_only_a_part_of_a_lot_moves() -> None:
     before_each(store, HOME, "freeze", refuse_first)
     await store.settle()
     assert store.owners(SHARD) == ["g2"]
-    assert await store.call("put", KEY, b"", idempotency_key=numbered) == written
+    assert await store.execute(Put(KEY, b""), idempotency_key=numbered) == written

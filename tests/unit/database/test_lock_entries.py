@@ -71,20 +71,16 @@ async def test_an_entry_that_cannot_be_given_up_is_told_of() -> None:
     ("fields", "leaves"),
     [({"ttl_ms": 1000}, True), ({"lease": 1}, True), ({"ttl_ms": 1000, "idempotency_key": "t"}, False)],
 )
-def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> None:
+async def test_a_client_that_goes_away(fields: dict[str, Any], leaves: bool) -> None:
     """Who has an idempotency key may ask again, anywhere: until its lease ends its entry is kept."""
-
-    async def run() -> None:
-        table = Table()
-        table.grant(10**6)
-        await table.acquire(ttl_ms=10**6)
-        waiter = table.acquire(**fields)
-        await waiting(waiter)
-        waiter.cancel()
-        await settle()
-        assert len(table.queued()) == (1 if leaves else 2)
-
-    run()
+    table = Table()
+    table.grant(10**6)
+    await table.acquire(ttl_ms=10**6)
+    waiter = table.acquire(**fields)
+    await waiting(waiter)
+    waiter.cancel()
+    await settle()
+    assert len(table.queued()) == (1 if leaves else 2)
 
 
 async def test_an_entry_that_was_asked_for_again_is_not_taken_away_by_who_asked_before() -> None:

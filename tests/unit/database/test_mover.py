@@ -12,7 +12,8 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.commands import Grant, encode
+from raftkv.kv.commands.operations import Condition, ConditionKind, DeleteRange, Put
 from raftkv.kv.machine.sharding.owners import Group
 from raftkv.kv.store.locks import LOCK, LockId
 from raftkv.kv.store.ring import shard_of
@@ -33,7 +34,7 @@ async def test_a_store_grows_and_shrinks() -> None:
     for number in range(500):
         key = b"key%d" % number
         written[key] = (
-            await store.services[HOME].database.put(key, b"%d" % number, deadline=store.deadline)
+            await store.services[HOME].database.execute(Put(key, b"%d" % number), deadline=store.deadline)
         ).revision
     await store.begin()
     planned = (await store.admins[HOME].rebalance(store.deadline, dry_run=True)).owners
@@ -45,15 +46,15 @@ async def test_a_store_grows_and_shrinks() -> None:
     await store.settle()
     assert sorted(Counter(owner.group for owner in store.table.owners).values()) == [85, 85, 86]
     for key, revision in written.items():
-        item = await store.call("get", key)
+        item = await store.get(key)
         assert item.mod_revision == revision  # entity tags stay valid
-        assert (await store.call("put", key, b"new")).revision > revision
+        assert (await store.execute(Put(key, b"new"))).revision > revision
     assert sum(len(service.machine.store) for service in store.services.values()) < 520  # no copies are left
 
     await store.admins[HOME].remove("g2", store.deadline)
     await store.settle()
     assert list(store.table.groups) == [HOME, "g3"]
-    assert all([(await store.call("get", key)).value == b"new" for key in written])
+    assert all([(await store.get(key)).value == b"new" for key in written])
     store.check()
 
 
@@ -62,13 +63,13 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     await store.begin()
     home, shard = store.services[HOME], shard_of(b"job")
     home.time_ms = 1_000
-    lease = (await store.call("grant_lease", 10_000, key=b"job")).lease
-    token = (await store.call("put", b"job", b"1", lease=lease)).revision
-    added = await store.call("put", b"job", b"2", idempotency_key="once", lease=lease)
+    lease = (await store.execute(Grant(0, 10_000, key=b"job"))).lease
+    token = (await store.execute(Put(b"job", b"1", lease=lease))).revision
+    added = await store.execute(Put(b"job", b"2", lease=lease), idempotency_key="once")
     by_client = f"client:{'0' * 32}:5:5"
-    counted = await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease)
+    counted = await store.execute(Put(b"job", b"3", lease=lease), idempotency_key=by_client)
     queue = LockId(LOCK, b"job")
-    await store.call("put", queue.key(b"1"), b"holder", ttl_ms=20_000)
+    await store.execute(Put(queue.key(b"1"), b"holder", ttl_ms=20_000))
     home.time_ms = 9_000  # 2 s are left
     await store.admins[HOME].move(shard, "g2", store.deadline)
     await store.settle()
@@ -77,14 +78,14 @@ async def test_what_belongs_to_a_shard_moves_along() -> None:
     target = store.services["g2"]
     assert target.database.item(b"job").mod_revision > token
     assert [place.value for place in target.database.locks.entries(queue)] == [b"holder"]
-    assert await store.call("put", b"job", b"2", idempotency_key="once", lease=lease) == added
-    assert await store.call("put", b"job", b"3", idempotency_key=by_client, lease=lease) == counted
+    assert await store.execute(Put(b"job", b"2", lease=lease), idempotency_key="once") == added
+    assert await store.execute(Put(b"job", b"3", lease=lease), idempotency_key=by_client) == counted
     assert target.database.item(b"job").value == b"3"
     target.time_ms += 1_999
-    await store.call("put", b"other{job}", b"")
+    await store.execute(Put(b"other{job}", b""))
     assert target.database.lease(lease) is not None
     target.time_ms += 1
-    await store.call("put", b"other{job}", b"")
+    await store.execute(Put(b"other{job}", b""))
     assert target.database.lease(lease) is None
     assert target.database.item(b"job") is None
 
@@ -104,14 +105,10 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
             key, number = b"{%d}" % rng.randrange(8), number + 1
             while True:
                 try:
-                    found = await store.call("get", key)
-                    done = await store.call(
-                        "put",
-                        key,
-                        b"%d" % (int(found.value) + 1 if found else 1),
-                        if_revision=found.mod_revision if found else 0,
-                        idempotency_key=f"{name} {number}",
-                    )
+                    found = await store.get(key)
+                    unchanged = Condition(ConditionKind.REVISION_IN, (found.mod_revision if found else 0,))
+                    put = Put(key, b"%d" % (int(found.value) + 1 if found else 1), condition=unchanged)
+                    done = await store.execute(put, idempotency_key=f"{name} {number}")
                 except ShardMoved:
                     await pause(0.01)
                 except RaftkvError:
@@ -148,13 +145,13 @@ async def test_moves_under_load_with_lost_connections(seed: int) -> None:
     await asyncio.gather(*tasks)
     await store.settle()
     for key, count in counts.items():
-        assert int((await store.call("get", key)).value) == count
+        assert int((await store.get(key)).value) == count
     assert len(store.owners(shard_of(b"{1}"))) == 1
 
 
 async def test_only_an_empty_cluster_joins() -> None:
     store = ShardedStore()
-    await store.services["g2"].database.put(b"a", b"", deadline=store.deadline)
+    await store.services["g2"].database.execute(Put(b"a", b""), deadline=store.deadline)
     with pytest.raises(ChangeRefused, match="has keys"):
         await store.begin()
 
@@ -187,14 +184,14 @@ async def test_a_transaction_across_shards() -> None:
     store = ShardedStore()
     await store.begin()
     with pytest.raises(CrossShard, match="with a tag"):
-        await store.call("delete_range", b"a", b"b")
-    await store.call("delete_range", b"{a}", b"{a}z")
+        await store.execute(DeleteRange(b"a", b"b"))
+    await store.execute(DeleteRange(b"{a}", b"{a}z"))
 
 
 async def test_nobody_serves_a_shard_during_one_call_to_each_group() -> None:
     store = ShardedStore()
     await store.begin()
-    await store.call("put", b"key", b"")
+    await store.execute(Put(b"key", b""))
     serving: list[list[str]] = []  # before and after each call of the mover
 
     def note() -> bool:

@@ -10,7 +10,8 @@ import pytest
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
 from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import encode
+from raftkv.kv.commands.commands import Grant, encode
+from raftkv.kv.commands.operations import Delete, Put
 from raftkv.kv.machine.shards import GroupStatus, Stage
 from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.kv.store.row import FIRST_KEY
@@ -31,7 +32,7 @@ async def started() -> ShardedStore:
     await store.begin()
     for name in GROUPS:
         await move(store, name.encode(), name)
-        await store.call("put", name.encode(), b"in the backup")
+        await store.execute(Put(name.encode(), b"in the backup"))
     return store
 
 
@@ -91,7 +92,7 @@ async def test_a_copy_is_a_separate_store_and_never_touches_the_live_one() -> No
     assert confirmed.incomplete == []
     assert confirmed.table.store_id != store.table.store_id
     await move(store, b"g2", "g3", COPY)
-    await store.services["copy of g3"].database.delete(b"g2", deadline=store.deadline)
+    await store.services["copy of g3"].database.execute(Delete(b"g2"), deadline=store.deadline)
     for admin in store.admins.values():
         await admin.report()
     await store.settle()
@@ -151,9 +152,9 @@ async def test_a_group_comes_back_on_other_machines() -> None:
     store = await started()
     await move(store, b"leaves", "g2")
     for key in (b"leaves", b"comes"):
-        await store.call("put", key, b"in the backup")
+        await store.execute(Put(key, b"in the backup"))
     backup = store.backup("g2")
-    await store.call("put", b"leaves", b"newer")
+    await store.execute(Put(b"leaves", b"newer"))
     await move(store, b"leaves", "g3")
     await move(store, b"comes", "g2")
     store.stop("g2")
@@ -296,26 +297,26 @@ async def test_fencing_tokens_grow_if_a_shard_returns_from_a_group_that_was_repl
     while store.owners(shard_of(b"g3")) != [name]:
         await mover.round()
     for _ in range(100):
-        token = (await store.call("put", b"g3", b"lost")).revision
-    lease = (await store.call("grant_lease", 60_000, key=b"g3")).lease
+        token = (await store.execute(Put(b"g3", b"lost"))).revision
+    lease = (await store.execute(Grant(0, 60_000, key=b"g3"))).lease
     store.restore(name, backup)
     await store.admins[HOME].confirm(store.deadline, replace=True)
     await store.admins[HOME].abort(shard_of(b"g3"), store.deadline)
     await store.settle()
     assert await value(store, "g3", b"g3") == b"in the backup"
-    assert (await store.call("put", b"g3", b"new")).revision > token
-    assert (await store.call("grant_lease", 60_000, key=b"g3")).lease > lease
+    assert (await store.execute(Put(b"g3", b"new"))).revision > token
+    assert (await store.execute(Grant(0, 60_000, key=b"g3"))).lease > lease
 
 
 async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
     store = await started()
-    lease = (await store.call("grant_lease", 60_000, key=b"g2")).lease
-    token = (await store.call("put", b"g2", b"lost")).revision
+    lease = (await store.execute(Grant(0, 60_000, key=b"g2"))).lease
+    token = (await store.execute(Put(b"g2", b"lost"))).revision
     store.start("g2", FakeService(cluster_id="empty"))
     confirmed = await store.admins[HOME].confirm(store.deadline, replace=True)
     assert confirmed.incomplete == [shard_of(b"g2")]
-    assert (await store.call("put", b"g2", b"new")).revision > token + 1_000_000
-    assert (await store.call("grant_lease", 60_000, key=b"g2")).lease > lease + 1_000_000
+    assert (await store.execute(Put(b"g2", b"new"))).revision > token + 1_000_000
+    assert (await store.execute(Grant(0, 60_000, key=b"g2"))).lease > lease + 1_000_000
 
 
 # -- the home cluster is replaced --------------------------------------------------------------------------
@@ -323,12 +324,12 @@ async def test_an_empty_cluster_replaces_a_group_without_a_backup() -> None:
 
 async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
     store = await started()
-    await store.call("put", b"leaves", b"in the backup")
+    await store.execute(Put(b"leaves", b"in the backup"))
     backup = store.backup(HOME)
     store.start("g4", FakeService(cluster_id="cluster of g4"))
     await store.admins[HOME].add("g4", ["g4"], store.deadline)
     await move(store, b"leaves", "g4")
-    await store.call("put", b"leaves", b"newer")
+    await store.execute(Put(b"leaves", b"newer"))
     store.restore(HOME, backup)
     await store.settle()
     assert store.owners(shard_of(b"g1")) == []
@@ -344,11 +345,11 @@ async def test_a_restored_home_cluster_learns_what_has_changed_since() -> None:
 async def test_a_backup_that_is_older_than_the_shards_is_a_separate_store_until_it_takes_over() -> None:
     store = ShardedStore()
     for key in (b"stays", b"moves"):
-        await store.services[HOME].database.put(key, b"last night", deadline=store.deadline)
+        await store.services[HOME].database.execute(Put(key, b"last night"), deadline=store.deadline)
     backup = store.backup(HOME)
     await store.begin()
     await move(store, b"moves", "g2")
-    await store.call("put", b"moves", b"today")
+    await store.execute(Put(b"moves", b"today"))
     store.restore(HOME, backup)
     with pytest.raises(ChangeRefused, match=r"of another store.* confirm --replace --group g2=g2"):
         await store.admins[HOME].add("g2", ["g2"], store.deadline)
@@ -407,7 +408,7 @@ async def test_the_home_cluster_is_lost_at_any_moment_of_a_move(calls: int) -> N
     await store.admins[HOME].confirm(store.deadline, replace=True)
     await store.settle()
     assert_whole(store, *GROUPS)
-    assert (await store.call("get", b"g2")).value == b"in the backup"
+    assert (await store.get(b"g2")).value == b"in the backup"
     assert sorted(keys(store, "g2") + keys(store, "g3")) == [b"g2", b"g3"]
     for name in GROUPS:
         shards = store.services[name].machine.shards
@@ -435,7 +436,7 @@ async def test_if_several_backups_have_a_shard_the_latest_owner_gets_it() -> Non
     store, saved = await started(), {}
     for name in ("g3", "g2", HOME):
         await move(store, b"key", name)
-        await store.call("put", b"key", name.encode())
+        await store.execute(Put(b"key", name.encode()))
         saved[name] = store.backup(name)
     for name, backup in saved.items():
         store.restore(name, backup)

@@ -16,6 +16,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
+from raftkv.kv.commands.operations import Delete, Put
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
@@ -165,13 +166,13 @@ def test_writes_wait_while_a_log_is_full() -> None:
         database = FakeService(quota_bytes=1000).database
         database.quota.is_log_full = True
         with pytest.raises(Overloaded):
-            await database.put(b"k", b"v", deadline=after(1000))
-        await database.delete(b"k", deadline=after(1000))
-        waiting = asyncio.ensure_future(database.put(b"k", b"v", deadline=after(1000)))
+            await database.execute(Put(b"k", b"v"), deadline=after(1000))
+        await database.execute(Delete(b"k"), deadline=after(1000))
+        waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(1000)))
         await advance(300)
         assert not waiting.done()
         database.quota.is_log_full = False
         assert (await waiting).version == 1
         database.quota.overhead_bytes = 990
         with pytest.raises(QuotaExceeded):
-            await database.put(b"k", b"v", deadline=after(1000))
+            await database.execute(Put(b"k", b"v"), deadline=after(1000))

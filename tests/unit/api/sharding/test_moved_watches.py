@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.api.http import streams
 from raftkv.kv.commands import steps
+from raftkv.kv.commands.operations import Put
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.groups import KEY, SHARD, Groups
 from tests.support.api.node import RestNode
@@ -52,7 +53,7 @@ def test_a_watch_ends_after_the_last_change_before_the_move(
 
     async def write_and_freeze() -> None:  # before the stream can send anything
         for number in range(20):
-            await service.database.put(KEY.encode(), b"%d" % number, deadline=inf)
+            await service.database.execute(Put(KEY.encode(), b"%d" % number), deadline=inf)
         await service.propose(encode_step(service.cluster_id, steps.Freeze, SHARD, 9))
 
     groups.home.run(write_and_freeze())

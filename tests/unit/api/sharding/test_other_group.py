@@ -10,6 +10,7 @@ from raftkv.database import listing
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import steps
+from raftkv.kv.commands.operations import Put
 from raftkv.kv.store.locks import ELECTION, LOCK, LockEntries, LockId
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import pack_row
@@ -165,7 +166,7 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
         nonlocal is_written
         if by_lease and not is_written:
             is_written = True
-            await groups.other.service.database.put(KEY.encode(), b"new", deadline=deadline)
+            await groups.other.service.database.execute(Put(KEY.encode(), b"new"), deadline=deadline)
         await barrier(deadline)
 
     if not has_since:

@@ -77,10 +77,9 @@ def test_a_batch_is_applied_once_wherever_its_shards_move(groups: Groups, key: s
 def test_a_retry_completes_a_batch_that_was_applied_in_part(groups: Groups, key: str, done: str) -> None:
     """The target has applied a part, or gets one that the source has applied."""
     whole = encode_batch_of([encode_increment(each.encode(), 1) for each in (KEY, "0")])
-    part = groups.home.service.database.transact(
+    part = groups.home.service.database.execute(
         Batch([Increment(done.encode(), 1)]),
         deadline=float("inf"),
-        adds_bytes=0,
         idempotency_key=key,
         fingerprint=fingerprint_of(whole),
     )

@@ -1,0 +1,28 @@
+"""Which ranges are counted before a command enters the log."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.database.deletions import deleted_ranges
+from raftkv.kv.commands.commands import Batch, UserCommand
+from raftkv.kv.commands.operations import Compare, DeleteRange, Relation, Target, Txn
+
+ALL = DeleteRange(b"a", b"b")
+EXISTS = Compare(b"k", Target.EXISTS, Relation.EQUAL, 1)
+
+
+@pytest.mark.parametrize(
+    ("command", "is_counted"),
+    [
+        (ALL, True),
+        (DeleteRange(b"a", b"b", limit=5), False),
+        (Txn([], [Txn([], [ALL], [])], []), True),
+        (Txn([], [], [ALL]), False),
+        (Txn([], [Txn([EXISTS], [ALL], [ALL])], []), False),
+        (Batch([ALL]), False),
+    ],
+    ids=["range", "limited", "nested", "never run", "conditional", "its operations fail one by one"],
+)
+def test_only_ranges_that_are_deleted_in_any_case_count(command: UserCommand, is_counted: bool) -> None:
+    assert deleted_ranges(command) == ([(b"a", b"b")] if is_counted else [])
