@@ -166,8 +166,8 @@ def leases_never_expire() -> AbstractContextManager[object]:
 
 
 def permissions_ignored() -> AbstractContextManager[object]:
-    """Every user may use every single key."""
-    return mock.patch.object(Session, "require_key", return_value=None)
+    """Every user may use every key."""
+    return mock.patch.multiple(Session, require_key=lambda *_: None, require=lambda *_: None)
 
 
 def moves_lose_keys() -> AbstractContextManager[object]:
