@@ -16,7 +16,7 @@ from raftkv.database import Database
 from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import PutResult
 from raftkv.server.runtime import NodeRuntime
-from raftkv.sim.node.checked_node import CheckedNode
+from raftkv.sim.node.checked_node import CheckedNode, Watched
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import Report, report
 from raftkv.sim.run import Simulation
@@ -54,7 +54,7 @@ class _UncheckedNode(CheckedNode):
     _on_envelopes = NodeRuntime._on_envelopes
     _on_fatal = NodeRuntime._on_fatal
 
-    def watch(self, server: SimServer) -> None:
+    def watch(self, server: Watched) -> None:
         self.replica = self._replica
 
 

@@ -6,8 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv.kv.commands.cost import BudgetExceeded, Work
-from raftkv.kv.commands.results import Result
-from raftkv.kv.idempotency.keys import Objection
+from raftkv.kv.commands.results import Objection, Result
 from raftkv.kv.idempotency.numbers import ClientRow, NumberedKey, NumberedKeyTable
 from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.machine import KvMachine

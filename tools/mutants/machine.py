@@ -28,7 +28,7 @@ from raftkv.kv.store.store import Item, NewRows, Store
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.sim.node.checked_node import CheckedMachine
 
-Execute = Callable[[list[Any]], Result]
+Execute = Callable[[Any], Sliced[Result]]
 IdempotencyKey = str | NumberedKey
 Patch = tuple[Any, str, Any]
 

@@ -14,7 +14,8 @@ from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
-from raftkv.kv.idempotency.keys import KEPT_MS, IdempotencyTable, Objection
+from raftkv.kv.commands.results import Objection
+from raftkv.kv.idempotency.keys import KEPT_MS, IdempotencyTable
 from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.txn import OpenTxn
 from raftkv.server.bootstrap import initial_members

@@ -11,7 +11,6 @@ from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.results import Result
-from raftkv.kv.commands.steps import Step
 from raftkv.kv.machine.sharding import copying as copying_module
 from raftkv.kv.machine.sharding import moves as moves_module
 from raftkv.kv.machine.sharding.copying import Rest
@@ -30,7 +29,7 @@ def _thaw_at_once(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner 
     return Send(owner.group, steps.Thaw) if owner.gives_up and is_frozen else action
 
 
-def _any_epoch(held: Holding, step: Step, epoch: int) -> Holding | None:
+def _any_epoch(held: Holding, step: type[steps.OfMove], epoch: int) -> Holding | None:
     return (
         advance(held, step, epoch) or advance(held, step, held.epoch) or advance(held, step, held.epoch + 1)
     )

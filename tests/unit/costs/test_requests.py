@@ -77,7 +77,7 @@ def test_no_request_keeps_the_loop(node: RestNode, loop: MemoryLoop) -> None:
     found = {}
     with Connection(node) as client:
         # The first request to etcd's API imports its modules.
-        assert client.request("POST", "/v3/maintenance/status", [], b"{}").status == 200
+        assert client.request("POST", "/v3/kv/range", [], b'{"key": "YQ=="}').status == 200
         for name, method, path, body, status in [*each(SIZES, node.store.revision), *of_etcd(SIZES, "json")]:
             most = Most()
             with most.counting(loop):
