@@ -24,8 +24,7 @@ _FORBIDDEN = {
     "os.forkpty": "start a process",
     "os.posix_spawn": "start a process",
     "os.system": "start a process",
-    "_thread.start_new_thread": "start a thread",
-    "_thread.start_joinable_thread": "start a thread",
+    "threading.Thread.start": "start a thread",
 }
 
 # Only the thread that runs a unit test has the attribute ``violations``.
@@ -41,6 +40,15 @@ def _guard(event: str, arguments: object) -> None:
 
 
 sys.addaudithook(_guard)
+
+
+def _start_audited(thread: threading.Thread, start: Callable[..., None] = threading.Thread.start) -> None:
+    """Raise an audit event of our own, because some releases of Python 3.11 have none for threads."""
+    sys.audit("threading.Thread.start")
+    start(thread)
+
+
+threading.Thread.start = _start_audited  # type: ignore[method-assign, assignment]
 
 
 @pytest.hookimpl(wrapper=True, trylast=True)
