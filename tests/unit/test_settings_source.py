@@ -9,8 +9,10 @@ import pytest
 from pydantic import AliasChoices, AliasPath, BaseModel, Field, Json, SecretStr, ValidationError
 from pydantic_settings import BaseSettings, NoDecode
 
-from raftkv import Client, Item
+from raftkv import AsyncClient, Item
 from raftkv.settings import RaftkvSettingsSource
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
 
 
 class Database(BaseModel):
@@ -106,10 +108,11 @@ def test_what_is_invalid_is_named() -> None:
             load(items(values))
 
 
-def test_settings_follow_a_view(raftkv_client: Client) -> None:
-    view = raftkv_client.view("")
-    raftkv_client.put("threads", "9")
-    raftkv_client.put("app/threads", "2")
-    assert load(view).workers == 2
-    view.wait_for(raftkv_client.put("app/threads", "3").revision)
-    assert load(view).workers == 3
+async def test_settings_follow_a_view(loop: MemoryLoop) -> None:
+    async with RestNode(loop) as node, AsyncClient(node.url, learn=False) as client:
+        await client.put("threads", "9")
+        await client.put("app/threads", "2")
+        async with client.view("") as view:
+            assert load(view).workers == 2
+            await view.wait_for((await client.put("app/threads", "3")).revision)
+            assert load(view).workers == 3

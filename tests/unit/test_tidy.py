@@ -40,8 +40,6 @@ SLEEPS = {
     "tests/system/administration/machines.py::until": "real processes are polled, with a deadline",
     "tests/support/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
     "tools/nemesis/pause.py::pause": "faults have a duration, and clients pause; no test depends on it",
-    "tests/unit/client/test_discovery.py::pause": "in virtual time",
-    "tests/unit/client/test_leases.py::come_late": "in virtual time",
     "tests/unit/sim/test_loop.py::virtually": "in virtual time",
     "tests/unit/database/test_mover.py::pause": "in virtual time",
 }

@@ -1,9 +1,9 @@
-"""A node that gives prepared responses, to test how clients react."""
+"""A node that gives prepared responses, to test how clients react. In unit tests, it listens in memory."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from types import TracebackType
@@ -13,8 +13,6 @@ import msgspec
 from aiohttp import web
 
 from tests.support.virtual_time import advance, settle
-
-DEADLINE_S = 10.0
 
 
 @dataclass(frozen=True)
@@ -159,10 +157,3 @@ async def _streamed(
     assert request.transport is not None
     request.transport.close()
     return response
-
-
-async def until(condition: Callable[[], bool]) -> None:
-    """Let others run until it holds."""
-    async with asyncio.timeout(DEADLINE_S):
-        while not condition():  # noqa: ASYNC110 (nothing tells of it)
-            await asyncio.sleep(0)

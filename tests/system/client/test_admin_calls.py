@@ -14,6 +14,7 @@ from tests.support.api.groups import Groups, url_of
 from tests.support.cli.faults import DEAD_URL
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -24,7 +25,7 @@ def groups() -> Iterator[Groups]:
 
 @pytest.fixture
 def client(groups: Groups) -> Iterator[Client]:
-    with Client(url_of(groups.home), token=ROOT_TOKEN, learn=False) as client:
+    with Client(url_of(groups.home), token=ROOT_TOKEN, timeout=DEADLINE_S, learn=False) as client:
         yield client
 
 
@@ -65,7 +66,7 @@ def test_a_probe_is_one_attempt_at_one_node(client: Client, groups: Groups) -> N
     url = url_of(groups.home)
     assert client.nodes.status(url).report is not None
     assert client.nodes.status(DEAD_URL).reason == "connection refused"
-    with Client(url) as stranger:
+    with Client(url, timeout=DEADLINE_S) as stranger:
         assert isinstance(stranger.nodes.status(url).rejection, Unauthenticated)
     groups.home.service.barrier_error = NoQuorum("no leader")
     assert client.nodes.health(url).ok

@@ -1,4 +1,4 @@
-"""Run the examples in docs/guide/clients.md."""
+"""Run the examples in docs/guide/clients.md and coordination.md."""
 
 from __future__ import annotations
 
@@ -26,3 +26,11 @@ def test_the_examples_run(
     for number, block in enumerate(blocks, 1):
         exec(compile(block, f"docs/guide/clients.md, example {number}", "exec"), namespace)
     namespace["test_my_program_survives_the_leader"](raftkv_cluster, raftkv_client)
+
+
+def test_the_examples_of_coordination_run(raftkv_client: Client, capsys: pytest.CaptureFixture[str]) -> None:
+    page = DOCUMENT.with_name("coordination.md").read_text()
+    for example in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
+        exec(example, {"client": raftkv_client})
+    assert raftkv_client.get("sent/{mail}").text == "1"
+    assert "passed round 3" in capsys.readouterr().out

@@ -11,8 +11,7 @@ import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
-
-DEADLINE_S = 60.0
+from tests.support.waiting import DEADLINE_S
 
 BEGINNING = """
 import asyncio, gc, os, socket, sys, threading, weakref
@@ -63,7 +62,7 @@ def test_a_client_works_in_the_child_and_the_parent_notices_nothing(url: str) ->
     run(
         url,
         """
-        client = raftkv.Client(URL)
+        client = raftkv.Client(URL, timeout=600)
         client.put("k", "1")
         watch = client.watch("k")
         assert watch.poll(0.01) is None
@@ -96,7 +95,7 @@ def test_the_child_has_none_of_the_parents_connections(url: str) -> None:
                     pass
             return found
 
-        client = raftkv.Client(URL)
+        client = raftkv.Client(URL, timeout=600)
         client.get("k")
         watch = client.watch("k")
         assert watch.poll(0.01) is None
@@ -110,8 +109,8 @@ def test_one_that_was_not_used_yet_has_no_thread_to_lose(url: str) -> None:
     run(
         url,
         """
-        client = raftkv.Client(URL)
-        lock = client.lock("made before")
+        client = raftkv.Client(URL, timeout=600)
+        lock = client.lock("made before", ttl=600)
         assert threading.active_count() == 1
 
         def work():
@@ -130,7 +129,7 @@ def test_other_threads_may_be_in_the_middle_of_calls(url: str) -> None:
     run(
         url,
         """
-        client, stop = raftkv.Client(URL), threading.Event()
+        client, stop = raftkv.Client(URL, timeout=600), threading.Event()
 
         def ask():
             while not stop.is_set():
@@ -153,13 +152,13 @@ def test_what_the_parent_has_begun_is_the_parents(url: str) -> None:
     run(
         url,
         """
-        client = raftkv.Client(URL)
-        lock = client.lock("l", ttl=30)
+        client = raftkv.Client(URL, timeout=600)
+        lock = client.lock("l", ttl=600)
         lock.acquire()
-        lease = client.kept_lease(30).__enter__()
+        lease = client.kept_lease(600).__enter__()
         watch = client.watch(prefix="")
         watch.poll(0.01)
-        registration = client.register("s", "here:1", ttl=30).__enter__()
+        registration = client.register("s", "here:1", ttl=600).__enter__()
 
         def leave():
             with watch, registration:
@@ -208,7 +207,7 @@ def test_a_view_starts_again_in_the_child(url: str) -> None:
         url,
         """
         import queue
-        client = raftkv.Client(URL)
+        client = raftkv.Client(URL, timeout=600)
         used, unused, seen = client.view("fork/"), client.view("fork/"), queue.SimpleQueue()
         client.view("fork/").on_change(lambda items: seen.put((os.getpid(), len(items))))
         assert len(used) == 0
@@ -241,7 +240,7 @@ def test_an_async_client_goes_on_with_the_next_loop(url: str) -> None:
     run(
         url,
         """
-        client = raftkv.AsyncClient(URL)
+        client = raftkv.AsyncClient(URL, timeout=600)
 
         async def put(value):
             await client.put("k", value)
@@ -278,7 +277,7 @@ def test_who_waits_in_another_thread_is_told_that_the_client_was_closed(url: str
         """
         from concurrent.futures import ThreadPoolExecutor
 
-        client = raftkv.Client(URL)
+        client = raftkv.Client(URL, timeout=600)
         watch = client.watch("k")
         assert watch.poll(0.01) is None
         with ThreadPoolExecutor() as threads:
@@ -297,17 +296,17 @@ def test_a_client_that_nobody_has_any_more_ends_its_thread(url: str) -> None:
         """
         import gc
         for _ in range(20):
-            raftkv.Client(URL).get("k")
+            raftkv.Client(URL, timeout=600).get("k")
         gc.collect()
         for thread in threading.enumerate():
             if thread is not threading.main_thread():
-                thread.join(30)
+                thread.join()
                 assert not thread.is_alive()
-        held = raftkv.Client(URL).lock("kept")  # a lock needs its client's thread
+        held = raftkv.Client(URL, timeout=600).lock("kept", ttl=600)  # a lock needs its client's thread
         gc.collect()
         with held:
             held.check()
-        raftkv.Client(URL).lock("not released").acquire()  # and the program ends
+        raftkv.Client(URL, timeout=600).lock("not released").acquire()  # and the program ends
         """,
     )
 
@@ -315,7 +314,8 @@ def test_a_client_that_nobody_has_any_more_ends_its_thread(url: str) -> None:
 def test_a_client_needs_neither_asyncio_nor_aiohttp(url: str) -> None:
     program = """
         import sys, raftkv
-        with raftkv.Client(sys.argv[1]) as client, client.lock("l"), client.view("v/") as view:
+        client = raftkv.Client(sys.argv[1], timeout=600)
+        with client, client.lock("l", ttl=600), client.view("v/") as view:
             view.wait_for(client.put("v/k", "1").revision)
         assert not {"asyncio", "aiohttp"} & set(sys.modules)
         """
@@ -333,8 +333,10 @@ def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
             client.put("k", "the client still works")
 
         import raftkv
+        from raftkv.client.runtime import threads
 
-        client = raftkv.Client(sys.argv[1])
+        threads._GRACE_S = 600
+        client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("")
         assert view.is_current
         """
@@ -345,9 +347,11 @@ def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) ->
     program = """
         from gevent import monkey; monkey.patch_all()
         import sys, raftkv
+        from raftkv.client.calls import leases
 
-        with raftkv.Client(sys.argv[1]) as one, raftkv.Client(sys.argv[1]) as two:
-            with one.kept_lease(3) as lease:
+        leases._RENEWALS = 6000  # every 0.1 s
+        with raftkv.Client(sys.argv[1], timeout=600) as one, raftkv.Client(sys.argv[1], timeout=600) as two:
+            with one.kept_lease(600) as lease:
                 granted_until = lease.valid_until
                 while lease.valid_until == granted_until:
                     pass  # no other greenlet can run
@@ -363,12 +367,12 @@ def test_gevent_may_patch_a_program_whose_view_has_started(url: str) -> None:
         import queue, sys, raftkv
 
         states = queue.SimpleQueue()
-        client = raftkv.Client(sys.argv[1])
+        client = raftkv.Client(sys.argv[1], timeout=600)
         client.view("late/").on_change(states.put)
-        assert states.get(timeout=30) == {}
+        assert states.get() == {}
         monkey.patch_all(ssl=False)
         client.put("late/k", "1")
-        assert list(states.get(timeout=30)) == ["late/k"]
+        assert list(states.get()) == ["late/k"]
         client.close()
         """
     run(url, program, beginning="")
@@ -379,7 +383,10 @@ def test_a_fork_waits_for_a_callback(url: str) -> None:
     run(
         url,
         """
-        client = raftkv.Client(URL)
+        from raftkv.client import forks
+
+        forks._LONGEST_DELAY_S = 600
+        client = raftkv.Client(URL, timeout=600)
         lock, has_lock, is_forking = threading.Lock(), threading.Event(), threading.Event()
         os.register_at_fork(before=is_forking.set)
         parent = os.getpid()
@@ -404,7 +411,7 @@ def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
         """
         from raftkv.client import forks
 
-        client, has_begun = raftkv.Client(URL), threading.Event()
+        client, has_begun = raftkv.Client(URL, timeout=600), threading.Event()
         view = client.view("idle/")
         limit_s, forks._LONGEST_DELAY_S = forks._LONGEST_DELAY_S, 3600
         with client.kept_lease(600):
@@ -428,7 +435,7 @@ def test_under_gevent_a_thread_gets_a_lock_while_the_program_computes(url: str, 
         import sys, raftkv
         from raftkv.client.http.idempotency import WriteKeys
 
-        view, steps = raftkv.Client(sys.argv[1]).view("contended/"), []
+        view, steps = raftkv.Client(sys.argv[1], timeout=600).view("contended/"), []
         lock = {owner}._lock
 
         def until(step):
@@ -456,7 +463,9 @@ def test_under_gevent_a_child_inherits_no_lock_that_a_callback_waits_for(url: st
     program = """
         from gevent import monkey; monkey.patch_all()
         import os, sys, threading, time, raftkv
+        from raftkv.client import forks
 
+        forks._LONGEST_DELAY_S = 600
         parent, lock, begun = os.getpid(), threading.Lock(), []
 
         def callback(items):
@@ -467,7 +476,7 @@ def test_under_gevent_a_child_inherits_no_lock_that_a_callback_waits_for(url: st
 
         time.sleep(0)  # creates the event loop of this thread
         with lock:
-            raftkv.Client(sys.argv[1]).view("waiting/").on_change(callback)
+            raftkv.Client(sys.argv[1], timeout=600).view("waiting/").on_change(callback)
             while not begun:
                 pass
             monkey.get_original("time", "sleep")(0.1)  # the callback begins to wait
@@ -486,7 +495,7 @@ def test_a_socket_stays_open_while_a_thread_waits_for_it(url: str) -> None:
         """
         from raftkv.client.http import urllib3_transport
 
-        client, sockets = raftkv.Client(URL), []
+        client, sockets = raftkv.Client(URL, timeout=600), []
         view = client.view("closed/")
         view.wait_for(client.put("closed/k", "1").revision)
         is_waiting, is_closed = threading.Event(), threading.Event()
@@ -513,7 +522,7 @@ def test_a_child_does_not_use_the_spare_lease_of_its_parent(url: str) -> None:
         """
         from raftkv.client.recipes import spare_leases
         spare_leases.SOON_S = spare_leases.MAX_TTL_S = 3600
-        client = raftkv.Client(URL)
+        client = raftkv.Client(URL, timeout=600)
 
         def lease():
             with client.lock("spare", ttl=3600) as lock:
@@ -532,7 +541,8 @@ def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None
         f"""
         import signal
         from raftkv.client.http import urllib3_transport
-        client, other, error = raftkv.Client(URL), raftkv.Client(URL), {error}("from the handler")
+        client, other = raftkv.Client(URL, timeout=600), raftkv.Client(URL, timeout=600)
+        error = {error}("from the handler")
         main, wait = threading.current_thread(), urllib3_transport.wait_for_read
 
         def handle(*_):
@@ -545,8 +555,8 @@ def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None
             return wait(*arguments)
 
         signal.signal(signal.SIGALRM, handle)
-        with other.lock("{error}"):
-            waiter = client.lock("{error}", wait=5)
+        with other.lock("{error}", ttl=600):
+            waiter = client.lock("{error}", ttl=600)
             urllib3_transport.wait_for_read = wait_and_signal
             try:
                 waiter.acquire()

@@ -16,10 +16,9 @@ from raftkv.cli.admin.certificates import TrialCa
 from raftkv.client.http.proxies import proxy_for
 from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
-from tests.support.client.stub import DEADLINE_S
-from tests.system.client.test_transports import Exchange, exchange, server
-
-__all__ = ["exchange"]
+from tests.support.client.raw_server import server
+from tests.support.client.transports import Exchange
+from tests.support.waiting import DEADLINE_S
 
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 CREDENTIALS = b"\r\nProxy-Authorization: Basic bWU6c0BjcmV0\r\n"  # me:s@cret

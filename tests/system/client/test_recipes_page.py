@@ -1,4 +1,4 @@
-"""Run the programs in docs/guide/recipes.md as printed, with shorter times and other addresses."""
+"""Run the programs in docs/guide/recipes.md as printed, with other times and addresses."""
 
 from __future__ import annotations
 
@@ -17,14 +17,23 @@ import pytest
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
+from tests.support.waiting import DEADLINE_S
 
 TEXT = (Path(__file__).parents[3] / "docs" / "guide" / "recipes.md").read_text()
 PARTS = {
     part.partition("\n")[0]: re.findall(r"```(\w+)\n(.*?)```", part, re.DOTALL)
     for part in TEXT.split("\n## ")[1:]
 }
-DEADLINE_S = 30.0
-SHORTER = {"TTL_S = 10": "TTL_S = 6", "PERIOD_S = 60": "PERIOD_S = 1", "PAUSE_S = 1.0": "PAUSE_S = 0.05"}
+# No TTL and no timeout runs out here: the tests revoke the leases of programs that they have stopped.
+# Frequent renewals notice that soon. tests/unit/programs/test_recipes.py lets the leases expire.
+FREQUENT_RENEWALS = "from raftkv.client.calls import leases; leases._RENEWALS = 3000\n"
+OTHER_TIMES = {
+    "TTL_S = 10": "TTL_S = 600",
+    "Client()": "Client(timeout=600)",
+    "total=5": "total=600",
+    "PERIOD_S = 60": "PERIOD_S = 1",
+    "PAUSE_S = 1.0": "PAUSE_S = 0.05",
+}
 
 
 def blocks(part: str, kind: str) -> list[str]:
@@ -68,9 +77,9 @@ class Stage:
         self._programs: list[Program] = []
 
     async def start(self, text: str, *arguments: str) -> Program:
-        for printed, own in SHORTER.items():
+        for printed, own in OTHER_TIMES.items():
             text = text.replace(printed, own)
-        return await self.run(sys.executable, "-c", text, *arguments)
+        return await self.run(sys.executable, "-c", FREQUENT_RENEWALS + text, *arguments)
 
     async def run(self, *command: str) -> Program:
         process = await asyncio.create_subprocess_exec(
@@ -102,6 +111,10 @@ async def curl(stage: Stage, endpoints: str, line: str) -> None:
     command = line.replace("http://127.0.0.1:8001", first).replace("curl ", "curl -sSf ")
     code, said = await (await stage.run("sh", "-c", command)).ends()
     assert code == 0, said
+
+
+def leases_of(client: Client) -> list[int]:
+    return [each.lease for each in client.leases()]
 
 
 def test_every_program_is_run_here() -> None:
@@ -151,22 +164,25 @@ async def test_a_cron_job(stage: Stage, raftkv_client: Client) -> None:
     second = await one.line(r"runs the job of (\d+)")
     assert int(second[1]) > int(first[1])  # what was run is marked, and not run again
     one.process.send_signal(signal.SIGSTOP)
+    raftkv_client.revoke(raftkv_client.leader("report").lease)
     await other.line("is the leader")
     third = await other.line(r"runs the job of (\d+)")
     assert int(third[1]) >= int(second[1])
     one.process.send_signal(signal.SIGCONT)
     await one.line("lost leadership|is not the leader")
     other.process.kill()
+    raftkv_client.revoke(raftkv_client.leader("report").lease)
     await one.line("is the leader")
 
 
-async def test_a_lock_with_a_fence(stage: Stage, tmp_path: Path) -> None:
+async def test_a_lock_with_a_fence(stage: Stage, raftkv_client: Client, tmp_path: Path) -> None:
     (text,) = blocks("Lock with a fencing token", "python")
     ledger = str(tmp_path / "ledger")
     assert (await (await stage.start(text, ledger)).ends("5\n"))[0] == 0
     late = await stage.start(text, ledger)
     token = await late.line(r"token (\d+): the balance is 5")
     late.process.send_signal(signal.SIGSTOP)
+    raftkv_client.revoke(raftkv_client.lock_info("account").holder.lease)
     other = await stage.start(text, ledger)
     assert int((await other.line(r"token (\d+): the balance is 5"))[1]) > int(token[1])
     late.process.send_signal(signal.SIGCONT)
@@ -179,7 +195,7 @@ async def test_a_lock_with_a_fence(stage: Stage, tmp_path: Path) -> None:
     await last.line("the balance is 7")
 
 
-async def test_services(stage: Stage) -> None:
+async def test_services(stage: Stage, raftkv_client: Client) -> None:
     serve, ask = blocks("Service discovery", "python")
     one, other = await stage.start(serve), await stage.start(serve)
     first, second = [(await each.line(r"listening on ([\d.:]+)"))[1] for each in (one, other)]
@@ -188,6 +204,8 @@ async def test_services(stage: Stage) -> None:
     await client.line(f"hello from {first}")
     await client.line(f"hello from {second}")
     one.process.kill()
+    (dead,) = (each for each in raftkv_client.instances("hello") if each.address == first)
+    raftkv_client.revoke(dead.lease)
     await client.line("1 running")
     await client.line(f"hello from {second}")
     assert "no instance answered\n" not in client.said
@@ -230,22 +248,27 @@ async def test_a_queue(stage: Stage, raftkv_client: Client) -> None:
     assert left == [("queue/jobs/000000000004", "1000")]
     dead = [(item.key, item.text) for item in raftkv_client.scan("queue/dead/")]
     assert dead == [("queue/dead/000000000002", "no number")]
+    (lease,) = leases_of(raftkv_client)
     other = await stage.start(work)
     one.process.kill()
+    raftkv_client.revoke(lease)
     await other.line("runs job 0*4, attempt [23]")
 
 
 @pytest.mark.deep
-async def test_shared_work(stage: Stage, raftkv_cluster: LocalCluster) -> None:
+async def test_shared_work(stage: Stage, raftkv_cluster: LocalCluster, raftkv_client: Client) -> None:
     (text,) = blocks("Shared work", "python")
     one = await stage.start(text)
     await one.line("has 64 partitions, with 100 customers")
     await one.line("has served 100 customers")
+    (lease,) = leases_of(raftkv_client)
     other = await stage.start(text)
     share = await one.line(r"has 32 partitions, with (\d+) customers")
     await other.line(f"has 32 partitions, with {100 - int(share[1])} customers")
     one.process.send_signal(signal.SIGSTOP)
+    raftkv_client.revoke(lease)
     await other.line("has 64 partitions, with 100 customers")
+    (lease,) = leases_of(raftkv_client)
     one.process.send_signal(signal.SIGCONT)
     await other.line("has 32 partitions")
     await one.line("has 32 partitions")
@@ -253,6 +276,7 @@ async def test_shared_work(stage: Stage, raftkv_cluster: LocalCluster) -> None:
     leader = raftkv_cluster.leader()
     leader.kill()
     try:
+        raftkv_client.revoke(lease)
         await one.line("has 64 partitions")
         await one.line("has served 100 customers")
     finally:

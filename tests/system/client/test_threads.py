@@ -12,7 +12,8 @@ from raftkv import Client, LockLost
 from raftkv.client.runtime import threads
 from raftkv.client.sync.iterators import Steps
 from raftkv.client.sync.runner import Runner
-from tests.support.client.stub import Answer, Stub, until
+from tests.support.client.stub import Answer, Stub
+from tests.support.waiting import until
 
 
 def test_an_item_that_nobody_waits_for_any_more() -> None:

@@ -22,6 +22,7 @@ from raftkv.client.requests import Request
 from tests.support.api.node import RestNode
 from tests.support.certificates import ca, certificates, node_files, user_files
 from tests.support.loop_thread import LoopThread
+from tests.support.waiting import DEADLINE_S
 
 OWN_CA = str(node_files().ca)
 
@@ -63,7 +64,7 @@ def users_of(node: RestNode) -> list[str]:
 
 
 def test_a_client_with_its_ca(node: RestNode) -> None:
-    with raftkv.Client(url(node), ca=OWN_CA, learn=False) as client:
+    with raftkv.Client(url(node), ca=OWN_CA, timeout=DEADLINE_S, learn=False) as client:
         client.put("a", b"v" * 3000)
         item = client.get("a")
         assert item is not None
@@ -78,7 +79,7 @@ def test_a_client_with_a_certificate(node: RestNode, monkeypatch: pytest.MonkeyP
     alice = user_files()
     for name, path in (("CA", alice.ca), ("CERT", alice.certificate), ("CERT_KEY", alice.key)):
         monkeypatch.setenv(f"RAFTKV_{name}", str(path))
-    with raftkv.Client(url(node), learn=False) as client:
+    with raftkv.Client(url(node), timeout=DEADLINE_S, learn=False) as client:
         client.put("a", "1")
         assert users_of(node) == ["alice"]
 
@@ -110,7 +111,7 @@ def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Pa
         (url(node), {"ca": alice.key}, "the CA's file has no certificate"),
     ]
     for endpoint, options, message in cases:
-        with raftkv.Client(endpoint, timeout=30, learn=False, **options) as client:  # type: ignore[arg-type]
+        with raftkv.Client(endpoint, timeout=DEADLINE_S, learn=False, **options) as client:  # type: ignore[arg-type]
             with pytest.raises(raftkv.RaftkvError, match=message) as error:
                 client.put("a", "1")
             assert error.value.outcome == "not_applied"
@@ -121,12 +122,15 @@ def test_what_does_not_fit_is_said(node: RestNode, plain: RestNode, tmp_path: Pa
 
 def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> None:
     dead, other = "https://127.0.0.1:1", str(ca("another").path)
-    with raftkv.Client([dead, url(node)], ca=other) as client, pytest.raises(raftkv.Unreachable) as caught:
+    with (
+        raftkv.Client([dead, url(node)], ca=other, timeout=DEADLINE_S) as client,
+        pytest.raises(raftkv.Unreachable) as caught,
+    ):
         client.get("a")
     assert caught.value.detail.startswith(f"{url(node)}: the node's certificate is rejected: ")
     assert caught.value.detail.endswith(f"ca= in Python. No answer from {dead} (connection refused)")
 
-    options = ["--endpoints", f"{dead},{url(node)}", "--ca", other, "--timeout", "30s"]
+    options = ["--endpoints", f"{dead},{url(node)}", "--ca", other, "--timeout", f"{DEADLINE_S:g}s"]
     status = CliRunner().invoke(main, ["status", *options])
     assert status.exit_code == 1
     assert status.stderr.startswith(f"Error: {url(node)}: the node's certificate is rejected: ")
@@ -136,7 +140,7 @@ async def test_a_rejected_certificate_is_not_tried_until_the_timeout(node: RestN
     other = ca("another").issue_user("mallory")
     async with raftkv.AsyncClient(url(node), ca=OWN_CA, cert=other.certificate, key=other.key) as client:
         with pytest.raises(Absent, match="rejects this client's certificate"):
-            await client._caller.exchange(Request("GET", "/livez"), url(node), 30)
+            await client._caller.exchange(Request("GET", "/livez"), url(node), DEADLINE_S)
 
 
 def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -146,7 +150,7 @@ def test_the_port_for_nodes_is_recognized(loop_thread: LoopThread, monkeypatch: 
     monkeypatch.setattr(RestNode, "certificates", demanding)
     with (
         closing(RestNode(loop_thread)) as node,
-        raftkv.Client(url(node), ca=OWN_CA, timeout=5) as client,
+        raftkv.Client(url(node), ca=OWN_CA, timeout=DEADLINE_S) as client,
         pytest.raises(raftkv.Unreachable, match="this port is for other nodes"),
     ):
         client.put("a", "1")
@@ -166,4 +170,4 @@ def test_replaced_files_are_used(node: RestNode, tmp_path: Path) -> None:
         with pytest.raises(raftkv.Unreachable):
             client.put("a", "1")
         shutil.copy(OWN_CA, own)
-        client.put("a", "1", timeout=30)
+        client.put("a", "1", timeout=DEADLINE_S)

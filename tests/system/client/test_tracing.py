@@ -16,6 +16,7 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 
 from raftkv import AsyncClient, Client
 from tests.support.client.stub import LOST, Answer, Stub
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -47,7 +48,7 @@ async def test_each_attempt_is_a_span_of_the_callers_trace(
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     async with Stub([LOST, Answer({"revision": 1, "version": 1, "created": True})]) as node:
         with provider.get_tracer("test").start_as_current_span("work"):
-            await put(node.url, learn=False, token="t0ps3cret")
+            await put(node.url, timeout=DEADLINE_S, learn=False, token="t0ps3cret")
     *attempts, work = spans = exporter.get_finished_spans()
     assert [(span.name, span.parent, span.status.is_ok) for span in attempts] == [
         ("PUT", work.context, False),

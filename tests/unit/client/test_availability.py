@@ -7,10 +7,11 @@ import logging
 
 import pytest
 
-from raftkv import AsyncClient, Client, ConnectionState, LeaseLost, RaftkvError, Unreachable
+from raftkv import AsyncClient, ConnectionState, LeaseLost, RaftkvError
 from raftkv.client.http.availability import Availability
-from tests.support.client.stub import LOST, Answer, Stream, Stub, problem, until
-from tests.unit.client.test_streams import progress, read, sent
+from tests.support.client.streams import progress, read, sent
+from tests.support.client.stub import LOST, Answer, Stream, Stub, problem
+from tests.support.waiting import until
 
 CONNECTED, DISCONNECTED = ConnectionState.CONNECTED, ConnectionState.DISCONNECTED
 PUT = Answer({"revision": 1, "version": 1, "created": True})
@@ -46,19 +47,6 @@ async def test_an_outage_is_told_once_while_the_call_goes_on(caplog: pytest.LogC
     ]
     assert "t0ps3cret" not in caplog.text
     assert "pr1vate" not in caplog.text
-
-
-def test_a_call_that_gives_up_is_an_outage_whatever_listeners_do(caplog: pytest.LogCaptureFixture) -> None:
-    states: list[ConnectionState] = []
-    with Client("http://127.0.0.1:1", timeout=0.05) as client:
-        client.on_state_change(lambda _: client.get("k"))
-        client.on_state_change(states.append)
-        with pytest.raises(Unreachable):
-            client.get("k")
-        with pytest.raises(TypeError, match="coroutine"):
-            client.on_state_change(asyncio.sleep)
-    assert states == [DISCONNECTED]
-    assert [line.split()[0] for line in logged(caplog)] == ["WARNING", "ERROR"]
 
 
 async def test_a_failover_is_only_for_debugging(caplog: pytest.LogCaptureFixture) -> None:

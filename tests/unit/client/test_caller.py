@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import copy
+import errno
 import pickle
+import socket
 from typing import NoReturn
 
 import pytest
@@ -18,15 +20,14 @@ from raftkv.client.http.streams import follow
 from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NoQuorum
-from tests.support.client.stub import HANGS, LOST, Answer, Stub, problem, until
-from tests.support.old_clocks import in_connected_time
-from tests.support.virtual_time import advance
+from tests.support.client.stub import HANGS, LOST, Answer, Stub, problem
+from tests.support.virtual_time import MemoryLoop, advance
+from tests.support.waiting import until
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 NOBODY = "http://127.0.0.1:1"  # nobody listens there
 
 
-@in_connected_time
 async def test_a_write_whose_answer_is_lost_is_asked_again_under_the_same_key() -> None:
     async with Stub([LOST]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
         assert (await client.put("k", "v")).revision == 7
@@ -35,7 +36,6 @@ async def test_a_write_whose_answer_is_lost_is_asked_again_under_the_same_key() 
         assert (first.method, first.path, first.body) == (second.method, second.path, second.body)
 
 
-@in_connected_time
 async def test_each_write_has_a_key_of_its_own_but_where_one_is_given() -> None:
     async with Stub([PUT]) as node, AsyncClient(node.url) as client:
         await client.put("k", "v")
@@ -46,7 +46,6 @@ async def test_each_write_has_a_key_of_its_own_but_where_one_is_given() -> None:
         assert third == "mine"
 
 
-@in_connected_time
 async def test_without_keys_a_write_whose_answer_is_lost_is_not_asked_again() -> None:
     async with (
         Stub([PUT, LOST]) as one,
@@ -62,7 +61,6 @@ async def test_without_keys_a_write_whose_answer_is_lost_is_not_asked_again() ->
         assert "Idempotency-Key" not in one.requests[0].headers
 
 
-@in_connected_time
 async def test_without_keys_an_answer_that_leaves_it_open_is_raised() -> None:
     async with (
         Stub([problem(504, "timeout", "unknown")]) as one,
@@ -75,7 +73,6 @@ async def test_without_keys_an_answer_that_leaves_it_open_is_raised() -> None:
         assert not two.requests
 
 
-@in_connected_time
 async def test_what_did_not_happen_is_asked_of_the_next_node_even_without_keys() -> None:
     async with (
         Stub([problem(503, "no_quorum")]) as one,
@@ -88,7 +85,6 @@ async def test_what_did_not_happen_is_asked_of_the_next_node_even_without_keys()
         assert len(one.requests) == 1
 
 
-@in_connected_time
 async def test_a_refusal_that_is_the_same_anywhere_is_raised_as_its_class() -> None:
     refused = problem(412, "condition_failed", mod_revision=5)
     async with Stub([refused]) as one, Stub([PUT]) as two, AsyncClient([one.url, two.url]) as client:
@@ -100,7 +96,6 @@ async def test_a_refusal_that_is_the_same_anywhere_is_raised_as_its_class() -> N
         assert not two.requests
 
 
-@in_connected_time
 async def test_an_unknown_code_keeps_its_status_and_code() -> None:
     async with Stub([problem(418, "teapot")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError, match="it is teapot") as caught:
@@ -119,7 +114,6 @@ async def test_an_unknown_code_keeps_its_status_and_code() -> None:
         ),  # what the last one says is of its attempt
     ],
 )
-@in_connected_time
 async def test_when_the_time_is_up_any_attempt_that_is_open_counts(
     steps: list[Answer | str], outcome: Outcome
 ) -> None:
@@ -130,7 +124,6 @@ async def test_when_the_time_is_up_any_attempt_that_is_open_counts(
         assert len(node.requests) > 1
 
 
-@in_connected_time
 async def test_reads_that_fail_are_never_of_unknown_outcome_for_their_caller() -> None:
     async with (
         Stub([LOST, problem(503, "no_quorum")]) as node,
@@ -141,7 +134,6 @@ async def test_reads_that_fail_are_never_of_unknown_outcome_for_their_caller() -
         assert caught.value.outcome == Outcome.NOT_APPLIED
 
 
-@in_connected_time
 @pytest.mark.parametrize(
     "error",
     [
@@ -185,7 +177,6 @@ async def test_too_many_leases_are_reported_at_once() -> None:
         assert len(node.requests) == 1
 
 
-@in_connected_time
 async def test_a_node_that_hangs_leaves_time_for_the_next() -> None:
     async with (
         Stub([HANGS]) as one,
@@ -197,7 +188,6 @@ async def test_a_node_that_hangs_leaves_time_for_the_next() -> None:
         assert told_ms == [800, 400]  # of half of what is left, with time for the response
 
 
-@in_connected_time
 async def test_members_that_were_not_given_are_learned_and_asked() -> None:
     async with Stub([PUT]) as one, Stub([PUT]) as two, AsyncClient(one.url, timeout=5.0) as client:
         one.members = [one.url, two.url]
@@ -208,7 +198,6 @@ async def test_members_that_were_not_given_are_learned_and_asked() -> None:
         assert len(two.requests) == 1
 
 
-@in_connected_time
 async def test_members_are_not_asked_where_only_those_given_may_be() -> None:
     async with (
         Stub([PUT]) as one,
@@ -223,7 +212,6 @@ async def test_members_are_not_asked_where_only_those_given_may_be() -> None:
         assert client.endpoints == (one.url,)
 
 
-@in_connected_time
 async def test_who_is_no_node_is_said_to_be_none() -> None:
     html = Answer({}, 200, "text/html")
     async with Stub([html]) as node, AsyncClient(node.url) as client:
@@ -235,7 +223,6 @@ async def test_who_is_no_node_is_said_to_be_none() -> None:
         assert caught.value.code == "bad_answer"
 
 
-@in_connected_time
 async def test_a_closed_client_says_so() -> None:
     client = AsyncClient(NOBODY)
     await client.close()
@@ -251,7 +238,6 @@ def test_what_is_no_endpoint_is_refused(text: str) -> None:
 
 
 @pytest.mark.parametrize("dead_first", [True, False])
-@in_connected_time
 async def test_a_node_that_says_why_is_heard_though_others_do_not_answer_at_all(dead_first: bool) -> None:
     async with Stub([problem(503, "no_quorum")]) as one:
         endpoints = [NOBODY, one.url] if dead_first else [one.url, NOBODY]
@@ -276,7 +262,13 @@ async def test_a_timeout_is_above_zero() -> None:
                 await client.get("k", timeout=timeout)
 
 
-async def test_wrong_endpoints_are_reported_soon_and_all_of_them() -> None:
+async def test_wrong_endpoints_are_reported_soon_and_all_of_them(loop: MemoryLoop) -> None:
+    async def connect(protocol: object, host: str, port: int) -> NoReturn:
+        if host.endswith(".invalid"):
+            raise socket.gaierror(socket.EAI_NONAME, "not known")
+        raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
+
+    loop.create_connection = connect
     endpoints = [NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"]
     caller = AsyncClient(endpoints, timeout=60.0)._caller
     began_s = asyncio.get_running_loop().time()
@@ -286,14 +278,13 @@ async def test_wrong_endpoints_are_reported_soon_and_all_of_them() -> None:
         assert caught.value.outcome == Outcome.NOT_APPLIED
         for reason in (
             f"{NOBODY}, http://127.0.0.1:2 (connection refused)",
-            "invalid:8001 (",
+            "invalid:8001 (unknown host name)",
         ):
             assert reason in str(caught.value)
     assert asyncio.get_running_loop().time() - began_s < 30
     await caller.close()
 
 
-@in_connected_time
 async def test_a_cluster_that_has_answered_may_be_down_for_a_while() -> None:
     async with Stub([PUT]) as node, AsyncClient(node.url, timeout=5.0, learn=False) as client:
         await client.put("k", "v")
@@ -305,7 +296,6 @@ async def test_a_cluster_that_has_answered_may_be_down_for_a_while() -> None:
         assert loop.time() - began_s > 4
 
 
-@in_connected_time
 async def test_ready_waits_for_a_cluster_that_is_starting() -> None:
     async with AsyncClient(NOBODY) as client:
         loop = asyncio.get_running_loop()
@@ -315,7 +305,6 @@ async def test_ready_waits_for_a_cluster_that_is_starting() -> None:
         assert loop.time() - began_s > 4
 
 
-@in_connected_time
 async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
     """So the node can say why, such as that there is no quorum."""
     async with Stub([Answer({})]) as node, AsyncClient(node.url, timeout=4) as client:
@@ -323,7 +312,6 @@ async def test_a_node_gives_up_a_backup_before_its_client_does() -> None:
         assert 0 < int(node.requests[0].query["timeout"].removesuffix("ms")) < 4000
 
 
-@in_connected_time
 async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch: pytest.MonkeyPatch) -> None:
     reasons = []
 
@@ -339,7 +327,6 @@ async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch:
     assert reasons[-1] == "no connection in time"
 
 
-@in_connected_time
 async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its response would come too late, and the outcome would be unknown."""
 
@@ -356,13 +343,11 @@ async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch
     assert caught.value.outcome == Outcome.NOT_APPLIED
 
 
-@in_connected_time
 async def test_a_write_with_a_short_timeout_still_tries_the_next_node() -> None:
     async with Stub([PUT]) as node, AsyncClient([NOBODY, node.url], timeout=0.2) as client:
         assert (await client.put("k", "v")).revision == 7
 
 
-@in_connected_time
 @pytest.mark.parametrize("denied", [(401, "unauthenticated"), (403, "permission_denied")])
 async def test_credentials_may_be_revoked_after_an_earlier_attempt(denied: tuple[int, str]) -> None:
     async with Stub([LOST, problem(*denied)]) as node, AsyncClient(node.url) as client:

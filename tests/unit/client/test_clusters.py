@@ -8,7 +8,8 @@ import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockLost, RevisionCompacted, Unreachable, WrongCluster
 from raftkv.base.cluster_id import KnownCluster
-from tests.support.client.stub import DEADLINE_S, HANGS, LOST, Answer, Step, Stream, Stub, problem, until
+from tests.support.client.stub import HANGS, LOST, Answer, Step, Stream, Stub, problem
+from tests.support.waiting import DEADLINE_S, until
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 GRANTED = Answer({"lease": 7, "ttl_ms": 6000, "revision": 1}, 201)

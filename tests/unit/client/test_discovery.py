@@ -11,8 +11,9 @@ import pytest
 
 from raftkv import AsyncClient, Get, Put, Value
 from raftkv.kv.store.ring import SHARDS, shard_of
-from tests.support.client.stub import DEADLINE_S, Answer, Stub
-from tests.support.old_clocks import in_connected_time
+from tests.support.client.stub import Answer, Stub
+from tests.support.virtual_time import advance
+from tests.support.waiting import DEADLINE_S
 
 KEY = "{tag}/key"
 FIRST_LEASE = 1024
@@ -46,20 +47,15 @@ async def store() -> AsyncIterator[tuple[Stub, Stub, AsyncClient]]:
         yield one, two, client
 
 
-async def pause(seconds: float) -> None:
-    await asyncio.sleep(seconds)
-
-
 async def until_asked(node: Stub, client: AsyncClient) -> None:
     """Read KEY until ``node`` is asked."""
     node.requests.clear()
     async with asyncio.timeout(DEADLINE_S):
         while not node.requests:
             await client.get(KEY)
-            await pause(1)
+            await advance(1_000)
 
 
-@in_connected_time
 async def test_after_a_forwarded_request_the_owner_is_asked() -> None:
     async with store() as (one, two, client):
         await until_asked(two, client)
@@ -69,7 +65,6 @@ async def test_after_a_forwarded_request_the_owner_is_asked() -> None:
         assert [request.path for request in one.requests] == ["/v1/kv/another"]
 
 
-@in_connected_time
 async def test_the_leader_of_the_owner_is_asked() -> None:
     async with Stub([FOUND]) as leader, store() as (one, two, client):
         two.members, two.leader = [two.url, leader.url], leader.url
@@ -78,7 +73,6 @@ async def test_the_leader_of_the_owner_is_asked() -> None:
         assert len(one.requests) == 1
 
 
-@in_connected_time
 async def test_when_the_shard_moves_the_client_follows() -> None:
     async with store() as (one, two, client):
         await until_asked(two, client)
@@ -97,7 +91,6 @@ async def test_when_the_shard_moves_the_client_follows() -> None:
         lambda client: client.lock_info(KEY),
     ],
 )
-@in_connected_time
 async def test_all_requests_for_one_shard_go_to_its_owner(
     call: Callable[[AsyncClient], Awaitable[Any]],
 ) -> None:
@@ -116,7 +109,6 @@ async def test_all_requests_for_one_shard_go_to_its_owner(
         lambda client: client.leases(),
     ],
 )
-@in_connected_time
 async def test_others_go_to_the_given_nodes(call: Callable[[AsyncClient], Awaitable[Any]]) -> None:
     async with store() as (_, two, client):
         await until_asked(two, client)
@@ -126,13 +118,12 @@ async def test_others_go_to_the_given_nodes(call: Callable[[AsyncClient], Awaita
         assert not two.requests
 
 
-@in_connected_time
 async def test_without_a_way_to_the_owner_any_node_is_asked() -> None:
     async with store() as (one, two, client):
         give(two, [one, two], [one.url, NOBODY])
         for _ in range(3):
             await client.get(KEY)
-            await pause(10)
+            await advance(10_000)
         await until_asked(one, client)
         give(two, [one, two])
         await until_asked(two, client)
@@ -140,10 +131,9 @@ async def test_without_a_way_to_the_owner_any_node_is_asked() -> None:
         await until_asked(one, client)
 
 
-@in_connected_time
 async def test_a_store_with_one_group_is_not_asked_for_a_table() -> None:
     async with Stub([FOUND]) as node, AsyncClient(node.url) as client:
         node.members = [node.url]
         await client.get(KEY)
-        await pause(10)
+        await advance(10_000)
         assert node.asked == ["/v1/cluster"]

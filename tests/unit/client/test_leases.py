@@ -3,33 +3,23 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-from types import SimpleNamespace
 
 import pytest
 
 from raftkv import AsyncClient, LeaseLost, LockHeld, LockLost, Unreachable
-from raftkv.client.calls import leases
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from tests.support.client.stub import DEADLINE_S, HANGS, LOST, Answer, Slow, Stub, problem
-from tests.support.old_clocks import in_connected_time, in_virtual_time
+from tests.support.client.stub import HANGS, LOST, Answer, Slow, Stub, problem
 from tests.support.virtual_time import advance
+from tests.support.waiting import DEADLINE_S
 
 GRANTED = Answer({"lease": 7, "ttl_ms": 300, "revision": 1}, 201)
 LONG = Answer({"lease": 7, "ttl_ms": 60_000, "revision": 1}, 201)
 KEPT = Answer({"lease": 7, "ttl_ms": 300})
 LOCKED = Answer({"name": "l", "lease": 7, "fencing_token": 3, "key": "x"})
 REVOKED = Answer({"deleted": 1, "revision": 5})
-
-
-@pytest.fixture(autouse=True)
-def _time_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Leases count by the machine's clock, as the loop does outside of tests."""
-    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: 0.0)
-    monkeypatch.setattr(leases, "time", clock)
 
 
 async def hold_until_lost(held: AsyncKeptLease | AsyncLock, error: Exception | None = None) -> None:
@@ -43,7 +33,6 @@ async def hold_until_lost(held: AsyncKeptLease | AsyncLock, error: Exception | N
             raise error
 
 
-@in_connected_time
 async def test_a_lease_is_renewed_until_its_block_ends_and_revoked_then() -> None:
     async with Stub([GRANTED, KEPT, KEPT, KEPT, REVOKED]) as node, AsyncClient(node.url) as client:
         async with asyncio.timeout(DEADLINE_S), client.kept_lease(0.3) as lease:
@@ -58,7 +47,6 @@ async def test_a_lease_is_renewed_until_its_block_ends_and_revoked_then() -> Non
         assert lease.lost
 
 
-@in_connected_time
 async def test_a_lease_that_the_cluster_has_ended_is_lost_at_once() -> None:
     gone = problem(404, "no_such_lease")
     async with Stub([GRANTED, gone]) as node, AsyncClient(node.url) as client:
@@ -67,21 +55,18 @@ async def test_a_lease_that_the_cluster_has_ended_is_lost_at_once() -> None:
         assert len(node.requests) == 2  # there is nothing to be revoked
 
 
-@in_connected_time
 async def test_a_lease_whose_renewals_get_no_answer_is_lost_by_its_own_clock() -> None:
     async with Stub([GRANTED, LOST]) as node, AsyncClient(node.url) as client:
         with pytest.raises(LeaseLost):
             await hold_until_lost(client.kept_lease(0.3))
 
 
-@in_connected_time
 async def test_what_is_raised_in_the_block_comes_before_a_lost_lease() -> None:
     async with Stub([GRANTED, problem(404, "no_such_lease")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(ZeroDivisionError):
             await hold_until_lost(client.kept_lease(0.3), ZeroDivisionError())
 
 
-@in_connected_time
 async def test_a_lock_goes_with_a_lease_of_its_own() -> None:
     async with Stub([LONG, LOCKED, REVOKED]) as node, AsyncClient(node.url) as client:
         lock = client.lock("a/b", ttl=60, wait=2, value="me")
@@ -100,7 +85,6 @@ async def test_a_lock_goes_with_a_lease_of_its_own() -> None:
         assert grant.body == b'{"ttl":"60000ms","key":"a/b"}'
 
 
-@in_connected_time
 async def test_a_lock_that_is_not_had_in_time_leaves_the_queue() -> None:
     async with Stub([LONG, problem(409, "lock_held"), REVOKED]) as node, AsyncClient(node.url) as client:
         with pytest.raises(LockHeld):
@@ -109,7 +93,6 @@ async def test_a_lock_that_is_not_had_in_time_leaves_the_queue() -> None:
         assert "wait" not in node.requests[1].query
 
 
-@in_connected_time
 async def test_a_lock_that_was_lost_is_told_of_at_the_end_of_its_block() -> None:
     steps = [GRANTED, LOCKED, problem(404, "no_such_lease")]
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
@@ -117,7 +100,6 @@ async def test_a_lock_that_was_lost_is_told_of_at_the_end_of_its_block() -> None
             await hold_until_lost(client.lock("l", ttl=0.3))
 
 
-@in_connected_time
 async def test_a_lost_lock_that_is_used_again_says_that_it_was_lost() -> None:
     steps = [GRANTED, LOCKED, problem(404, "no_such_lease"), LONG, LOCKED, REVOKED]
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client, asyncio.timeout(DEADLINE_S):
@@ -137,7 +119,6 @@ async def test_a_lost_lock_that_is_used_again_says_that_it_was_lost() -> None:
             lock.check()
 
 
-@in_connected_time
 async def test_who_waits_for_a_lock_and_loses_its_place_is_told() -> None:
     steps = [GRANTED, "hangs", problem(404, "no_such_lease")]
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
@@ -157,7 +138,7 @@ class SlowCalls:
         return "one"
 
     async def come_late(self) -> None:
-        await asyncio.sleep(self.slow_s)
+        await advance(self.slow_s * 1000)
 
     async def grant(self, ttl: float, **options: object) -> LeaseInfo:
         await self.come_late()
@@ -175,7 +156,6 @@ class SlowCalls:
         return DeleteResult(0, 1)
 
 
-@in_virtual_time
 async def test_a_lease_is_lost_when_its_time_has_passed_since_a_request_was_sent() -> None:
     """For the cluster may have done it then, however late the answer came."""
     calls = SlowCalls(0.4)
@@ -206,7 +186,6 @@ async def least_left_share(lease: AsyncKeptLease) -> float:
     return min(left_s) / lease.ttl_s
 
 
-@in_virtual_time
 async def test_the_delays_of_slow_renewals_do_not_add_up() -> None:
     async with AsyncKeptLease(EventLoopRuntime(), SlowCalls(0.3), 1.0) as lease:
         assert await least_left_share(lease) > 1 / 3
@@ -218,7 +197,6 @@ def granted(ttl_s: float) -> Answer:
 
 
 @pytest.mark.parametrize("ttl_s", [0.6, 3])
-@in_connected_time
 async def test_a_node_that_hangs_does_not_bring_a_short_lease_near_its_end(ttl_s: float) -> None:
     async with (
         Stub([granted(ttl_s), HANGS]) as first,
@@ -229,7 +207,6 @@ async def test_a_node_that_hangs_does_not_bring_a_short_lease_near_its_end(ttl_s
         assert await least_left_share(lease) > 1 / 3
 
 
-@in_connected_time
 async def test_a_short_lease_is_not_lost_because_a_node_hung_before_it_was_granted() -> None:
     async with (
         Stub([HANGS]) as first,
@@ -238,49 +215,3 @@ async def test_a_short_lease_is_not_lost_because_a_node_hung_before_it_was_grant
         client.kept_lease(1) as lease,
     ):
         lease.check()
-
-
-@pytest.mark.filterwarnings(
-    "ignore::ResourceWarning"
-)  # connections of the ended loop, until they are collected
-def test_what_one_event_loop_has_begun_can_be_ended_on_the_next(raftkv_endpoints: str) -> None:
-    """A client, and what it holds, outlive ``asyncio.run``."""
-    client = AsyncClient(raftkv_endpoints)
-    lock, view = client.lock("two loops", ttl=10), client.view("two loops/")
-    registration = client.register("two loops", "here:1")
-
-    async def begin() -> None:
-        await client.put("two loops/a", "1")
-        await lock.acquire()
-        await view.start()
-        await registration.start()
-
-    async def end() -> None:
-        assert view.value("two loops/a") == b"1"
-        with pytest.raises(RuntimeError, match="event loop has ended"):
-            await view.changed(timeout=5)
-        await asyncio.gather(lock.release(), view.stop(), registration.stop())
-        assert (await client.lock_info("two loops")).holder is None
-        assert await client.instances("two loops") == ()
-
-    for _ in range(2):
-        asyncio.run(begin())
-        asyncio.run(end())
-    asyncio.run(client.close())
-    gc.collect()
-
-
-def test_leaving_a_loop_over_events_prints_nothing(
-    raftkv_endpoints: str, caplog: pytest.LogCaptureFixture
-) -> None:
-    """Also if nothing closes the generator before the event loop ends."""
-
-    async def main() -> None:
-        async with AsyncClient(raftkv_endpoints) as client:
-            written = await client.put("left", "1")
-            async for event in client.watch("left", from_revision=written.revision):
-                assert event.key == "left"
-                break
-
-    asyncio.run(main())
-    assert [record for record in caplog.records if record.name == "asyncio"] == []

@@ -1,9 +1,7 @@
-"""``import raftkv`` is fast, and offers every name that programs need."""
+"""``import raftkv`` offers every name that programs need."""
 
 from __future__ import annotations
 
-import subprocess
-import sys
 from types import ModuleType
 
 import pytest
@@ -24,14 +22,3 @@ def test_every_name_is_there(package: ModuleType) -> None:
 def test_every_error_of_the_server_is_offered() -> None:
     names = {each.__name__ for each in RaftkvError.__subclasses__() if each.__module__ == "raftkv.errors"}
     assert names <= set(raftkv.__all__)
-
-
-@pytest.mark.parametrize("module", ["raftkv", "raftkv.testing.plugin"])
-def test_importing_takes_nothing_heavy(module: str) -> None:
-    said = subprocess.run(
-        [sys.executable, "-c", f"import {module}, sys; print('aiohttp' in sys.modules)"],
-        capture_output=True,
-        text=True,
-        check=True,
-    )
-    assert said.stdout.strip() == "False"

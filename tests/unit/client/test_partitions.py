@@ -6,42 +6,28 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
-from functools import partial
 from math import inf
 from random import Random
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftkv import AsyncClient, BadRequest, LeaseLost, Unreachable
 from raftkv.api import RestServer
-from raftkv.client.calls import leases
 from raftkv.client.recipes import partitions
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.server.os_environment import client_acceptor
 from tests.support.api.node import LIMITS, FakeService
 from tests.support.kv.encoded import encode_tick
-from tests.support.old_clocks import in_connected_time
 from tests.support.scale import scaled
 from tests.support.virtual_time import advance
+from tests.support.waiting import until
 
 COUNT = 16
 TTL_S = 3.0
 LOOK_MS = 100.0
-DEADLINE_S = 60.0  # virtual
 CLUSTER_TIME = 0.99  # a bit slow, so that rounding ends no lease early
-
-in_quick_time = partial(in_connected_time, quiet_s=0.003)
-
-
-@pytest.fixture(autouse=True)
-def _time_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
-    clock = SimpleNamespace(monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: 0.0)
-    for module in (leases, partitions):
-        monkeypatch.setattr(module, "time", clock)
 
 
 class Store(FakeService):
@@ -77,8 +63,7 @@ class Worker:
 
     async def connect(self) -> None:
         self._server = RestServer(self._crew.store.database, LIMITS)
-        self._acceptor = client_acceptor(self._server, None, self._server.clients.make_room)
-        await self._acceptor.open("127.0.0.1", self._port)
+        self._acceptor = asyncio.get_running_loop().listen(self._server, self._port)
         self._port = self._acceptor.port
 
     async def cut_off(self) -> None:
@@ -153,11 +138,6 @@ class Crew:
                 self.violations.append(f"the token of {partition} has decreased to {token}")
             self._tokens[partition] = token
 
-    async def until(self, condition: Callable[[], bool]) -> None:
-        async with asyncio.timeout(DEADLINE_S):
-            while not condition():
-                await advance(LOOK_MS)
-
     def is_even(self) -> bool:
         """Whether each partition has an owner, and the shares of all workers are equal."""
         shares = [len(worker.owned) for worker in self.tasks]
@@ -179,7 +159,7 @@ async def working(workers: int) -> AsyncIterator[Crew]:
     try:
         for _ in range(workers):
             await crew.join()
-        await crew.until(lambda: not workers or crew.is_even())
+        await until(lambda: not workers or crew.is_even())
         yield crew
     finally:
         for worker in [*crew.tasks]:
@@ -193,31 +173,29 @@ def gained(crew: Crew) -> int:
     return sum(worker.gained for worker in crew.tasks)
 
 
-@in_quick_time
 async def test_few_partitions_move_when_a_worker_joins_leaves_or_dies() -> None:
     async with working(4) as crew:
         before = gained(crew)
         new = await crew.join()
-        await crew.until(crew.is_even)
+        await until(crew.is_even)
         assert gained(crew) - before == 3
         await crew.leave(new)
-        await crew.until(crew.is_even)
+        await until(crew.is_even)
         assert gained(crew) - before == 3  # without the 3 of the new one
         dead = next(iter(crew.tasks))
         before += 3 - dead.gained
         await crew.kill(dead)
-        await crew.until(crew.is_even)
+        await until(crew.is_even)
         assert gained(crew) - before == 4
 
 
-@in_quick_time
 async def test_a_stalled_worker_loses_its_partitions_until_its_loop_continues(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     async with working(0) as crew:
         hung = await crew.join()
         hung.stall_s, hung.slow_ms = TTL_S, 6 * TTL_S * 1000
-        await crew.until(crew.is_even)
+        await until(crew.is_even)
         tokens = hung.owned
         await advance(3 * TTL_S * 1000)  # waiting for a change is no stall
         new = await crew.join()
@@ -227,7 +205,7 @@ async def test_a_stalled_worker_loses_its_partitions_until_its_loop_continues(
         assert (hung.owned, len(new.owned)) == ({}, COUNT)
         assert "stall_timeout of 3 s" in caplog.text
         hung.slow_ms = 0
-        await crew.until(crew.is_even)
+        await until(crew.is_even)
 
 
 def test_a_stall_timeout_of_zero_is_refused() -> None:
@@ -235,7 +213,6 @@ def test_a_stall_timeout_of_zero_is_refused() -> None:
         AsyncClient("http://127.0.0.1:1").partitions("jobs", COUNT, stall_timeout=0)
 
 
-@in_quick_time
 async def test_a_partition_moves_when_the_loop_of_its_owner_continues() -> None:
     async with working(1) as crew:
         (slow,) = crew.tasks
@@ -243,61 +220,54 @@ async def test_a_partition_moves_when_the_loop_of_its_owner_continues() -> None:
         new = await crew.join()
         await advance(9 * TTL_S * 1000)
         assert (len(slow.owned), len(new.owned)) == (COUNT, 0)
-        await crew.until(crew.is_even)
+        await until(crew.is_even)
 
 
-@in_quick_time
 async def test_a_worker_that_is_cut_off_stops_before_others_take_over_and_returns() -> None:
     async with working(2) as crew:
         lonely, other = crew.tasks
         await lonely.cut_off()
-        await crew.until(lambda: not lonely.owned)
+        await until(lambda: not lonely.owned)
         assert lonely.can_finish
         assert len(other.owned) == COUNT // 2
-        await crew.until(lambda: len(other.owned) == COUNT)
+        await until(lambda: len(other.owned) == COUNT)
         await lonely.connect()
-        await crew.until(crew.is_even)
+        await until(crew.is_even)
 
 
-@in_quick_time
 async def test_a_worker_whose_registration_is_deleted_joins_again() -> None:
     async with working(2) as crew:
         async with crew.client() as client:
             table = await client.partition_table("jobs")
             await client.delete(table.worker_key(min(table.workers)))
-        await crew.until(lambda: gained(crew) > COUNT and crew.is_even())
+        await until(lambda: gained(crew) > COUNT and crew.is_even())
 
 
 @pytest.mark.parametrize("seed", range(scaled(3)))
-def test_no_partition_has_two_owners_whatever_happens(seed: int) -> None:
-    @in_quick_time
-    async def run() -> None:
-        rng = Random(seed)
-        async with working(3) as crew:
-            for _ in range(12):
-                worker = rng.choice([*crew.tasks])
-                worker.slow_ms = rng.choice((0, 100, 2_000, 8_000))
-                worker.patience_s = rng.choice((None, 0.05, 0.2))
-                match rng.randrange(5):
-                    case 0 | 1 if len(crew.tasks) < 6:
-                        await crew.join()
-                    case 2 if len(crew.tasks) > 1:
-                        await crew.leave(worker)
-                    case 3 if len(crew.tasks) > 1:
-                        await crew.kill(worker)
-                    case _:
-                        await worker.cut_off()
-                        await advance(rng.choice((100, 2_000, 5_000)))
-                        await worker.connect()
-                await advance(rng.choice((0, 10, 300, 4_000)))
-            for worker in crew.tasks:
-                worker.patience_s = None
-            await crew.until(crew.is_even)
-
-    run()
+async def test_no_partition_has_two_owners_whatever_happens(seed: int) -> None:
+    rng = Random(seed)
+    async with working(3) as crew:
+        for _ in range(12):
+            worker = rng.choice([*crew.tasks])
+            worker.slow_ms = rng.choice((0, 100, 2_000, 8_000))
+            worker.patience_s = rng.choice((None, 0.05, 0.2))
+            match rng.randrange(5):
+                case 0 | 1 if len(crew.tasks) < 6:
+                    await crew.join()
+                case 2 if len(crew.tasks) > 1:
+                    await crew.leave(worker)
+                case 3 if len(crew.tasks) > 1:
+                    await crew.kill(worker)
+                case _:
+                    await worker.cut_off()
+                    await advance(rng.choice((100, 2_000, 5_000)))
+                    await worker.connect()
+            await advance(rng.choice((0, 10, 300, 4_000)))
+        for worker in crew.tasks:
+            worker.patience_s = None
+        await until(crew.is_even)
 
 
-@in_quick_time
 async def test_all_workers_use_the_same_number() -> None:
     async with working(1) as crew:
         other = await crew.join(COUNT + 1)
@@ -307,16 +277,15 @@ async def test_all_workers_use_the_same_number() -> None:
         for worker in [*crew.tasks]:
             await crew.leave(worker)
         other = await crew.join(COUNT + 1)
-        await crew.until(lambda: len(other.owned) == COUNT + 1)
+        await until(lambda: len(other.owned) == COUNT + 1)
 
 
 @pytest.mark.parametrize("counts", [(6, 6, 6), (24, 24, 24), (6, 24, 6, 24)])
-@in_quick_time
 async def test_workers_that_start_together_can_change_the_number(counts: tuple[int, ...]) -> None:
     async with working(1) as crew:
         await crew.leave(*crew.tasks)
         workers = await asyncio.gather(*map(crew.join, counts))
-        await crew.until(lambda: any(worker.owned for worker in workers))
+        await until(lambda: any(worker.owned for worker in workers))
         chosen = next(count for worker, count in zip(workers, counts, strict=True) if worker.owned)
         for worker, count in zip(workers, counts, strict=True):
             if count != chosen:
@@ -324,10 +293,9 @@ async def test_workers_that_start_together_can_change_the_number(counts: tuple[i
                     await crew.tasks.pop(worker)
                 await worker.cut_off()
         share = chosen // counts.count(chosen)
-        await crew.until(lambda: all(len(worker.owned) == share for worker in crew.tasks))
+        await until(lambda: all(len(worker.owned) == share for worker in crew.tasks))
 
 
-@in_quick_time
 async def test_nothing_moves_during_a_round() -> None:
     async with (
         working(0) as crew,
@@ -347,7 +315,6 @@ async def test_nothing_moves_during_a_round() -> None:
         assert len(other.owned) == COUNT // 2
 
 
-@in_quick_time
 async def test_owners_can_be_found_by_key_and_protect_their_writes() -> None:
     async with working(2) as crew:
         worker, other = crew.tasks
@@ -364,7 +331,7 @@ async def test_owners_can_be_found_by_key_and_protect_their_writes() -> None:
             with pytest.raises(LeaseLost, match=f"doesn't own partition {number} of 'jobs'"):
                 other.partitions.held(number)
             await crew.leave(worker)
-            await crew.until(crew.is_even)
+            await until(crew.is_even)
             assert not (await client.txn().when(mine).commit()).succeeded
 
 

@@ -1,15 +1,11 @@
-"""Recipes on a real node. Docstrings name the pitfalls of other libraries that a test rules out."""
+"""Recipes on the real REST server. Docstrings name the pitfalls of other libraries that a test rules out."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-import threading
-import time
-from collections.abc import AsyncIterator, Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -25,31 +21,13 @@ from raftkv import (
     LockHeld,
     LockLost,
     Put,
-    QuotaExceeded,
     RateLimited,
     ResultsNotKept,
 )
-from raftkv.testing import LocalCluster
+from tests.support.api.node import RestNode
 from tests.support.waiting import until
 
-SHORT_S = 6.0  # a TTL, after a third of which a client notices that its lease was revoked
-
-
-@pytest.fixture(scope="module")
-def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(nodes=1) as cluster:
-        yield cluster
-
-
-@pytest.fixture
-async def client(cluster: LocalCluster) -> AsyncIterator[AsyncClient]:
-    async with AsyncClient(cluster.endpoints) as client:
-        yield client
-
-
-@pytest.fixture
-def name(request: pytest.FixtureRequest) -> str:
-    return request.node.name
+NAME = "name"
 
 
 async def has_waiters(client: AsyncClient, lock: str, count: int) -> None:
@@ -65,15 +43,6 @@ async def has_keys(client: AsyncClient, prefix: str, count: int) -> None:
         return len((await client.page(prefix=prefix)).items) == count
 
     await until(check, f"{prefix} has {count} keys")
-
-
-def test_the_examples_of_the_guide_run(cluster: LocalCluster, capsys: pytest.CaptureFixture[str]) -> None:
-    page = (Path(__file__).parents[3] / "docs/guide/coordination.md").read_text()
-    with cluster.client() as client:
-        for example in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
-            exec(example, {"client": client})
-        assert client.get("sent/{mail}").text == "1"
-    assert "passed round 3" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize(
@@ -102,11 +71,11 @@ def test_a_wrong_argument_sends_nothing(make: Callable[[Client], object]) -> Non
 # -- locks ---------------------------------------------------------------------------------------------------
 
 
-async def test_a_block_that_loses_its_lock_is_cancelled(client: AsyncClient, name: str) -> None:
+async def test_a_block_that_loses_its_lock_is_cancelled(client: AsyncClient) -> None:
     """In kazoo 2.11.0, ``is_acquired`` stays true while another client has the lock."""
 
     async def work() -> None:
-        async with client.lock(name, ttl=SHORT_S) as lock:
+        async with client.lock(NAME) as lock:
             await client.revoke(lock.lease)
             await asyncio.Event().wait()
 
@@ -115,125 +84,89 @@ async def test_a_block_that_loses_its_lock_is_cancelled(client: AsyncClient, nam
     assert asyncio.current_task().cancelling() == 0
 
 
-async def test_a_block_keeps_its_own_timeouts_and_cancellations(client: AsyncClient, name: str) -> None:
+async def test_a_block_keeps_its_own_timeouts_and_cancellations(client: AsyncClient) -> None:
     with pytest.raises(TimeoutError):
-        async with client.lock(name), asyncio.timeout(0):
+        async with client.lock(NAME), asyncio.timeout(0):
             await asyncio.Event().wait()
 
     async def cancelled_from_outside() -> None:
-        async with asyncio.timeout(None) as outer, client.lock(name):
+        async with asyncio.timeout(None) as outer, client.lock(NAME):
             outer.reschedule(0)
             await asyncio.Event().wait()
 
     with pytest.raises(TimeoutError):
         await cancelled_from_outside()
-    assert (await client.lock_info(name)).holder is None
+    assert (await client.lock_info(NAME)).holder is None
 
 
-async def test_a_semaphore_serves_in_order_and_frees_a_dead_holder(client: AsyncClient, name: str) -> None:
-    permits = [client.semaphore(name, 2) for _ in range(4)]
+async def test_a_semaphore_serves_in_order_and_frees_a_dead_holder(client: AsyncClient) -> None:
+    permits = [client.semaphore(NAME, 2) for _ in range(4)]
     await permits[0].acquire()
     await permits[1].acquire()
     waiting = []
     for count, permit in enumerate(permits[2:], 1):
         waiting.append(asyncio.create_task(permit.acquire()))
-        await has_waiters(client, name, count)
+        await has_waiters(client, NAME, count)
     await client.revoke(permits[0].lease)  # not the one just before the waiter
     await waiting[0]
-    assert (await client.lock_info(name)).holders == 2
+    assert (await client.lock_info(NAME)).holders == 2
     assert not waiting[1].done()
     await permits[2].release()
     assert await waiting[1] > await waiting[0]
 
 
-async def test_limits_must_agree_and_each_permit_is_one(client: AsyncClient, name: str) -> None:
+async def test_limits_must_agree_and_each_permit_is_one(client: AsyncClient) -> None:
     """kazoo 2.11.0 admits limits 1, 2 and 3 together, and acquires on one object share a permit."""
-    async with client.semaphore(name, 2) as permit:
+    async with client.semaphore(NAME, 2) as permit:
         for limit in (1, 3):
             with pytest.raises(BadRequest, match=f"limit of 2, not {limit}"):
-                await client.semaphore(name, limit).acquire()
+                await client.semaphore(NAME, limit).acquire()
         with pytest.raises(RuntimeError, match="one object for each task"):
             await permit.acquire()
-        assert (await client.lock_info(name)).waiters == 0
-    async with client.semaphore(name, 3):
+        assert (await client.lock_info(NAME)).waiters == 0
+    async with client.semaphore(NAME, 3):
         pass
 
 
-async def test_a_reader_waits_behind_a_writer(client: AsyncClient, name: str) -> None:
+async def test_a_reader_waits_behind_a_writer(client: AsyncClient) -> None:
     """And a plain lock is a writer: kazoo 2.11.0 grants its ``Lock`` beside a ``ReadLock``."""
-    shared, plain = client.read_write_lock(name, wait=0), client.lock(name)
+    shared, plain = client.read_write_lock(NAME, wait=0), client.lock(NAME)
     async with shared.read(), shared.read():
         writing = asyncio.create_task(plain.acquire())
-        await has_waiters(client, name, 1)
+        await has_waiters(client, NAME, 1)
         with pytest.raises(LockHeld):
             await shared.read().acquire()
     await writing
 
 
-async def test_a_lease_that_reads_does_not_get_the_lock_by_asking_again(
-    client: AsyncClient, name: str
-) -> None:
-    shared = client.read_write_lock(name)
+async def test_a_lease_that_reads_does_not_get_the_lock_by_asking_again(client: AsyncClient) -> None:
+    shared = client.read_write_lock(NAME)
     async with shared.read() as first, shared.read():
         for wait in (0, 0.05):
             with pytest.raises(LockHeld):
-                await client.locks.acquire(name, first.lease, wait=wait)
-
-
-def test_a_blocking_leader_is_told_to_stop_and_campaigns_again(cluster: LocalCluster, name: str) -> None:
-    tokens: list[int] = []
-
-    def work(leadership: Any, stop: threading.Event) -> None:
-        tokens.append(leadership.fencing_token)
-        if len(tokens) == 2:
-            raise KeyError("a bug")
-        client.revoke(leadership.lease)
-        assert stop.wait(30)
-
-    with cluster.client() as client:
-        with pytest.raises(KeyError):
-            client.run_as_leader(name, work, ttl=SHORT_S)
-        assert tokens[0] < tokens[1]
-        assert client.leader(name) is None
-
-
-def test_closing_its_client_stops_a_blocking_leader_and_resigns(cluster: LocalCluster, name: str) -> None:
-    leading, client = threading.Event(), cluster.client()
-
-    def work(leadership: Any, stop: threading.Event) -> None:
-        leading.set()
-        stop.wait()
-
-    with ThreadPoolExecutor() as pool, cluster.client() as other:
-        call = pool.submit(client.run_as_leader, name, work, ttl=600)
-        assert leading.wait(30)
-        client.close()
-        assert "closed" in str(call.exception())
-        assert other.leader(name) is None
+                await client.locks.acquire(NAME, first.lease, wait=wait)
 
 
 # -- barriers ------------------------------------------------------------------------------------------------
 
 
-async def test_a_late_party_waits_for_the_next_round(client: AsyncClient, name: str) -> None:
+async def test_a_late_party_waits_for_the_next_round(client: AsyncClient) -> None:
     """In kazoo 2.11.0, a third client walks through a barrier for two."""
-    assert await asyncio.gather(*(client.barrier(name, 2).wait() for _ in range(2))) == [1, 1]
+    assert await asyncio.gather(*(client.barrier(NAME, 2).wait() for _ in range(2))) == [1, 1]
     with pytest.raises(BarrierBroken, match="timeout"):
-        await client.barrier(name, 2).wait(0.05)
-    assert await asyncio.gather(*(client.barrier(name, 2).wait() for _ in range(2))) == [3, 3]
+        await client.barrier(NAME, 2).wait(0.05)
+    assert await asyncio.gather(*(client.barrier(NAME, 2).wait() for _ in range(2))) == [3, 3]
 
 
 @pytest.mark.parametrize("is_waiting", [True, False])
-async def test_a_party_that_fails_between_rounds_breaks_it(
-    client: AsyncClient, name: str, is_waiting: bool
-) -> None:
-    async with client.barrier(name, 2) as survivor:
+async def test_a_party_that_fails_between_rounds_breaks_it(client: AsyncClient, is_waiting: bool) -> None:
+    async with client.barrier(NAME, 2) as survivor:
         with suppress(KeyError):
-            async with client.barrier(name, 2) as failing:
+            async with client.barrier(NAME, 2) as failing:
                 await asyncio.gather(survivor.wait(), failing.wait())
                 waiting = survivor.wait()
                 if is_waiting:
-                    before = await client.get(f"barriers/{{{name}}}/state")
+                    before = await client.get(f"barriers/{{{NAME}}}/state")
                     waiting = asyncio.create_task(waiting)
                     assert await client.poll(before.key, since=before.mod_revision), "it has arrived"
                 raise KeyError
@@ -241,53 +174,51 @@ async def test_a_party_that_fails_between_rounds_breaks_it(
             await waiting
 
 
-async def test_parties_must_agree(client: AsyncClient, name: str) -> None:
-    waiting = asyncio.create_task(client.barrier(name, 2).wait())
-    await has_keys(client, f"barriers/{{{name}}}/", 2)
+async def test_parties_must_agree(client: AsyncClient) -> None:
+    waiting = asyncio.create_task(client.barrier(NAME, 2).wait())
+    await has_keys(client, f"barriers/{{{NAME}}}/", 2)
     with pytest.raises(BadRequest, match="2 parties, not 3"):
-        await client.barrier(name, 3).wait()
-    assert await client.barrier(name, 2).wait() == await waiting
+        await client.barrier(NAME, 3).wait()
+    assert await client.barrier(NAME, 2).wait() == await waiting
 
 
 # -- queues --------------------------------------------------------------------------------------------------
 
 
-async def test_idle_workers_get_jobs_in_order(client: AsyncClient, name: str) -> None:
+async def test_idle_workers_get_jobs_in_order(client: AsyncClient) -> None:
     """pottery 3.0.1 raises "empty" if a job arrives during a wait without a timeout."""
-    queue, waiting = client.queue(name), []
+    queue, waiting = client.queue(NAME), []
     for count in range(1, 4):
         waiting.append(asyncio.create_task(queue.get()))
-        await has_keys(client, f"queues/{{{name}}}/", count)
+        await has_keys(client, f"queues/{{{NAME}}}/", count)
     for text in "abc":
         await queue.put(text)
     assert [job.text for job in await asyncio.gather(*waiting)] == list("abc")
 
 
-async def test_a_worker_that_lost_its_job_gets_an_error_and_then_the_next(
-    client: AsyncClient, name: str
-) -> None:
+async def test_a_worker_that_lost_its_job_gets_an_error_and_then_the_next(client: AsyncClient) -> None:
     """kazoo 2.11.0 returns the finished job again."""
-    queue = client.queue(name)
+    queue = client.queue(NAME)
     await queue.put("a")
     await queue.put("b")
     lost = await queue.get()
-    (claim,) = [item async for item in client.scan(f"queues/{{{name}}}/") if item.lease]
+    (claim,) = [item async for item in client.scan(f"queues/{{{NAME}}}/") if item.lease]
     await client.revoke(claim.lease)
     again = await queue.get()
     assert (again.id, again.attempt) == (lost.id, 2)
     with pytest.raises(JobLost):
-        await lost.ack(Put(name, "twice"))
+        await lost.ack(Put(NAME, "twice"))
     await again.ack()
-    assert ((await queue.get()).text, await client.get(name)) == ("b", None)
+    assert ((await queue.get()).text, await client.get(NAME)) == ("b", None)
 
 
-async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, name: str) -> None:
-    queue, due = client.queue(name, max_attempts=2), time.time() + 0.3
+async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, clock: SimpleNamespace) -> None:
+    queue, due = client.queue(NAME, max_attempts=2), clock.time() + 0.3
     job_id = await queue.put("bad", delay=0.3)
     for attempt in (1, 2):
         with suppress(KeyError):
             async with await queue.get() as job:
-                assert (job.attempt, time.time() >= due) == (attempt, True)
+                assert (job.attempt, clock.time() >= due) == (attempt, True)
                 raise KeyError
     assert await queue.get(wait=0.05) is None
     assert [(each.key.rpartition("/")[2], each.text) for each in await queue.dead_letters()] == [
@@ -295,8 +226,8 @@ async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, name: 
     ]
 
 
-async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient, name: str) -> None:
-    queue = client.queue(name, max_attempts=1)
+async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient) -> None:
+    queue = client.queue(NAME, max_attempts=1)
     await queue.put("poison")
     for _ in range(2):  # for all that others know, the first worker may have died before it got the job
         job = await queue.get()
@@ -306,10 +237,10 @@ async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient, nam
     assert len(await queue.dead_letters()) == 1
 
 
-async def test_keys_that_are_no_jobs_stop_no_worker(client: AsyncClient, name: str) -> None:
-    queue = client.queue(name)
+async def test_keys_that_are_no_jobs_stop_no_worker(client: AsyncClient) -> None:
+    queue = client.queue(NAME)
     for foreign in ("", "0-a", "readme"):
-        await client.put(f"queues/{{{name}}}/jobs/{foreign}", foreign)
+        await client.put(f"queues/{{{NAME}}}/jobs/{foreign}", foreign)
     assert await queue.get(wait=0.05) is None
     await queue.put("a", delay=0.1)
     assert (await queue.get()).text == "a"
@@ -317,22 +248,22 @@ async def test_keys_that_are_no_jobs_stop_no_worker(client: AsyncClient, name: s
 
 
 async def test_a_clock_that_was_corrected_delays_no_later_job(
-    client: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, next_year = client.queue(name), time.time() + 365 * 86_400
+    queue, next_year = client.queue(NAME), clock.time() + 365 * 86_400
     with monkeypatch.context() as patch:
-        patch.setattr(time, "time", lambda: next_year)
+        patch.setattr(clock, "time", lambda: next_year)
         await queue.put("early")
     await queue.put("a")
-    assert (await client.queue(name).get(wait=0)).text == "a"
+    assert (await client.queue(NAME).get(wait=0)).text == "a"
 
 
 @pytest.mark.parametrize("workers", [1, 32])
 @pytest.mark.parametrize("are_idle", [False, True])
 async def test_a_job_takes_three_writes(
-    client: AsyncClient, name: str, workers: int, are_idle: bool, monkeypatch: pytest.MonkeyPatch
+    client: AsyncClient, workers: int, are_idle: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    queue, jobs, writes, commit = client.queue(name, ttl=600), 64, [], client.commit
+    queue, jobs, writes, commit = client.queue(NAME, ttl=600), 64, [], client.commit
 
     async def counted(txn: Any) -> Any:
         writes.append(txn)
@@ -340,28 +271,26 @@ async def test_a_job_takes_three_writes(
 
     async def work() -> None:
         for _ in range(jobs // workers):
-            await (await queue.get()).ack(Increment(name))
+            await (await queue.get()).ack(Increment(NAME))
 
     monkeypatch.setattr(client, "commit", counted)
     leases, working = len(await client.leases()), []
     if are_idle:
         working = [asyncio.create_task(work()) for _ in range(workers)]
-        await has_keys(client, f"queues/{{{name}}}/", workers)
+        await has_keys(client, f"queues/{{{NAME}}}/", workers)
     for _ in range(jobs):
         await queue.put("")
     await asyncio.gather(*(working or [work() for _ in range(workers)]))
-    assert (await client.get(name)).text == str(jobs)
+    assert (await client.get(NAME)).text == str(jobs)
     assert len(writes) == 3 * jobs
     assert len(await client.leases()) <= leases + workers
 
 
-async def test_a_job_costs_one_attempt_however_many_idle_workers_have_died(
-    client: AsyncClient, name: str
-) -> None:
-    queue, dead = client.queue(name, max_attempts=2), []
+async def test_a_job_costs_one_attempt_however_many_idle_workers_have_died(client: AsyncClient) -> None:
+    queue, dead = client.queue(NAME, max_attempts=2), []
     for place in "123":
         dead.append((await client.grant(600)).lease)
-        await client.txn().then(Claim(dead[-1], prefix=f"queues/{{{name}}}/jobs/", waiter=place)).commit()
+        await client.txn().then(Claim(dead[-1], prefix=f"queues/{{{NAME}}}/jobs/", waiter=place)).commit()
     living = asyncio.create_task(queue.get())
     job_id = await queue.put("a")
     for lease in dead[:2]:
@@ -371,8 +300,8 @@ async def test_a_job_costs_one_attempt_however_many_idle_workers_have_died(
     assert ((await living).id, (await living).attempt) == (job_id, 2)
 
 
-async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: AsyncClient, name: str) -> None:
-    queue = client.queue(name, ttl=600)
+async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: AsyncClient) -> None:
+    queue = client.queue(NAME, ttl=600)
     for _ in range(120):
         await queue.put("slow")
         await queue.get()
@@ -380,27 +309,25 @@ async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: Asyn
     assert (await queue.get()).text == "last"
 
 
-async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClient, name: str) -> None:
+async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClient) -> None:
     """As after an outage, when the cluster still has the lease."""
-    queue = client.queue(name, ttl=600)
+    queue = client.queue(NAME, ttl=600)
     assert await queue.get(wait=0) is None
     (lease,) = queue._leases._unused
     waiting = asyncio.create_task(queue.get())
-    await has_keys(client, f"queues/{{{name}}}/", 1)
+    await has_keys(client, f"queues/{{{NAME}}}/", 1)
     lease._lose("no renewal was answered")
     await queue.put("a")
     assert not (await waiting).lost
     await (await waiting).ack()
 
 
-async def test_a_lost_response_costs_no_attempt(
-    client: AsyncClient, name: str, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    queue, commit = client.queue(name), client.commit
+async def test_a_lost_response_costs_no_attempt(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue, commit = client.queue(NAME), client.commit
     await queue.put("large")
 
     async def without_results(txn: Any) -> None:
-        monkeypatch.undo()
+        monkeypatch.setattr(client, "commit", commit)
         await commit(txn)
         raise ResultsNotKept("too large for a retry")
 
@@ -408,37 +335,24 @@ async def test_a_lost_response_costs_no_attempt(
     assert (await queue.get()).attempt == 1
 
 
-async def test_a_copy_of_a_waiters_key_stops_no_worker(client: AsyncClient, name: str) -> None:
-    await client.put(f"queues/{{{name}}}/jobs/waiting/0", "")
-    await client.queue(name).put("a", delay=0.1)
-    assert (await client.queue(name).get()).text == "a"
+async def test_a_copy_of_a_waiters_key_stops_no_worker(client: AsyncClient) -> None:
+    await client.put(f"queues/{{{NAME}}}/jobs/waiting/0", "")
+    await client.queue(NAME).put("a", delay=0.1)
+    assert (await client.queue(NAME).get()).text == "a"
 
 
-async def test_closing_its_client_ends_a_wait(cluster: LocalCluster, client: AsyncClient, name: str) -> None:
-    async with AsyncClient(cluster.endpoints) as closed, closed.watch(name) as watch:
+async def test_closing_its_client_ends_a_wait(node: RestNode, client: AsyncClient) -> None:
+    async with AsyncClient(node.url, learn=False) as closed, closed.watch(NAME) as watch:
         waiting = asyncio.ensure_future(anext(aiter(watch)))
-        await client.get(name)
+        await client.get(NAME)
         await closed.close()
         with pytest.raises(RuntimeError, match="closed"):
             await asyncio.wait_for(waiting, 20)  # less than the time after which a silent node is left
 
 
-@pytest.mark.parametrize("option", [("--quota-bytes", "20000"), ("--memory-bytes", "1MiB")], ids=" ".join)
-def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store(option: tuple[str, str]) -> None:
-    """The quota that follows from the memory also counts some bytes for each key."""
-    with LocalCluster(nodes=1, options=option) as cluster, cluster.client() as client:
-        queue, count = client.queue("full", max_attempts=2), 0
-        with suppress(QuotaExceeded):
-            while queue.put(bytes(3000)):
-                count += 1
-        for _ in range(2 * count):
-            queue.get().retry()
-        assert len(queue.dead_letters()) == count
-
-
-async def test_an_unused_queue_keeps_no_lease(client: AsyncClient, name: str) -> None:
+async def test_an_unused_queue_keeps_no_lease(client: AsyncClient) -> None:
     before = {each.lease for each in await client.leases()}
-    assert await client.queue(name, ttl=4).get(wait=0) is None
+    assert await client.queue(NAME, ttl=4).get(wait=0) is None
 
     async def has_ended() -> bool:
         return {each.lease for each in await client.leases()} <= before
@@ -449,31 +363,29 @@ async def test_an_unused_queue_keeps_no_lease(client: AsyncClient, name: str) ->
 # -- rate limiters -------------------------------------------------------------------------------------------
 
 
-async def test_a_limit_is_shared_and_must_agree(client: AsyncClient, name: str) -> None:
-    tried = await asyncio.gather(*(client.rate_limiter(name, 3, "1h").try_acquire() for _ in range(10)))
+async def test_a_limit_is_shared_and_must_agree(client: AsyncClient) -> None:
+    tried = await asyncio.gather(*(client.rate_limiter(NAME, 3, "1h").try_acquire() for _ in range(10)))
     assert sum(tried) == 3
     with pytest.raises(RateLimited, match="3 per"):
-        await client.rate_limiter(name, 3, "1h").acquire(wait=0.05)
+        await client.rate_limiter(NAME, 3, "1h").acquire(wait=0.05)
     for rate, per in ((4, "1h"), (3, "2h")):
         with pytest.raises(BadRequest, match="in use with 3 per"):
-            await client.rate_limiter(name, rate, per).try_acquire()
+            await client.rate_limiter(NAME, rate, per).try_acquire()
 
 
-async def test_a_window_can_last_for_a_month(client: AsyncClient, name: str) -> None:
-    limiter = client.rate_limiter(name, 1, per="720h")
+async def test_a_window_can_last_for_a_month(client: AsyncClient) -> None:
+    limiter = client.rate_limiter(NAME, 1, per="720h")
     assert [await limiter.try_acquire() for _ in range(2)] == [True, False]
 
 
-async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(
-    client: AsyncClient, name: str
-) -> None:
-    limiter = client.rate_limiter(name, 1, per=0.2)
+async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(client: AsyncClient) -> None:
+    limiter = client.rate_limiter(NAME, 1, per=0.2)
     assert await limiter.acquire() < await limiter.acquire()
-    await has_keys(client, f"rate-limiters/{{{name}}}/", 0)
+    await has_keys(client, f"rate-limiters/{{{NAME}}}/", 0)
 
 
-async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient, name: str) -> None:
-    limiter, prefix = client.rate_limiter(name, 3, per="1h"), f"rate-limiters/{{{name}}}/"
+async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient) -> None:
+    limiter, prefix = client.rate_limiter(NAME, 3, per="1h"), f"rate-limiters/{{{NAME}}}/"
     for _ in range(3):
         await limiter.acquire()
     async with client.lock(f"{prefix}waiting"):  # as between two waiters, neither of which has its turn
@@ -484,26 +396,24 @@ async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient, nam
     await waiting
 
 
-async def test_a_block_never_runs_without_its_lock(client: AsyncClient, name: str) -> None:
+async def test_a_block_never_runs_without_its_lock(client: AsyncClient) -> None:
     """In etcd3gw 2.8.0 and aetcd 1.0.0, it does if the lock wasn't granted."""
-    async with client.lock(name):
+    async with client.lock(NAME):
         with pytest.raises(LockHeld):
-            async with client.lock(name, wait=0):
+            async with client.lock(NAME, wait=0):
                 pytest.fail("the block ran")
 
 
-async def test_fencing_tokens_grow_although_holders_change_their_values(
-    client: AsyncClient, name: str
-) -> None:
+async def test_fencing_tokens_grow_although_holders_change_their_values(client: AsyncClient) -> None:
     """In Consul 1.7.3, a holder's update resets the LockIndex."""
     tokens = []
     for _ in range(3):
-        async with client.campaign(name, "first") as leadership:
+        async with client.campaign(NAME, "first") as leadership:
             await leadership.proclaim("second")
             tokens.append(leadership.fencing_token)
     assert tokens[0] < tokens[1] < tokens[2]
 
 
-async def test_an_async_client_explains_a_blocking_function(client: AsyncClient, name: str) -> None:
+async def test_an_async_client_explains_a_blocking_function(client: AsyncClient) -> None:
     with pytest.raises(TypeError, match="async def"):
-        await client.run_as_leader(name, lambda _: None)
+        await client.run_as_leader(NAME, lambda _: None)

@@ -8,10 +8,9 @@ from contextlib import AsyncExitStack, asynccontextmanager
 
 import pytest
 
-from raftkv import AsyncClient, Client, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
-from raftkv.client import requests
-from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub, problem, until
-from tests.support.old_clocks import in_connected_time
+from raftkv import AsyncClient, Get, Outcome, Put, RaftkvError, ResultsNotKept, Unreachable
+from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub, problem
+from tests.support.waiting import until
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True})
 RESULTS = Answer({"succeeded": True, "revision": 7, "results": [{"get": {"item": None}}]})
@@ -66,7 +65,6 @@ def told_s(node: Stub) -> float:
 
 
 @with_results
-@in_connected_time
 async def test_results_of_a_slow_node_count_although_a_repetition_lacks_them(call: Call) -> None:
     async with nodes(Slow(RESULTS, 8), NOT_KEPT, NOT_KEPT) as (client, stubs):
         await call(client)
@@ -75,7 +73,6 @@ async def test_results_of_a_slow_node_count_although_a_repetition_lacks_them(cal
 
 
 @with_results
-@in_connected_time
 async def test_a_node_that_hangs_delays_results_only_by_seconds(call: Call) -> None:
     async with nodes(HANGS, RESULTS) as (client, _):
         began_s = now_s()
@@ -83,7 +80,6 @@ async def test_a_node_that_hangs_delays_results_only_by_seconds(call: Call) -> N
         assert now_s() - began_s < 2.1
 
 
-@in_connected_time
 async def test_results_are_lost_only_if_their_node_never_responds() -> None:
     async with nodes(HANGS, NOT_KEPT) as (client, _):
         began_s = now_s()
@@ -94,21 +90,18 @@ async def test_results_are_lost_only_if_their_node_never_responds() -> None:
 
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("name", [*READS, *OTHERS])
-@in_connected_time
 async def test_a_response_counts_until_the_timeout(name: str, count: int) -> None:
     async with nodes(*[Slow(ANYTHING, 7)] * count) as (client, _):
         await (READS | OTHERS)[name](client)
 
 
 @pytest.mark.parametrize("name", READS)
-@in_connected_time
 async def test_a_response_that_is_arriving_is_not_requested_again(name: str) -> None:
     async with nodes(Slow(ANYTHING, body_s=8), ANYTHING) as (client, stubs):
         await READS[name](client)
         assert not stubs[1].requests
 
 
-@in_connected_time
 async def test_a_response_that_stops_halfway_is_requested_again() -> None:
     async with nodes(Slow(ANYTHING, body_s=1000), ANYTHING) as (client, _):
         began_s = now_s()
@@ -116,7 +109,6 @@ async def test_a_response_that_stops_halfway_is_requested_again() -> None:
         assert now_s() - began_s < 2.1
 
 
-@in_connected_time
 async def test_a_large_value_has_time_to_be_sent() -> None:
     async with nodes(Slow(PUT, 9), PUT) as (client, stubs):
         await client.put("k", LARGE, timeout=60)
@@ -124,13 +116,11 @@ async def test_a_large_value_has_time_to_be_sent() -> None:
         assert not stubs[1].requests, "two copies would share the link"
 
 
-@in_connected_time
 async def test_a_body_that_came_too_late_is_sent_again() -> None:
     async with nodes(problem(408, "request_timeout"), PUT) as (client, _):
         assert (await client.put("k", "v")).revision == 7
 
 
-@in_connected_time
 async def test_a_write_that_can_not_be_repeated_gets_all_of_the_timeout() -> None:
     async with nodes(Slow(PUT, 9), PUT, idempotent=False) as (client, stubs):
         assert (await client.put("k", "v")).revision == 7
@@ -141,7 +131,6 @@ async def test_a_write_that_can_not_be_repeated_gets_all_of_the_timeout() -> Non
         assert (caught.value.outcome, stubs[1].requests) == (Outcome.UNKNOWN, [])
 
 
-@in_connected_time
 async def test_a_rejection_says_nothing_of_an_attempt_that_still_runs() -> None:
     async with nodes(HANGS, problem(507, "disk_full")) as (client, _):
         with pytest.raises(RaftkvError, match="disk_full") as caught:
@@ -149,33 +138,13 @@ async def test_a_rejection_says_nothing_of_an_attempt_that_still_runs() -> None:
         assert caught.value.outcome == Outcome.UNKNOWN
 
 
-@in_connected_time
 async def test_a_node_gets_all_of_the_timeout_for_a_snapshot() -> None:
     async with nodes(Answer({"index": 1, "term": 1, "bytes": 1}), HANGS) as (client, stubs):
         await client.take_snapshot()
         assert told_s(stubs[0]) > 9
 
 
-@in_connected_time
 async def test_no_attempt_outlives_its_call() -> None:
     async with nodes(HANGS, PUT) as (client, _):
         await client.put("k", "v")
         await until(lambda: not any("_try" in repr(task) for task in asyncio.all_tasks()))
-
-
-async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.client.http.attempts._FIRST_HEDGE_AFTER_S", 0.01)
-    async with Stub([NOT_KEPT]) as second:
-
-        async def answer_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            await reader.readuntil(b"{}")
-            await until(lambda: bool(second.requests))
-            writer.write(b'HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{"results": []}')
-            writer.close()
-
-        async with await asyncio.start_server(answer_last, "127.0.0.1", 0) as first:
-            endpoints = [f"127.0.0.1:{first.sockets[0].getsockname()[1]}", second.url]
-            request = requests.operations("/v1/batch", b"{}", idempotency_key="mine")
-            with Client(endpoints, timeout=60, learn=False) as client:
-                reply = await asyncio.to_thread(client._runner.run, client._caller.call(request))
-            assert reply.json() == {"results": []}

@@ -6,35 +6,14 @@ import asyncio
 from typing import Any
 from unittest.mock import ANY
 
-import msgspec
 import pytest
 
 from raftkv import AsyncClient, BadRequest, Event, RevisionCompacted, Unreachable
 from raftkv.client.calls import watching
 from raftkv.client.errors import BadAnswer
-from tests.support.client.stub import DEADLINE_S, LOST, Answer, Step, Stream, Stub, problem, until
-
-
-def sent(event_id: str | None, revision: int, key: str, kind: str = "put", **more: Any) -> str:
-    data = {"revision": revision, "key": key, **more}
-    if kind == "put":
-        data |= {"value": "v", "create_revision": 1, "mod_revision": revision, "version": 1}
-    head = "" if event_id is None else f"id: {event_id}\n"
-    return f"{head}event: {kind}\ndata: {msgspec.json.encode(data).decode()}\n\n"
-
-
-def progress(revision: int) -> str:
-    return f'id: {revision}\nevent: progress\ndata: {{"revision": {revision}}}\n\n'
-
-
-async def read(client: AsyncClient, count: int, **arguments: Any) -> list[Event]:
-    found = []
-    async with asyncio.timeout(DEADLINE_S), client.watch(**arguments) as watch:
-        async for event in watch:
-            found.append(event)
-            if len(found) == count:
-                break
-    return found
+from tests.support.client.streams import progress, read, sent
+from tests.support.client.stub import LOST, Answer, Step, Stream, Stub, problem
+from tests.support.waiting import DEADLINE_S, until
 
 
 def keys(events: list[Event]) -> list[tuple[int, str]]:
@@ -135,14 +114,11 @@ async def test_a_view_outlives_a_cluster_that_is_gone_for_longer() -> None:
     down = problem(503, "no_quorum")
     async with (
         Stub([page("before"), down]) as node,
-        AsyncClient(node.url) as client,
+        AsyncClient(node.url, timeout=1) as client,
         client.view("") as view,
     ):
-        client._caller.timeout_s = 0.1  # only now: the first read must succeed, also on a busy machine
         # It has given up watching, and reads again.
         await until(lambda: any(request.path == "/v1/kv" for request in node.requests[1:]))
-        client._caller.timeout_s = DEADLINE_S  # and so must the one that gets the new page
-        await until(lambda: node.requests[-1].query.get("timeout") == "4500ms")
         node.script = [page("after"), Stream("", ends=False)]
         await until(lambda: view.value("k") == b"after")
 

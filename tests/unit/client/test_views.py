@@ -1,20 +1,19 @@
-"""Views in real programs: without a block, with callbacks, and while the cluster is down."""
+"""Views with callbacks, with a cache file, and while the cluster is down."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
 import os
-import queue
 import stat
 from pathlib import Path
 
 import pytest
 
-from raftkv import AsyncClient, Client, Item, PermissionDenied, Unreachable
+from raftkv import AsyncClient, Item, PermissionDenied, Unreachable
 from raftkv.client.recipes.view_cache import ViewCache
-from tests.support.client.stub import DEADLINE_S, Answer, Stream, Stub, problem, until
-from tests.unit.client.test_streams import progress, sent
+from tests.support.client.streams import progress, sent
+from tests.support.client.stub import Answer, Stream, Stub, problem
+from tests.support.waiting import DEADLINE_S, until
 
 NOWHERE = "http://127.0.0.1:1"
 DOWN = problem(503, "no_quorum")
@@ -25,58 +24,6 @@ OLD = {"k": Item("k", b"old", 1, 1, 1)}
 def page(value: str) -> Answer:
     item = {"key": "k", "value": value, "create_revision": 1, "mod_revision": 1, "version": 1}
     return Answer({"items": [item], "cursor": None, "revision": 9})
-
-
-def test_a_blocking_view_starts_when_it_is_read_and_stays_closed(raftkv_client: Client) -> None:
-    view = raftkv_client.view("config/")
-    raftkv_client.put("config/colour", "red")
-    assert view.value("config/colour") == b"red"
-    view.wait_for(raftkv_client.put("config/colour", "blue").revision, DEADLINE_S)
-    assert view.is_current
-    view.close()
-    raftkv_client.put("config/colour", "green")
-    assert (view["config/colour"].text, view.is_current) == ("blue", False)
-
-
-def test_callbacks_and_iterators_keep_a_view_alive(
-    raftkv_client: Client, caplog: pytest.LogCaptureFixture
-) -> None:
-    seen: queue.SimpleQueue[list[str]] = queue.SimpleQueue()
-
-    @raftkv_client.view("c/").on_change
-    def fail(items: dict[str, Item]) -> None:
-        seen.put(list(items))
-        raise ZeroDivisionError
-
-    states = raftkv_client.view("c/").changes()
-    gc.collect()
-    assert seen.get(timeout=DEADLINE_S) == list(next(states)) == []
-    raftkv_client.put("c/k", "v")
-    assert seen.get(timeout=DEADLINE_S) == list(next(states)) == ["c/k"]
-    assert "ZeroDivisionError" in caplog.text
-
-
-async def test_a_view_that_is_dropped_stops() -> None:
-    async with Stub([page("v"), OPEN]) as node:
-        with Client(node.url) as client:
-            view = client.view("")
-            await asyncio.to_thread(view.start)
-            inner = view._unchecked
-            del view
-            await until(lambda: not inner._is_following)
-
-
-def test_a_view_that_has_not_started_is_never_empty() -> None:
-    with pytest.raises(RuntimeError, match="not started"):
-        AsyncClient(NOWHERE).view("").get("k")
-    with Client(NOWHERE, timeout=0.05) as client:
-        view = client.view("")
-        for _ in range(2):
-            with pytest.raises(Unreachable):
-                view.get("k")
-        assert not view.is_current
-        with pytest.raises(TypeError, match="AsyncClient"):
-            view.on_change(asyncio.sleep)
 
 
 async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited() -> None:
@@ -146,11 +93,12 @@ async def test_a_cache_does_not_hide_a_refusal(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     "content", [None, "", "[]", '{"format": 1, "prefix": "x", "revision": 1, "items": []}']
 )
-def test_an_unusable_cache_is_no_cache(tmp_path: Path, content: str | None) -> None:
+async def test_an_unusable_cache_is_no_cache(tmp_path: Path, content: str | None) -> None:
     if content is not None:
         (tmp_path / "cache").write_text(content)
-    with Client(NOWHERE, timeout=0.05) as client, pytest.raises(Unreachable):
-        client.view("", cache=tmp_path / "cache").start()
+    async with AsyncClient(NOWHERE) as client:
+        with pytest.raises(Unreachable):
+            await client.view("", cache=tmp_path / "cache").start()
 
 
 def test_a_failed_write_leaves_the_former_cache(
@@ -166,3 +114,8 @@ def test_a_failed_write_leaves_the_former_cache(
     cache.write({}, 4)
     assert (cache.read(), len(list(tmp_path.iterdir()))) == ((items, 2), 1)
     assert caplog.text.count("can't be written") == 1
+
+
+def test_a_view_that_has_not_started_is_never_empty() -> None:
+    with pytest.raises(RuntimeError, match="not started"):
+        AsyncClient(NOWHERE).view("").get("k")

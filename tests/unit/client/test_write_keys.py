@@ -12,7 +12,6 @@ from raftkv.client.http.idempotency import WriteKeys
 from raftkv.kv.commands.commands import MAX_SPAN
 from raftkv.kv.idempotency.numbers import NumberedKey, parse_numbered_key
 from tests.support.client.stub import LOST, Answer, Stub, problem
-from tests.support.old_clocks import in_connected_time
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
 
@@ -56,7 +55,6 @@ def test_a_forked_process_is_another_client() -> None:
             assert parsed(childs).client != parsed(parents).client
 
 
-@in_connected_time
 async def test_what_was_given_up_is_settled_too() -> None:
     async with Stub([LOST]) as node, AsyncClient(node.url, learn=False) as client:
         with pytest.raises(Exception, match="may have happened"):
@@ -67,7 +65,6 @@ async def test_what_was_given_up_is_settled_too() -> None:
         assert (last.seq, last.low) == (2, 2)
 
 
-@in_connected_time
 async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
@@ -81,7 +78,6 @@ async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(
         assert 20 <= loop.time() - began_s < 30
 
 
-@in_connected_time
 async def test_no_room_for_a_users_key_is_told_at_once() -> None:
     async with Stub([problem(429, "too_many_idempotency_keys")]) as node, AsyncClient(node.url) as client:
         with pytest.raises(TooManyKeys):
@@ -89,7 +85,6 @@ async def test_no_room_for_a_users_key_is_told_at_once() -> None:
         assert len(node.requests) == 1
 
 
-@in_connected_time
 async def test_results_that_were_not_kept() -> None:
     answer = Answer({"revision": 7, "succeeded": True, "results": None, "detail": "done at revision 7"})
     async with Stub([answer]) as node, AsyncClient(node.url) as client:
@@ -99,7 +94,6 @@ async def test_results_that_were_not_kept() -> None:
         assert caught.value.extra == {"revision": 7, "succeeded": True}
 
 
-@in_connected_time
 async def test_a_large_prefix_is_deleted_in_pages() -> None:
     pages = [Answer({"deleted": 3, "more": more, "revision": 7 + more}) for more in (True, True, False)]
     async with Stub([problem(413, "too_costly"), *pages]) as node, AsyncClient(node.url) as client:

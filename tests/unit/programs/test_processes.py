@@ -20,16 +20,8 @@ from raftkv.cli import main
 from raftkv.sim.programs import faults
 from raftkv.testing import Sim, SimulationFailed, simulate
 from raftkv.verify.history import Item, Read
+from tests.support.programs.faults import only, without_faults
 from tests.support.scale import scaled
-
-without_faults = simulate(replay="0:none", duration=4)
-
-
-def only(monkeypatch: pytest.MonkeyPatch, occasion: str, kind: str) -> None:
-    """Each seed has one fault, at the first such occasion."""
-    monkeypatch.setattr(faults, "_KINDS", {occasion: (kind,)})
-    monkeypatch.setattr(faults, "_COUNTS", (1,))
-    monkeypatch.setattr(faults, "_LAST_OCCASIONS", (1,))
 
 
 def test_a_killed_process_never_cleans_up_and_is_freed(monkeypatch: pytest.MonkeyPatch) -> None:

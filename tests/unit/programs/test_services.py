@@ -11,7 +11,7 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.testing import ServiceError, Sim, simulate
-from tests.unit.programs.test_processes import only, without_faults
+from tests.support.programs.faults import only, without_faults
 
 
 class Table:

@@ -1,0 +1,34 @@
+"""The real REST server over a fake service, with the limits of a real node and leases that expire."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+
+from tests.support.api.node import LIMITS, FakeService
+from tests.support.kv.encoded import encode_tick
+from tests.support.virtual_time import advance
+
+ROOMY_LIMITS = replace(LIMITS, max_key_bytes=1024, max_value_bytes=1 << 20, max_request_bytes=4 << 20)
+
+_TICK_MS = 50
+
+
+@asynccontextmanager
+async def passing_time(service: FakeService) -> AsyncIterator[None]:
+    """Let the cluster's clock follow the event loop's, so that leases expire."""
+
+    async def tick() -> None:
+        while True:
+            service.time_ms = round(asyncio.get_running_loop().time() * 1000)
+            if service.machine.due_ms <= service.time_ms:
+                await service.propose(encode_tick())
+            await advance(_TICK_MS)
+
+    ticking = asyncio.create_task(tick())
+    try:
+        yield
+    finally:
+        ticking.cancel()

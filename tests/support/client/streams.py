@@ -1,0 +1,33 @@
+"""The events that a ``Stub`` streams, and a watch that reads them."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import msgspec
+
+from raftkv import AsyncClient, Event
+from tests.support.waiting import DEADLINE_S
+
+
+def sent(event_id: str | None, revision: int, key: str, kind: str = "put", **more: Any) -> str:
+    data = {"revision": revision, "key": key, **more}
+    if kind == "put":
+        data |= {"value": "v", "create_revision": 1, "mod_revision": revision, "version": 1}
+    head = "" if event_id is None else f"id: {event_id}\n"
+    return f"{head}event: {kind}\ndata: {msgspec.json.encode(data).decode()}\n\n"
+
+
+def progress(revision: int) -> str:
+    return f'id: {revision}\nevent: progress\ndata: {{"revision": {revision}}}\n\n'
+
+
+async def read(client: AsyncClient, count: int, **arguments: Any) -> list[Event]:
+    found = []
+    async with asyncio.timeout(DEADLINE_S), client.watch(**arguments) as watch:
+        async for event in watch:
+            found.append(event)
+            if len(found) == count:
+                break
+    return found

@@ -1,0 +1,49 @@
+"""Clients on real sockets, whose time limits are so long that load can only make a test slower."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+
+import pytest
+
+from raftkv import Client
+from raftkv.client.http import aiohttp_transport, urllib3_transport
+from raftkv.client.runtime import threads
+from tests.support.api.node import RestNode
+from tests.support.client.node import ROOMY_LIMITS
+from tests.support.client.transports import Exchange, blocking, with_asyncio
+from tests.support.loop_thread import LoopThread
+from tests.support.waiting import DEADLINE_S
+
+
+@pytest.fixture(autouse=True)
+def _patient_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(threads, "_CLEANUP_S", DEADLINE_S)
+    for transport in (aiohttp_transport, urllib3_transport):
+        monkeypatch.setattr(transport, "MAX_IDLE_S", DEADLINE_S)
+
+
+@pytest.fixture(params=[with_asyncio, blocking])
+def exchange(request: pytest.FixtureRequest) -> Exchange:
+    return request.param
+
+
+@pytest.fixture
+def node() -> Iterator[RestNode]:
+    """The real REST server in a thread. Its leases never expire."""
+    with closing(LoopThread()) as thread, closing(RestNode(thread, ROOMY_LIMITS)) as node:
+        yield node
+
+
+@pytest.fixture
+def client(node: RestNode) -> Iterator[Client]:
+    with Client(node.url, timeout=DEADLINE_S, learn=False) as client:
+        yield client
+
+
+@pytest.fixture
+def raftkv_client(raftkv_endpoints: str) -> Iterator[Client]:
+    """Replaces the plugin's client, which has the default timeout."""
+    with Client(raftkv_endpoints, timeout=DEADLINE_S) as client:
+        yield client

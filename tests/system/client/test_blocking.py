@@ -1,0 +1,147 @@
+"""The views, watches and leaders of the blocking client, and its calls that fail."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import queue
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+
+from raftkv import Client, ConnectionState, Item, Unreachable
+from raftkv.client import requests
+from tests.support.api.node import RestNode
+from tests.support.client.stub import Answer, Stub
+from tests.support.waiting import DEADLINE_S, block_until, until
+
+NOWHERE = "http://127.0.0.1:1"
+TTL_S = 3600
+
+
+def test_a_call_that_gives_up_is_an_outage_whatever_listeners_do(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level(logging.INFO, "raftkv")
+    states: list[ConnectionState] = []
+    with Client("http://127.0.0.1:1", timeout=0.05) as client:
+        client.on_state_change(lambda _: client.get("k"))
+        client.on_state_change(states.append)
+        with pytest.raises(Unreachable):
+            client.get("k")
+        with pytest.raises(TypeError, match="coroutine"):
+            client.on_state_change(asyncio.sleep)
+    assert states == [ConnectionState.DISCONNECTED]
+    assert [each.levelname for each in caplog.records if each.name == "raftkv.client"] == ["WARNING", "ERROR"]
+
+
+def test_a_blocking_view_starts_when_it_is_read_and_stays_closed(client: Client) -> None:
+    view = client.view("config/")
+    client.put("config/colour", "red")
+    assert view.value("config/colour") == b"red"
+    view.wait_for(client.put("config/colour", "blue").revision, DEADLINE_S)
+    assert view.is_current
+    view.close()
+    client.put("config/colour", "green")
+    assert (view["config/colour"].text, view.is_current) == ("blue", False)
+
+
+def test_callbacks_and_iterators_keep_a_view_alive(client: Client, caplog: pytest.LogCaptureFixture) -> None:
+    seen: queue.SimpleQueue[list[str]] = queue.SimpleQueue()
+
+    @client.view("c/").on_change
+    def fail(items: dict[str, Item]) -> None:
+        seen.put(list(items))
+        raise ZeroDivisionError
+
+    states = client.view("c/").changes()
+    gc.collect()
+    assert seen.get(timeout=DEADLINE_S) == list(next(states)) == []
+    client.put("c/k", "v")
+    assert seen.get(timeout=DEADLINE_S) == list(next(states)) == ["c/k"]
+    assert "ZeroDivisionError" in caplog.text
+
+
+def test_a_view_that_is_dropped_stops(client: Client) -> None:
+    view = client.view("")
+    view.start()
+    inner = view._unchecked
+    assert inner._is_following
+    del view
+    block_until(lambda: not inner._is_following)
+
+
+def test_a_view_that_can_not_start_is_never_empty() -> None:
+    with Client(NOWHERE, timeout=0.05) as client:
+        view = client.view("")
+        for _ in range(2):
+            with pytest.raises(Unreachable):
+                view.get("k")
+        assert not view.is_current
+        with pytest.raises(TypeError, match="AsyncClient"):
+            view.on_change(asyncio.sleep)
+
+
+def test_a_watch_starts_with_its_block(client: Client) -> None:
+    with client.watch("k") as watch:
+        revision = client.put("k", "before the first read").revision
+        event = watch.poll(DEADLINE_S)
+        assert event is not None
+        assert event.revision == revision
+    with pytest.raises(RuntimeError, match="has ended"):
+        watch.poll(DEADLINE_S)
+
+
+def test_a_leader_is_told_to_stop_and_campaigns_again(
+    client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Frequent renewals notice the revocation soon, although the TTL is too long to run out.
+    monkeypatch.setattr("raftkv.client.calls.leases._RENEWALS", 10 * TTL_S)
+    tokens: list[int] = []
+
+    def work(leadership: Any, stop: threading.Event) -> None:
+        tokens.append(leadership.fencing_token)
+        if len(tokens) == 2:
+            raise KeyError("a bug")
+        client.revoke(leadership.lease)
+        assert stop.wait(DEADLINE_S)
+
+    with pytest.raises(KeyError):
+        client.run_as_leader("boss", work, ttl=TTL_S)
+    assert tokens[0] < tokens[1]
+    assert client.leader("boss") is None
+
+
+def test_closing_its_client_stops_a_leader_and_resigns(node: RestNode, client: Client) -> None:
+    leading = threading.Event()
+
+    def work(leadership: Any, stop: threading.Event) -> None:
+        leading.set()
+        stop.wait()
+
+    with ThreadPoolExecutor() as pool, client.with_endpoints(node.url) as other:
+        call = pool.submit(client.run_as_leader, "boss", work, ttl=TTL_S)
+        assert leading.wait(DEADLINE_S)
+        client.close()
+        assert "closed" in str(call.exception())
+        assert other.leader("boss") is None
+
+
+async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.client.http.attempts._FIRST_HEDGE_AFTER_S", 0.01)
+    not_kept = Answer({"succeeded": True, "revision": 7, "results": None, "detail": "done at revision 7"})
+    async with Stub([not_kept]) as second:
+
+        async def answer_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            await reader.readuntil(b"{}")
+            await until(lambda: bool(second.requests))
+            writer.write(b'HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{"results": []}')
+            writer.close()
+
+        async with await asyncio.start_server(answer_last, "127.0.0.1", 0) as first:
+            endpoints = [f"127.0.0.1:{first.sockets[0].getsockname()[1]}", second.url]
+            request = requests.operations("/v1/batch", b"{}", idempotency_key="mine")
+            with Client(endpoints, timeout=DEADLINE_S, learn=False) as client:
+                reply = await asyncio.to_thread(client._runner.run, client._caller.call(request))
+            assert reply.json() == {"results": []}

@@ -1,0 +1,44 @@
+"""Clients in virtual time, and a node for them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from types import SimpleNamespace
+
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.client.calls import leases
+from raftkv.client.recipes import partitions, queue, schedule, spare_leases
+from tests.support.api.node import RestNode
+from tests.support.client.node import ROOMY_LIMITS, passing_time
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import DEADLINE_S
+
+_EPOCH_S = 1_800_000_000
+
+
+@pytest.fixture(autouse=True)
+def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Replaces the module ``time`` where clients read the machine's clocks instead of the event loop's."""
+    clock = SimpleNamespace(
+        monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: _EPOCH_S + clock.monotonic()
+    )
+    for module in (leases, partitions, queue, schedule, spare_leases):
+        monkeypatch.setattr(module, "time", clock)
+    return clock
+
+
+@pytest.fixture
+async def node(loop: MemoryLoop) -> AsyncIterator[RestNode]:
+    # The timers of leases never end, so the loop can't tell that a test hangs.
+    loop.world.after(DEADLINE_S * 1000, lambda: pytest.fail(f"It still waits after {DEADLINE_S:g} s"))
+    async with RestNode(loop, ROOMY_LIMITS) as node, passing_time(node.service):
+        yield node
+
+
+@pytest.fixture
+async def client(node: RestNode) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient(node.url, learn=False) as client:
+        yield client

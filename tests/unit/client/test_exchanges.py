@@ -1,0 +1,28 @@
+"""The time limits of one request to one node."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+
+import pytest
+
+from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.transport import NoReply
+from raftkv.client.requests import Request
+from raftkv.client.runtime.event_loop import EventLoopRuntime
+from raftkv.sim.programs.transport import SimulatedTransport
+from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub
+
+
+@pytest.mark.parametrize(
+    "step", [HANGS, Slow(Answer({"key": "long enough"}), body_s=20)], ids=["head", "body"]
+)
+async def test_the_timeout_is_for_the_whole_response(step: Step) -> None:
+    exchanges = Exchanges(EventLoopRuntime(), SimulatedTransport(), ssl.create_default_context)
+    loop = asyncio.get_running_loop()
+    async with Stub([step]) as node:
+        began_s = loop.time()
+        with pytest.raises(NoReply, match="no response in time"):
+            await exchanges.exchange(Request("GET", "/"), node.url, 10)
+        assert loop.time() - began_s == pytest.approx(10, abs=0.01)
