@@ -12,9 +12,9 @@ from hypothesis import Phase
 from hypothesis.stateful import run_state_machine_as_test
 
 from raftkv.launcher import PROGRAM
+from tests.support.administration.commands import Operator
+from tests.support.administration.model import GUEST, TAGS
 from tests.support.scale import examples
-from tests.system.administration.commands import Operator
-from tests.system.administration.model import GUEST, TAGS
 
 
 @pytest.mark.parametrize(("stories", "steps"), [(2, 6), pytest.param(10, 20, marks=pytest.mark.deep)])

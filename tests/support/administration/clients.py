@@ -14,9 +14,9 @@ from typing import Any
 from urllib.parse import quote
 
 from raftkv.kv.store.ring import shard_of
+from tests.support.administration.machines import ROOT_TOKEN, Answer, send, until
+from tests.support.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, Store, Token
 from tests.support.cluster.harness import Node
-from tests.system.administration.machines import ROOT_TOKEN, Answer, send, until
-from tests.system.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, Store, Token
 
 KEYS_PER_TAG = 4  # beyond that, the oldest is deleted
 PAUSE_S = 0.01

@@ -19,10 +19,10 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, rule
 
 from raftkv.kv.store.ring import shard_of
 from raftkv.launcher import PROGRAM, free_ports
+from tests.support.administration.clients import Clients, owners, settled_table
+from tests.support.administration.machines import Machines
+from tests.support.administration.model import GUEST, HOME, TAGS, WRITER, Backup, Content, Group, Store, Token
 from tests.support.cluster.harness import Node
-from tests.system.administration.clients import Clients, owners, settled_table
-from tests.system.administration.machines import Machines
-from tests.system.administration.model import GUEST, HOME, TAGS, WRITER, Backup, Content, Group, Store, Token
 
 MAX_GROUPS = 3
 USERS = ("ada", "bob")
