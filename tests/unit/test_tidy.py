@@ -37,7 +37,6 @@ SLEEPS = {
     "tests/support/cluster/harness.py::until": "real processes are polled, with a deadline",
     "tests/support/waiting.py::until": "conditions are polled, with a deadline",
     "tests/support/waiting.py::block_until": "conditions are polled, with a deadline",
-    "tests/support/administration/machines.py::until": "real processes are polled, with a deadline",
     "tests/support/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
     "tools/nemesis/pause.py::pause": "faults have a duration, and clients pause; no test depends on it",
     "tests/unit/sim/test_loop.py::virtually": "in virtual time",

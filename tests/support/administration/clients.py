@@ -14,7 +14,7 @@ from typing import Any
 from urllib.parse import quote
 
 from raftkv.kv.store.ring import shard_of
-from tests.support.administration.machines import ROOT_TOKEN, Answer, send, until
+from tests.support.administration.machines import ROOT_TOKEN, Answer, send, until_no
 from tests.support.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, Store, Token
 from tests.support.cluster.harness import Node
 
@@ -32,7 +32,7 @@ def answered(node: Node, token: str, method: str, target: str, document: object 
         may_repeat = answer.is_unavailable and (method == "GET" or answer.body["outcome"] == "not_applied")
         return may_repeat and f"{method} {target} at {node.url}: {answer}"
 
-    until(objection)
+    until_no(objection)
     return answers[-1]
 
 
@@ -52,7 +52,7 @@ def settled_table(store: Store) -> dict[str, Any]:
                 return f"{name} knows other owners than the home cluster"
         return None
 
-    until(objection)
+    until_no(objection)
     return tables[0]
 
 
@@ -127,7 +127,7 @@ class Clients:
         for tag in TAGS:
             self._check_lock(store, tag)
             for node in store.nodes:  # the next check must find these, too
-                until(lambda: not self._write(store, node, tag) and f"{node.url} can't write {tag}")  # noqa: B023
+                until_no(lambda: not self._write(store, node, tag) and f"{node.url} can't write {tag}")  # noqa: B023
 
     def _check_keys(self, store: Store, node: Node) -> None:
         """No acknowledged write is lost, and no key comes back or comes from another store."""
@@ -183,7 +183,7 @@ class Clients:
     def until_fenced(self, node: Node) -> None:
         """An old incarnation may need a moment to learn that it was replaced."""
         target = "/v1/kv?prefix=&timeout=1s"
-        until(
+        until_no(
             lambda: (
                 send(node, self._token, "GET", target).body.get("code") != "not_in_store"
                 and f"{node.url} was replaced, but doesn't say so"

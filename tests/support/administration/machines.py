@@ -9,7 +9,6 @@ import http.client
 import json
 import shutil
 import tempfile
-import time
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from itertools import count
@@ -21,9 +20,8 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.launcher import PEER_PORT_OFFSET, free_ports, kill_all
 from tests.support.cluster.harness import Node
+from tests.support.waiting import DEADLINE_S, block_until
 
-DEADLINE_S = 60.0
-POLL_S = 0.02
 ROOT_TOKEN = "0123456789abcdef" * 4
 NO_RESPONSE = 0
 
@@ -54,12 +52,18 @@ def send(node: Node, token: str, method: str, target: str, document: object = No
         return Answer(NO_RESPONSE, {"outcome": "unknown", "detail": repr(error)})
 
 
-def until(objection: Callable[[], object]) -> None:
-    """Poll until there is no objection. Raises AssertionError with the last one."""
-    deadline = time.monotonic() + DEADLINE_S
-    while found := objection():
-        assert time.monotonic() < deadline, f"Still after {DEADLINE_S:g} s: {found}"
-        time.sleep(POLL_S)
+def until_no(objection: Callable[[], object]) -> None:
+    """Wait until there is no objection. Raises ``AssertionError`` with the last one."""
+    objections: list[object] = []
+
+    def is_settled() -> bool:
+        objections.append(objection())
+        return not objections[-1]
+
+    try:
+        block_until(is_settled, "the store")
+    except AssertionError as error:
+        raise AssertionError(f"{error}. The last objection: {objections[-1:]}") from error
 
 
 class Machines:
@@ -109,7 +113,7 @@ class Machines:
                 status = send(node, ROOT_TOKEN, "GET", "/v1/status")
                 return status.body.get("role") != "leader" and f"{node.url} doesn't lead: {status}"
 
-            until(objection)
+            until_no(objection)
 
     def kill(self, *nodes: Node) -> None:
         for node in nodes:

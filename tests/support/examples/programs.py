@@ -18,15 +18,21 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from raftkv import AsyncClient
+from raftkv import AsyncClient, Holder
 from raftkv.launcher import free_ports
 from tests.support.cluster.harness import Cluster
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
 PATH = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"], "/usr/sbin"])
 TROUBLE = re.compile(r"ERROR|CRITICAL|Traceback|Fatal Python error|Exception ignored|was sent SIG|Monkey")
-_STOP_DEADLINE_S = 45.0  # Celery may take 30 s if a task ends during its shutdown
+# The programs run with time limits that a busy machine can't exceed. Tests end leases with ``Site.expire``.
+PATIENT = {
+    "Client()": f"Client(timeout={DEADLINE_S})",
+    "ttl=5": 'ttl="1h"',
+    "wait=20": 'wait="1h", ttl="1h"',
+    "--ttl 10": f"--ttl 1h --timeout {DEADLINE_S:g}s",
+}
 NGINX_MAIN = """
 daemon off; master_process off; pid nginx.pid; events {}
 http {
@@ -39,6 +45,13 @@ http {
 
 def needs(program: str) -> pytest.MarkDecorator:
     return pytest.mark.skipif(shutil.which(program, path=PATH) is None, reason=f"{program} isn't installed")
+
+
+def patient(example: Path) -> str:
+    text = example.read_text()
+    for limit, endless in PATIENT.items():
+        text = text.replace(limit, endless)
+    return text
 
 
 class Program:
@@ -71,7 +84,7 @@ class Program:
     async def stop(self) -> None:
         """SIGTERM. No process may crash, stay behind, or have logged an error."""
         self.process.terminate()
-        await until(lambda: self.process.poll() is not None, f"{self.command} ends", _STOP_DEADLINE_S)
+        await until(lambda: self.process.poll() is not None, f"{self.command} ends")
         assert self.process.returncode == 0
         assert not TROUBLE.search(self.log)
 
@@ -90,10 +103,12 @@ class Site:
         self.app_port, self._nginx_port, self.broker_port = free_ports(3)
         self.url = f"http://127.0.0.1:{self._nginx_port}"
         endpoints = ",".join(node.url for node in cluster.nodes)
-        self.client = AsyncClient(endpoints)
+        self.client = AsyncClient(endpoints, timeout=DEADLINE_S)
+        for example in EXAMPLES.glob("*.py"):
+            (cluster.directory / example.name).write_text(patient(example))
         self._environment = {
             "PATH": PATH,
-            "PYTHONPATH": str(EXAMPLES),
+            "PYTHONPATH": str(cluster.directory),
             "PYTHONFAULTHANDLER": "1",
             "HOME": str(cluster.directory),  # for gunicorn's control socket
             "RAFTKV_ENDPOINTS": endpoints,
@@ -104,6 +119,12 @@ class Site:
         log = self.cluster.directory / f"program-{len(self.programs)}.log"
         self.programs.append(Program(command, log, self._environment))
         return self.programs[-1]
+
+    async def expire(self, pid: int, *holders: Holder | None) -> None:
+        """End the leases of those ``holders`` that belong to the dead process ``pid``, as their TTL would."""
+        for holder in holders:
+            if holder is not None and b"process %d on " % pid in holder.value:
+                await self.client.revoke(holder.lease)
 
     async def start_nginx(self) -> None:
         """With the example's configuration, in which only the ports are replaced."""

@@ -19,9 +19,10 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.cli.coordination import child, watchdog
+from raftkv.cli.coordination import child
 from tests.support.api.node import RestNode
 from tests.support.cli.holders import JOB, leases_in
+from tests.support.cli.processes import children
 from tests.support.cli.run_commands import says, started, variables
 from tests.support.kv.encoded import encode_revoke
 from tests.support.scale import spread, spread_rows
@@ -101,18 +102,6 @@ def test_a_command_ends_while_raftkv_is_suspended(node: RestNode) -> None:
         block_until(lambda: not children(process.pid, watchdogs=False), "the end of the command")
         process.send_signal(signal.SIGCONT)
         assert ended(process) == b"True True\n"
-
-
-def children(pid: int, *, watchdogs: bool) -> list[int]:
-    """The processes that ``pid`` has started: the watchdogs, or the others. Without zombies."""
-    command = ["ps", "-A", "-ww", "-o", "pid=,ppid=,stat=,args="]
-    table = subprocess.run(command, capture_output=True, text=True, check=True)
-    rows = [line.split(None, 3) for line in table.stdout.splitlines()]
-    return [
-        int(row[0])
-        for row in rows
-        if row[1] == str(pid) and row[2][0] != "Z" and (f"{watchdog.__file__} watch" in row[3]) == watchdogs
-    ]
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGHUP])

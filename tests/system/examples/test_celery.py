@@ -6,7 +6,8 @@ import re
 
 import pytest
 
-from tests.support.examples.programs import EXAMPLES, Site, needs
+from tests.support.cli.processes import children, is_running
+from tests.support.examples.programs import EXAMPLES, Site, needs, patient
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.deep, needs("redis-server")]
@@ -18,7 +19,7 @@ SENDING = r"\[(\S+ \S+): INFO/MainProcess\] Scheduler: Sending due task"
 async def test_a_worker_and_two_beats(site: Site) -> None:
     worker_command, beat_command = (
         f"{command} --loglevel INFO"
-        for command in re.findall(r"(?m)^(?:celery|raftkv) .*", (EXAMPLES / "celery_app.py").read_text())
+        for command in re.findall(r"(?m)^(?:celery|raftkv) .*", patient(EXAMPLES / "celery_app.py"))
     )
     redis = site.start(f"redis-server --bind 127.0.0.1 --port {site.broker_port} --save ''")
     await redis.logs("Ready to accept connections")
@@ -38,7 +39,11 @@ async def test_a_worker_and_two_beats(site: Site) -> None:
     await worker.logs(r"(ForkPoolWorker-\d+).* Greeting \d+: changed", 2)
     assert not standby.find("beat: Starting")
 
-    active.process.kill()  # only raftkv lock: its beat must not go on alone
+    # Only raftkv lock is killed: its beat must not go on alone.
+    (beat,) = children(active.process.pid, watchdogs=False)
+    active.process.kill()
+    await until(lambda: not is_running(beat), "the first beat ends")
+    await site.expire(active.process.pid, (await site.client.lock_info("beat")).holder)
     await standby.logs(SENDING, 3)
     await standby.stop()
     assert max(active.find(SENDING)) < min(standby.find(SENDING))

@@ -24,7 +24,8 @@ WORKERS = 3  # more than the semaphore's limit
     ],
 )
 async def test_gunicorn(site: Site, options: str) -> None:
-    options += " --graceful-timeout 100"  # or gunicorn would hide a worker that hangs at its exit
+    # Otherwise gunicorn would replace a slow worker, and hide one that hangs at its exit.
+    options += " --timeout 0 --graceful-timeout 3600"
     gunicorn = site.start(
         f"gunicorn --bind 127.0.0.1:{site.app_port} --workers {WORKERS} {options} django_app"
     )

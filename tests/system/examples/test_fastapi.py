@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from raftkv.client.recipes.base import prefix_of
 from tests.support.examples.programs import Site, needs
 from tests.support.waiting import until
 
@@ -19,7 +20,7 @@ CLEANING = r"Cleaning up for (\S+)"
 
 async def test_uvicorn(site: Site) -> None:
     # A worker that is silent for 5 s would be replaced, which can happen on a busy machine.
-    options = "--workers 2 --no-access-log --timeout-worker-healthcheck 30"
+    options = "--workers 2 --no-access-log --timeout-worker-healthcheck 3600"
     uvicorn = site.start(f"uvicorn --port {site.app_port} {options} fastapi_app:app")
     await site.start_nginx()
     await uvicorn.logs(r"\[(\d+)\] INFO Settings", 2)
@@ -40,8 +41,10 @@ async def test_uvicorn(site: Site) -> None:
         node.start()
         await site.cluster.caught_up(node)
 
-    killed, _ = uvicorn.find(POLLING)[-1]
+    killed, _ = (await until(lambda: uvicorn.find(POLLING), "a leader"))[-1]
     os.kill(int(killed), signal.SIGKILL)
+    elections = "feed", f"{prefix_of('schedules', 'clean-up')}leader"
+    await site.expire(int(killed), *[await site.client.leader(name) for name in elections])
     await until(lambda: uvicorn.find(POLLING)[-1][0] != killed, "another worker takes over")
     await uvicorn.logs(CLEANING, len(uvicorn.find(CLEANING)) + 1)
     await until(lambda: len(uvicorn.find("startup complete")) == 3, "the killed worker is replaced")

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv import AsyncClient, Client, ConnectionState
 from tests.support.examples.programs import Site, needs
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.deep, needs("nginx")]
 
@@ -18,11 +18,11 @@ KEYS = ["a/b", "a//b", "/a", "a/", "a/../b", "../../b", "..", ".", "a b+c", "a%2
 async def test_keys_and_values_arrive_unchanged(site: Site) -> None:
     await site.start_nginx()
     values = {key: key.encode() for key in KEYS} | {"large": bytes(1 << 20)}
-    async with AsyncClient(f"{site.url}/raftkv", learn=False) as client:
+    async with AsyncClient(f"{site.url}/raftkv", learn=False, timeout=DEADLINE_S) as client:
         for key, value in values.items():
             await client.put(key, value)
         assert {item.key: item.value async for item in site.client.scan("")} == values
-    with Client(f"{site.url}/raftkv", learn=False) as blocking:
+    with Client(f"{site.url}/raftkv", learn=False, timeout=DEADLINE_S) as blocking:
         assert {key: blocking.get(key).value for key in values} == values
 
 
@@ -42,12 +42,12 @@ async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> Non
     async def waits() -> bool:
         return (await client.lock_info("door")).waiters == 1
 
-    with Client(url, learn=False) as blocking, blocking.view("count") as view:
-        async with AsyncClient(url, learn=False, timeout=30) as client, asyncio.TaskGroup() as group:
+    with Client(url, learn=False, timeout=DEADLINE_S) as blocking, blocking.view("count") as view:
+        async with AsyncClient(url, learn=False, timeout=DEADLINE_S) as client, asyncio.TaskGroup() as group:
             start = view.revision
             following, counting = group.create_task(follow()), group.create_task(count())
-            waiter = blocking.lock("door", ttl=60, wait=120)
-            async with client.lock("door", ttl=60) as holder:
+            waiter = blocking.lock("door", ttl="1h", wait="1h")
+            async with client.lock("door", ttl="1h") as holder:
                 first_token = holder.fencing_token
                 waiting = group.create_task(asyncio.to_thread(waiter.acquire))
                 await until(waits, "the second client waits")
@@ -55,7 +55,7 @@ async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> Non
                 for node in site.cluster.nodes:  # now nginx responds with its own error page
                     node.kill()
                 await until(lambda: client.state is ConnectionState.DISCONNECTED, "the outage is noticed")
-                assert not view.is_current
+                await until(lambda: not view.is_current, "the view notices it, too")
                 for node in site.cluster.nodes:
                     node.start()
                 await site.cluster.leader()

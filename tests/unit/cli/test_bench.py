@@ -11,6 +11,7 @@ import pytest
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import DEAD_URL
 from tests.support.cli.run_commands import run_at
+from tests.support.scale import spread
 from tests.support.virtual_time import MemoryLoop
 
 
@@ -20,14 +21,13 @@ def _in_virtual_time(command_loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) 
     monkeypatch.setattr(time, "perf_counter", command_loop.time)
 
 
-def test_it_puts_gets_and_leaves_nothing(node: RestNode) -> None:
-    """With more keys than it could write in its time, and than one request can delete."""
-    result = run_at(
-        node.url, "bench", "--time", "2ms", "--clients", "4", "--keys", "1400", "--output", "json"
-    )
+@pytest.mark.parametrize("keys", spread(["10", "1400"], 2))
+def test_it_puts_gets_and_leaves_nothing(node: RestNode, keys: str) -> None:
+    """Also with more keys than it could write in its time, and than one request can delete."""
+    result = run_at(node.url, "bench", "--time", "5ms", "--clients", "4", "--keys", keys, "--output", "json")
     assert (result.exit_code, result.stderr) == (0, "")
     told = json.loads(result.stdout)
-    assert (told["errors"], told["seconds"] >= 0.002) == ({}, True)
+    assert (told["errors"], told["seconds"] >= 0.005) == ({}, True)
     for found in (told["put"], told["get"]):
         assert found["requests"] >= 1
         assert found["per_second"] > 0

@@ -6,6 +6,8 @@ import json
 import shlex
 import time
 from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -19,14 +21,23 @@ from raftkv.api.rest import rollback
 from raftkv.cli import main
 from raftkv.errors import QuotaExceeded
 from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.history import Store
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_history import Store, single, store  # noqa: F401 - a fixture
 
 SEMAPHORE_FLAGS = 16210313421097356768
 
 
+single = pytest.mark.parametrize("store", ["single"], indirect=True)
+
+
+@pytest.fixture(params=["single", "sharded"])
+def store(request: pytest.FixtureRequest, command_loop: MemoryLoop, tmp_path: Path) -> Iterator[Store]:
+    with closing(Store(command_loop, tmp_path, is_sharded=request.param == "sharded")) as store:
+        yield store
+
+
 class Shell:
-    def __init__(self, store: Store) -> None:  # noqa: F811
+    def __init__(self, store: Store) -> None:
         self.store, self.url = store, store.nodes[-1].url
 
     def run(self, line: str, stdin: str | bytes | None = None, code: int = 0) -> Result:
@@ -43,7 +54,7 @@ class Shell:
 
 
 @pytest.fixture
-def shell(command_loop: MemoryLoop, store: Store) -> Shell:  # noqa: F811
+def shell(store: Store) -> Shell:
     store.move("g2")
     return Shell(store)
 

@@ -1,0 +1,27 @@
+"""Looks at the processes of supervised commands. Zombies don't count."""
+
+from __future__ import annotations
+
+import subprocess
+
+from raftkv.cli.coordination import watchdog
+
+
+def children(pid: int, *, watchdogs: bool) -> list[int]:
+    """The processes that ``pid`` has started: the watchdogs, or the others."""
+    return [
+        child
+        for child, parent, command in _processes()
+        if parent == pid and (f"{watchdog.__file__} watch" in command) == watchdogs
+    ]
+
+
+def is_running(pid: int) -> bool:
+    return any(each == pid for each, _, _ in _processes())
+
+
+def _processes() -> list[tuple[int, int, str]]:
+    """The id, the parent and the command of each process."""
+    table = subprocess.check_output(["ps", "-A", "-ww", "-o", "pid=,ppid=,stat=,args="], text=True)
+    rows = (line.split(None, 3) for line in table.splitlines())
+    return [(int(pid), int(parent), command) for pid, parent, state, command in rows if state[0] != "Z"]
