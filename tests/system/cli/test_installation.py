@@ -11,9 +11,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
+from raftkv.cli.completion import SHELLS
 
 SERVER_PACKAGES = ("prometheus_client", "structlog", "uvloop")
 # The import system takes None for "not installed".
@@ -43,6 +45,15 @@ def test_commands_that_need_the_server_say_how_to_install_it() -> None:
     assert version[0] == 0
     assert others == [[1, f"Error: {HINT}\n"]] * len(NEED_IT)
     assert (client, node) == ("Client", HINT)
+
+
+@pytest.mark.parametrize("shell", SHELLS)
+def test_each_shell_has_a_script_that_asks_raftkv(shell: str) -> None:
+    """For bash, click starts a process to check its version."""
+    result = CliRunner().invoke(main, ["completion", shell])
+    assert (result.exit_code, result.stderr) == (0, "")
+    assert f"_RAFTKV_COMPLETE={shell}_complete" in result.stdout
+    assert f"completion {shell}" in CliRunner().invoke(main, ["completion", "--help"]).stdout
 
 
 def test_bash_completes_by_the_script(tmp_path: Path) -> None:

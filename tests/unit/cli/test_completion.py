@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import COMMANDS, main
-from raftkv.cli.completion import SHELLS
 
 
 def completed(shell: str, words: str, at: int) -> list[str]:
@@ -15,14 +13,6 @@ def completed(shell: str, words: str, at: int) -> list[str]:
     result = CliRunner().invoke(main, [], prog_name="raftkv", env=asked)
     assert result.exit_code == 0
     return result.output.splitlines()
-
-
-@pytest.mark.parametrize("shell", SHELLS)
-def test_each_shell_has_a_script_that_asks_raftkv(shell: str) -> None:
-    result = CliRunner().invoke(main, ["completion", shell])
-    assert (result.exit_code, result.stderr) == (0, "")
-    assert f"_RAFTKV_COMPLETE={shell}_complete" in result.stdout
-    assert f"completion {shell}" in CliRunner().invoke(main, ["completion", "--help"]).stdout
 
 
 def test_another_shell_is_refused() -> None:
