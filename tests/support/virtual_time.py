@@ -48,7 +48,10 @@ class MemoryLoop(VirtualLoop):
 
     def __init__(self) -> None:
         self.world = World(seed=0)
-        super().__init__(self.world, "127.0.0.1")
+        super().__init__(self.world, "127.0.0.1", waited_s=self._tick_executor_clock)
+        # A call in an executor runs on the loop's own thread. Its result arrives this much later.
+        self.executor_call_s = 0.0
+        self._executor_clock_s = 0.0
         self.world.now_ms = _START_MS
         self.sockets = _Loopback(self.world)
         self.sockets.window_bytes = WINDOW_BYTES
@@ -123,9 +126,10 @@ class MemoryLoop(VirtualLoop):
         while tasks := [task for task in self._tasks if not task.done()]:
             for task in tasks:
                 task.cancel()
-            self.run(asyncio.wait(tasks))
+            self.start(asyncio.wait(tasks)).result(_READ_DEADLINE_S)
         self.run(self.shutdown_asyncgens())
         self.kill()
+        assert not self.complaints, self.complaints
 
     # -- for asyncio, and for raftkv's clients -------------------------------------------------------------
 
@@ -158,6 +162,11 @@ class MemoryLoop(VirtualLoop):
 
     def close(self) -> None:
         """pytest-asyncio calls this while the test's plain fixtures still need the loop: see ``finish``."""
+
+    def _tick_executor_clock(self) -> float:
+        """The loop reads this clock before and after each call in an executor."""
+        self._executor_clock_s += self.executor_call_s
+        return self._executor_clock_s
 
     def _close_generator(self, generator: AsyncGenerator[Any, Any]) -> None:
         if not self.is_closed():

@@ -82,10 +82,17 @@ def _finish_the_loop() -> Iterator[None]:
         loop = _loop_of_this_test()
         _loop_of_this_test.cache_clear()
         loop.finish()
-        assert not loop.complaints, loop.complaints
 
 
 @pytest.fixture
 def loop() -> MemoryLoop:
     """The test's event loop. An async test runs on it, and a plain test drives it."""
     return _loop_of_this_test()
+
+
+@pytest.fixture(scope="module")
+def module_loop() -> Iterator[MemoryLoop]:
+    """A loop for fixtures that the plain tests of a module share."""
+    loop = MemoryLoop()
+    yield loop
+    loop.finish()

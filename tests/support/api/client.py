@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import socket
-from collections.abc import Iterable
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from types import TracebackType
 from typing import Any
@@ -95,6 +96,16 @@ class Connection:
             return self._file.peek(1) == b""
         except ConnectionResetError:
             return True
+
+
+@contextmanager
+def streamed(node: RestNode, target: str, headers: Headers = ()) -> Iterator[http.client.HTTPResponse]:
+    """The response to a GET, of which only the headers have been read."""
+    with closing(http.client.HTTPConnection("127.0.0.1", node.port)) as connection:
+        connection.sock = node.loop.connect(node.port)
+        connection.request("GET", target, headers=dict(headers))
+        with connection.getresponse() as response:
+            yield response
 
 
 def request_bytes(

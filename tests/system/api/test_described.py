@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -15,9 +14,9 @@ from raftkv import Node, node_config
 from raftkv.launcher import free_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.described import DOCUMENT, OPERATIONS, Caller, calls, has_parts, unpack
+from tests.support.loop_thread import LoopThread
 from tests.support.scale import examples, spread
-from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import block_until
 
 # What a healthy node may answer with a status of 500 or more: (method and path, code).
 EXPECTED = {
@@ -27,7 +26,7 @@ EXPECTED = {
 
 
 @pytest.fixture(scope="module")
-def caller(loop: MemoryLoop, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
+def caller(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Caller]:
     """Of a node that is its whole cluster."""
     directory: Path = tmp_path_factory.mktemp("described")
     port, peer_port = free_ports(2)
@@ -42,16 +41,15 @@ def caller(loop: MemoryLoop, tmp_path_factory: pytest.TempPathFactory) -> Iterat
         cluster=f"n1={peer}",
         root_token_file=token,
     )
-    node = Node(config)
+    node, loop = Node(config), LoopThread()
     loop.run(node.start())
     caller = Caller(node.url, ROOT_TOKEN)
-    deadline = time.monotonic() + DEADLINE_S
-    while not caller.is_ready():
-        assert time.monotonic() < deadline, "it doesn't lead"
+    block_until(caller.is_ready, "a leader")
     yield caller
     assert caller.is_ready(), "after all these calls it serves no more"
     caller.close()
     loop.run(node.stop())
+    loop.close()
 
 
 @pytest.mark.parametrize("label", spread(OPERATIONS, 9))

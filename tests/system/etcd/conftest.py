@@ -8,11 +8,11 @@ from dataclasses import replace
 import pytest
 
 from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.statuses import FOLLOWER_STATUS
 from tests.support.etcd.grpc_client import Grpc
 from tests.support.etcd.servers import Server
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
-from tests.unit.api import test_cluster
 
 
 @pytest.fixture
@@ -20,7 +20,7 @@ def node(request: pytest.FixtureRequest) -> Iterator[RestNode]:
     """Its parameter: other limits. Afterwards, all memory and watches must be free again."""
     thread = LoopThread()
     node = RestNode(thread, replace(LIMITS, max_request_bytes=3 << 19, **getattr(request, "param", {})))
-    node.service.status_report = test_cluster.STATUS | {"learners": []}
+    node.service.status_report = FOLLOWER_STATUS | {"learners": []}
     node.service.members = lambda: {"members": [{"id": "n1", "address": "n1:1", "role": "leader"}]}
     with capture_logs() as lines:
         yield node

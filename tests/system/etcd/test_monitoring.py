@@ -21,11 +21,11 @@ from raftkv.kv.machine.sharding.moves import execute
 from raftkv.launcher import free_ports
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
+from tests.support.api.statuses import scraped
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server, raftkv
 from tests.support.server.embedded import configs, requiring, status_of
 from tests.support.waiting import DEADLINE_S, block_until
-from tests.unit.api.test_metrics import scraped
 
 REMEDY = "etcdctl alarm disarm"
 

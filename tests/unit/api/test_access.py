@@ -21,9 +21,9 @@ from raftkv.kv.commands.etcd import EtcdImport, FinishImport
 from tests.support.api.accounts import ROLES, ROOT_TOKEN, Accounts, create_accounts
 from tests.support.api.client import Connection, Headers, Reply, request_bytes
 from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.statuses import FOLLOWER_STATUS, LEADER_STATUS
 from tests.support.kv.encoded import encode_grant, encode_put
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api import test_cluster, test_metrics
 
 
 class Row(NamedTuple):
@@ -136,9 +136,9 @@ SITE = "https://app.example"
 
 
 @pytest.fixture(scope="module")
-def secured(loop: MemoryLoop) -> Iterator[RestNode]:
-    node = RestNode(loop, replace(LIMITS, allow_origin=(SITE,)), root_token=ROOT_TOKEN)
-    node.service.status_report = test_cluster.STATUS | test_metrics.STATUS
+def secured(module_loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(module_loop, replace(LIMITS, allow_origin=(SITE,)), root_token=ROOT_TOKEN)
+    node.service.status_report = FOLLOWER_STATUS | LEADER_STATUS
     yield node
     node.close()
 
@@ -212,7 +212,6 @@ async def places(node: RestNode) -> list[bytes]:
     ]
 
 
-@pytest.mark.deep
 def test_a_thousand_requests_without_permission(secured: RestNode, accounts: Accounts) -> None:
     """None succeeds, and the node survives."""
     closed = [route for route in ROWS if ROWS[route].users != "open"]

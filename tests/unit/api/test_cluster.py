@@ -9,21 +9,7 @@ from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.replica.interfaces import PeerView
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-
-STATUS = {
-    "node": "n2",
-    "url": "http://n2:8001",
-    "peer_address": "n2:9001",
-    "cluster_id": "c",
-    "leader": "n1",
-    "leader_url": "http://n1:8001",
-    "role": "follower",
-    "term": 3,
-    "commit_index": 10,
-    "last_applied": 8,
-    "last_index": 12,
-    "revision": 5,
-}
+from tests.support.api.statuses import FOLLOWER_STATUS
 
 
 def peer(node: str, *, connected: bool, commit_index: int | None) -> PeerView:
@@ -33,14 +19,14 @@ def peer(node: str, *, connected: bool, commit_index: int | None) -> PeerView:
 
 
 def test_status_is_what_the_service_says(node: RestNode, client: Connection) -> None:
-    node.service.status_report = STATUS
+    node.service.status_report = FOLLOWER_STATUS
     reply = client.request("GET", "/v1/status")
-    assert (reply.status, reply.json) == (200, STATUS)
+    assert (reply.status, reply.json) == (200, FOLLOWER_STATUS)
     assert reply.headers["content-type"] == "application/json"
 
 
 def test_cluster(node: RestNode, client: Connection) -> None:
-    node.service.status_report = STATUS
+    node.service.status_report = FOLLOWER_STATUS
     node.service.peer_views = [
         peer("n1", connected=True, commit_index=20),
         peer("n3", connected=False, commit_index=None),

@@ -10,7 +10,7 @@ import pytest
 from raftkv.api.http.origin_check import EXPOSED
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
-from tests.support.api.client import Connection, Reply
+from tests.support.api.client import Connection, Reply, streamed
 from tests.support.api.described import DOCUMENT
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.virtual_time import MemoryLoop
@@ -217,15 +217,8 @@ def test_a_page_that_is_allowed_may_read_every_answer(open_node: RestNode) -> No
 
 @pytest.mark.parametrize("target", ["/v1/watch?key=a", "/v1/snapshot"])
 def test_it_may_read_streams(open_node: RestNode, target: str) -> None:
-    from http.client import HTTPConnection  # noqa: PLC0415
-
-    connection = HTTPConnection("127.0.0.1", open_node.port, timeout=10)
-    try:
-        connection.request("GET", target, headers=dict(CROSS))
-        reply = connection.getresponse()
+    with streamed(open_node, target, CROSS) as reply:
         assert (reply.status, reply.headers["Access-Control-Allow-Origin"]) == (200, APP)
-    finally:
-        connection.close()
 
 
 def test_a_browser_that_asks_first(open_node: RestNode) -> None:

@@ -33,7 +33,8 @@ def test_a_node_that_has_started_alone_answers_in_time(loop: MemoryLoop, root_to
     assert (reply.status, "This node has just started" in reply.json["detail"]) == (503, True)
 
 
-def test_slow_hashing_is_not_blamed_on_the_cluster(node: RestNode) -> None:
+def test_slow_hashing_is_not_blamed_on_the_cluster(loop: MemoryLoop, node: RestNode) -> None:
+    loop.executor_call_s = 0.05
     with Connection(node) as client:
         headers = [("Content-Type", "application/json")]
         reply = client.request(

@@ -334,11 +334,11 @@ def test_nothing_gets_in_by_chance(
 
 
 @pytest.fixture(scope="module")
-def guarded(loop: MemoryLoop) -> Iterator[RestNode]:
+def guarded(module_loop: MemoryLoop) -> Iterator[RestNode]:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(passwords, "matches", lambda password, hashed: False)
         patch.setattr(passwords, "_MAX_FAILURES", 1_000_000)
-        node = RestNode(loop, root_token=ROOT_TOKEN)
+        node = RestNode(module_loop, root_token=ROOT_TOKEN)
         node.store.put(b"k", b"v", None)
         yield node
         node.close()

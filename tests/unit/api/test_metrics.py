@@ -4,49 +4,14 @@ from __future__ import annotations
 
 import re
 from pathlib import Path
-from typing import Any
 
 import pytest
-from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.kv.commands import steps
 from raftkv.kv.machine.sharding.moves import execute
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-
-STATUS: dict[str, Any] = {
-    "archive": {"bytes": 4096, "failures": 0},
-    "role": "leader",
-    "leader": "n1",
-    "term": 3,
-    "commit_index": 10,
-    "last_applied": 8,
-    "last_index": 12,
-    "staleness_ms": 12,
-    "alarm": None,
-    "repairing": False,
-    "damage": {"found": 1, "files": [], "scrubs": 2, "scrubbed_bytes": 4096},
-    "certificate_expires_s": 1.8e9,
-    "waiting": {"commands": 4},
-    "disk": {"waiting": 2},
-    "log": {"entries": 7},
-    "links": {"n2": {"connected": True}, "n3": {"connected": False}},
-    "dropped_messages": {"n2": 0, "n3": 9},
-    "peers": {"n2": {"match_index": 12}, "n3": {"match_index": 5}},
-}
-
-
-def scraped(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:
-    """Values by the name of the sample and the values of its labels, these in the order of their names."""
-    node.service.status_report = STATUS | status
-    reply = client.request("GET", "/metrics")
-    assert reply.status == 200
-    assert reply.headers["content-type"].startswith("text/plain; version=0.0.4")
-    return {
-        (sample.name, *(sample.labels[name] for name in sorted(sample.labels))): sample.value
-        for family in text_string_to_metric_families(reply.body.decode())
-        for sample in family.samples
-    }
+from tests.support.api.statuses import scraped
 
 
 def test_requests_are_counted_by_method_and_route(node: RestNode, client: Connection) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import http.client
 import json
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -11,21 +10,15 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoQuorum
-from tests.support.api.client import Connection
+from tests.support.api.client import Connection, streamed
 from tests.support.api.node import RestNode
-from tests.support.waiting import DEADLINE_S
 
 
 @contextmanager
 def lines(node: RestNode, path: str) -> Iterator[Iterator[dict[str, Any]]]:
-    connection = http.client.HTTPConnection("127.0.0.1", node.port, timeout=DEADLINE_S)
-    try:
-        connection.request("GET", path, headers={"Accept": "application/x-ndjson"})
-        response = connection.getresponse()
+    with streamed(node, path, [("Accept", "application/x-ndjson")]) as response:
         assert response.status == 200
         yield (json.loads(line) for line in response)
-    finally:
-        connection.close()
 
 
 def test_who_leads(node: RestNode, client: Connection) -> None:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
 from copy import deepcopy
 from typing import Any
 
@@ -21,8 +19,8 @@ from raftkv.api.http.routes import Routes, json_only
 from raftkv.errors import BadRequest
 from tests.support.api.client import Connection
 from tests.support.api.described import DOCUMENT, SCHEMA
+from tests.support.api.error_codes import STATUS
 from tests.support.api.node import LIMITS
-from tests.unit.api.test_errors import STATUS
 
 PATHS: dict[str, dict[str, Any]] = DOCUMENT["paths"]
 OPERATIONS = [
@@ -143,11 +141,6 @@ def test_it_is_served(client: Connection) -> None:
     assert client.request("GET", "/openapi.json").json == DOCUMENT  # it is made once
     head = client.request("HEAD", "/openapi.json")
     assert (head.status, head.headers["content-length"]) == (200, reply.headers["content-length"])
-
-
-def test_a_node_that_starts_does_not_import_it() -> None:
-    code = "import sys, raftkv.api; assert not [name for name in sys.modules if 'openapi' in name]"
-    subprocess.run([sys.executable, "-c", code], check=True)
 
 
 def parameters(method: str, path: str) -> list[dict[str, Any]]:

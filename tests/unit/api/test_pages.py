@@ -39,8 +39,8 @@ def walk(client: Connection, query: str) -> list[dict[str, Any]]:
 
 
 @pytest.fixture(scope="module")
-def pages(loop: MemoryLoop) -> Iterator[RestNode]:
-    node = RestNode(loop)
+def pages(module_loop: MemoryLoop) -> Iterator[RestNode]:
+    node = RestNode(module_loop)
     yield node
     node.close()
 

@@ -2,16 +2,12 @@
 
 from __future__ import annotations
 
-import threading
-from typing import Any
-
 import pytest
 
-from tests.support.api.client import Connection
+from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
 from tests.support.api.stream import compact
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
 
 
 def put(client: Connection, key: str, value: str = "v") -> int:
@@ -19,36 +15,31 @@ def put(client: Connection, key: str, value: str = "v") -> int:
     return revision
 
 
-def waiting(node: RestNode, path: str) -> tuple[threading.Thread, list[Any]]:
-    replies: list[Any] = []
-
-    def ask() -> None:
-        with Connection(node) as client:
-            replies.append(client.request("GET", path))
-
-    thread = threading.Thread(target=ask)
-    thread.start()
+def waiting(node: RestNode, path: str) -> Connection:
+    """A connection whose request waits for a change."""
+    connection = Connection(node)
+    connection.send(request_bytes("GET", path))
     node.wait(lambda: len(node.service.hub) == 1)
-    return thread, replies
+    return connection
 
 
 def test_wait_for_a_change(node: RestNode, client: Connection) -> None:
     revision = put(client, "a", "old")
     client.request("GET", "/v1/kv/none?wait=1ms")
-    thread, replies = waiting(node, f"/v1/kv/a?wait=10s&since={revision}")
+    poll = waiting(node, f"/v1/kv/a?wait=10s&since={revision}")
     put(client, "b")
     put(client, "a", "new")
-    thread.join(DEADLINE_S)
-    assert (replies[0].status, replies[0].body) == (200, b"new")
+    reply = poll.reply()
+    assert (reply.status, reply.body) == (200, b"new")
 
 
 def test_wait_for_the_end_of_a_key(node: RestNode, client: Connection) -> None:
     put(client, "a")
     client.request("GET", "/v1/kv/none?wait=1ms")
-    thread, replies = waiting(node, "/v1/kv/a?wait=10s")
+    poll = waiting(node, "/v1/kv/a?wait=10s")
     client.request("DELETE", "/v1/kv/a")
-    thread.join(DEADLINE_S)
-    assert (replies[0].status, replies[0].json["code"]) == (404, "key_not_found")
+    reply = poll.reply()
+    assert (reply.status, reply.json["code"]) == (404, "key_not_found")
 
 
 def test_what_has_changed_already_is_not_waited_for(
@@ -75,11 +66,11 @@ def test_nothing_changed_in_time(client: Connection) -> None:
 
 def test_a_node_that_stops_has_nobody_wait(node: RestNode, client: Connection) -> None:
     client.request("GET", "/v1/kv/none?wait=1ms")
-    thread, replies = waiting(node, "/v1/kv/a?wait=60s")
+    poll = waiting(node, "/v1/kv/a?wait=60s")
     client.close()
-    node.drain(60.0).result(DEADLINE_S)
-    thread.join(DEADLINE_S)
-    assert (replies[0].status, replies[0].headers["connection"]) == (304, "close")
+    node.drain(60.0).result()
+    reply = poll.reply()
+    assert (reply.status, reply.headers["connection"]) == (304, "close")
 
 
 @pytest.mark.parametrize(

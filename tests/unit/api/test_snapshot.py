@@ -5,10 +5,8 @@ from __future__ import annotations
 import asyncio
 import http.client
 import io
-import socket
 from collections.abc import Callable, Iterator, MutableMapping
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, ExitStack
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
@@ -22,13 +20,12 @@ from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
-from tests.support.api.client import Connection
+from tests.support.api.client import Connection, request_bytes, streamed
 from tests.support.api.node import BACKED_UP, LIMITS, OWNER, RestNode
 from tests.support.kv.dump import seen
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
 
-LARGE = 8_000  # keys that sockets and buffers don't hold
+LARGE = 2_000  # more keys than a connection's buffers hold
 Lines = list[MutableMapping[str, Any]]
 
 
@@ -38,21 +35,8 @@ def _no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.server.snapshots.backup._SHARE", 1.0)
 
 
-@contextmanager
-def asked(node: RestNode, query: str = "") -> Iterator[http.client.HTTPResponse]:
-    """An answer of which only the head was read."""
-    connection = http.client.HTTPConnection("127.0.0.1", node.port, timeout=DEADLINE_S)
-    connection.sock = socket.socket()
-    connection.sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
-    connection.sock.settimeout(DEADLINE_S)
-    connection.sock.connect(("127.0.0.1", node.port))
-    try:
-        connection.request("GET", f"/v1/snapshot{query}")
-        answer = connection.getresponse()
-        yield answer
-        answer.close()
-    finally:
-        connection.close()
+def asked(node: RestNode, query: str = "") -> AbstractContextManager[http.client.HTTPResponse]:
+    return streamed(node, f"/v1/snapshot{query}")
 
 
 def fill(node: RestNode, keys: int) -> None:
@@ -100,7 +84,7 @@ def test_it_is_of_one_moment_whatever_is_written_meanwhile(node: RestNode, clien
     fill(node, LARGE)
     before = seen(node.service.machine)
     with asked(node) as answer:
-        for number in range(0, LARGE, 500):
+        for number in range(0, LARGE, 125):
             assert client.request("PUT", f"/v1/kv/k{number:06d}", body=b"changed").status == 200
         assert client.request("DELETE", f"/v1/kv/k{LARGE - 1:06d}").status == 200
         content = answer.read()
@@ -159,14 +143,11 @@ def test_requests_that_wait_for_a_quorum_do_not_count_as_backups(
         raise NoQuorum("no quorum")
 
     monkeypatch.setattr(node.service, "barrier", barrier)
-    with ThreadPoolExecutor() as threads:
-        requests = [threads.submit(_status_of_a_backup, node) for _ in range(LIMITS.max_backups + 1)]
-        assert [request.result() for request in requests] == [503] * len(requests)
-
-
-def _status_of_a_backup(node: RestNode) -> int:
-    with asked(node) as answer:
-        return answer.status
+    with ExitStack() as stack:
+        clients = [stack.enter_context(Connection(node)) for _ in range(LIMITS.max_backups + 1)]
+        for client in clients:
+            client.send(request_bytes("GET", "/v1/snapshot"))
+        assert [client.reply().status for client in clients] == [503] * len(clients)
 
 
 def test_head_has_no_body_and_holds_nothing(node: RestNode, client: Connection) -> None:
@@ -285,7 +266,7 @@ def test_each_piece_has_a_pass_of_the_event_loop_of_its_own(
         "backup",
         AsyncMock(return_value=Watched(node.service.machine, lambda: at.append(passes))),
     )
-    loop.call_soon_threadsafe(count)
+    loop.call_soon(count)
     with asked(node) as answer:
         answer.read()
     goes_on = False

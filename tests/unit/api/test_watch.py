@@ -17,7 +17,6 @@ from tests.support.api.node import LIMITS, RestNode
 from tests.support.api.stream import Stream, compact
 from tests.support.kv.encoded import encode_put, encode_txn
 from tests.support.virtual_time import MemoryLoop
-from tests.support.waiting import DEADLINE_S
 
 Watch = Callable[..., Stream]
 
@@ -158,7 +157,7 @@ def test_going_on_within_a_revision_that_this_node_has_not_seen(
     """As where another node, which was ahead, died in the middle of it."""
     stream = watch("?prefix=k", [("Last-Event-ID", "1.2")])
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
-    loop.call_soon_threadsafe(node.service.hub.beat)
+    loop.call_soon(node.service.hub.beat)
     assert stream.event() == {"event": "progress", "id": "1.2", "revision": 0}
     transact(node, loop, "k1", "other", "k2", "k3")
     assert names(stream.events()) == [("put", "1", "k3")]
@@ -269,7 +268,7 @@ def test_a_node_that_stops_says_where_to_go_on(node: RestNode, client: Connectio
     assert (last["event"], last["id"], last["end"]) == ("progress", "1", "this node is stopping")
     assert stream.chunk() == b""
     assert stream.is_closed()
-    drained.result(DEADLINE_S)
+    drained.result()
     again = watch("?key=a")
     assert again.status == 503
 
@@ -299,16 +298,17 @@ def test_only_so_many(loop: MemoryLoop) -> None:
 
 def test_who_takes_nothing_is_cut_off(loop: MemoryLoop) -> None:
     """And all that waits for it meanwhile is one piece."""
-    node = RestNode(loop, replace(LIMITS, max_watch_stall_ms=200.0))
+    node = RestNode(loop, replace(LIMITS, max_watch_stall_ms=10_000.0))
     with Connection(node) as client:
         client.request("GET", "/v1/kv/none?wait=1ms")
         stream = Stream(node, "?prefix=")
         stream.event()
         value = "x" * 4096
-        for number in range(100_000):
+        for number in range(200):
             put(client, f"k{number % 10}", value)
-            if not len(node.service.hub):
-                break
+        loop.skip(9)
+        assert len(node.service.hub) == 1
+        loop.skip(3)
         assert not len(node.service.hub), "it was not cut off"
         stream.close()
     node.close()

@@ -8,9 +8,9 @@ from raftkv import AsyncClient
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, SHARD, Groups
+from tests.support.api.statuses import LEADER_STATUS
 from tests.support.api.stream import Stream
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_metrics import STATUS
 
 
 @pytest.mark.parametrize("owner", ["g1", "g2"])
@@ -66,7 +66,7 @@ def test_the_load_of_each_shard(groups: Groups) -> None:
             (SHARD, 10, 2)
         ]
         assert found[SHARD]["bytes"] > len("value")
-    groups.other.service.status_report = STATUS
+    groups.other.service.status_report = LEADER_STATUS
     metrics = groups.ask(groups.other, "GET", "/metrics").body.decode()
     assert f'raftkv_shard_requests_total{{shard="{SHARD}"}} 10.0' in metrics
     assert f'raftkv_shard_keys{{shard="{SHARD}"}} 2.0' in metrics

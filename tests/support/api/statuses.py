@@ -1,0 +1,58 @@
+"""Status reports for a ``FakeService``, and the metrics that follow from them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from prometheus_client.parser import text_string_to_metric_families
+
+from tests.support.api.client import Connection
+from tests.support.api.node import RestNode
+
+FOLLOWER_STATUS = {
+    "node": "n2",
+    "url": "http://n2:8001",
+    "peer_address": "n2:9001",
+    "cluster_id": "c",
+    "leader": "n1",
+    "leader_url": "http://n1:8001",
+    "role": "follower",
+    "term": 3,
+    "commit_index": 10,
+    "last_applied": 8,
+    "last_index": 12,
+    "revision": 5,
+}
+LEADER_STATUS: dict[str, Any] = {
+    "archive": {"bytes": 4096, "failures": 0},
+    "role": "leader",
+    "leader": "n1",
+    "term": 3,
+    "commit_index": 10,
+    "last_applied": 8,
+    "last_index": 12,
+    "staleness_ms": 12,
+    "alarm": None,
+    "repairing": False,
+    "damage": {"found": 1, "files": [], "scrubs": 2, "scrubbed_bytes": 4096},
+    "certificate_expires_s": 1.8e9,
+    "waiting": {"commands": 4},
+    "disk": {"waiting": 2},
+    "log": {"entries": 7},
+    "links": {"n2": {"connected": True}, "n3": {"connected": False}},
+    "dropped_messages": {"n2": 0, "n3": 9},
+    "peers": {"n2": {"match_index": 12}, "n3": {"match_index": 5}},
+}
+
+
+def scraped(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:
+    """Values by the name of the sample and the values of its labels, these in the order of their names."""
+    node.service.status_report = LEADER_STATUS | status
+    reply = client.request("GET", "/metrics")
+    assert reply.status == 200
+    assert reply.headers["content-type"].startswith("text/plain; version=0.0.4")
+    return {
+        (sample.name, *(sample.labels[name] for name in sorted(sample.labels))): sample.value
+        for family in text_string_to_metric_families(reply.body.decode())
+        for sample in family.samples
+    }
