@@ -2,14 +2,19 @@
 
 from __future__ import annotations
 
+import faulthandler
 import gc
+import os
 import signal
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 
 import pytest
 
 import tests.support.scale  # noqa: F401 # loads the profile of hypothesis
 from raftkv.testing import LocalCluster
+
+_LAST_RESORT_S = 600.0
+_STDERR = pytest.StashKey[int]()  # a file descriptor that pytest doesn't capture
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -26,8 +31,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--promises", metavar="TEXT", default="", help="only those with TEXT in their name")
 
 
-def pytest_configure() -> None:
-    """Collecting the tests, and their reports, make many objects and little garbage."""
+def pytest_configure(config: pytest.Config) -> None:
+    config.stash[_STDERR] = os.dup(2)
+    # Collecting the tests makes many objects and little garbage.
     gc.set_threshold(200_000)
 
 
@@ -51,6 +57,22 @@ def default_signals() -> None:
     for number in signal.valid_signals() - {signal.SIGPIPE, signal.SIGXFSZ}:
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, handlers.get(number, signal.SIG_DFL))
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_setup(item: pytest.Item) -> Generator[None]:
+    """End the process if a test outlasts even its time limit, and show where its threads wait.
+
+    pytest-timeout raises an exception once. A task may swallow that, or the test's cleanup may hang next.
+    """
+    faulthandler.dump_traceback_later(_LAST_RESORT_S, exit=True, file=item.config.stash[_STDERR])
+    try:
+        yield
+    finally:
+        faulthandler.cancel_dump_traceback_later()
+
+
+pytest_runtest_call = pytest_runtest_teardown = pytest_runtest_setup
 
 
 @pytest.fixture(scope="module")

@@ -1,4 +1,7 @@
-"""A short use of raftkv. ``scripts/e2e versions`` runs it with other versions of Python and libraries."""
+"""A short use of real nodes: the only system tests that ``scripts/test`` runs by default.
+
+``scripts/e2e versions`` also runs them with other versions of Python and of the libraries.
+"""
 
 from __future__ import annotations
 
@@ -12,6 +15,7 @@ from urllib.request import urlopen
 import pytest
 
 from raftkv.testing import LocalCluster
+from tests.support.waiting import DEADLINE_S
 
 # At the end of each run, one worker holds the lock, and the others wait for it.
 SIMULATED_TEST = """
@@ -37,7 +41,7 @@ async def test_tokens_increase(sim):
 
 @pytest.fixture(scope="module")
 def cluster() -> Iterator[LocalCluster]:
-    with LocalCluster(2) as cluster:
+    with LocalCluster(3) as cluster:
         yield cluster
 
 
@@ -46,6 +50,14 @@ def run(*arguments: str | Path) -> str:
     done = subprocess.run([sys.executable, "-m", *arguments], capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr) == (0, ""), done.stdout
     return done.stdout
+
+
+def test_writes_survive_the_leader() -> None:
+    with LocalCluster(3) as cluster, cluster.client(timeout=DEADLINE_S) as client:
+        client.put("before", "written")
+        cluster.leader().kill()
+        client.put("after", "written too")
+        assert [client.get(key).text for key in ("before", "after")] == ["written", "written too"]
 
 
 async def test_both_clients(cluster: LocalCluster) -> None:

@@ -29,7 +29,7 @@ try() {
   local python=$work/$1/bin/python
   create "$1"
   uv pip install --python "$python" --editable . --requirements pyproject.toml --extra etcd --extra cert "${@:2}"
-  uv pip install --python "$python" --constraints requirements.lock hypothesis pytest pytest-asyncio pytest-xdist
+  uv pip install --python "$python" --constraints requirements.lock hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
   echo "== $("$python" --version), aiohttp $("$python" -c 'import aiohttp; print(aiohttp.__version__)')"
   RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 -m "not deep" tests/system/test_smoke.py "${http_tests[@]}" ||
     die "the tests failed with Python $1" # not pytest's exit code, which may be 3

@@ -1,0 +1,87 @@
+"""The rules of the test suite itself, tried with a second pytest on tests that break them."""
+
+from __future__ import annotations
+
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+ROOT = Path(__file__).parents[2]
+
+REAL_THINGS = """
+import contextlib, socket, subprocess, threading
+import pytest
+
+@pytest.fixture
+def listener():
+    with socket.socket() as made:
+        made.bind(("127.0.0.1", 0))
+
+def test_listens(listener):
+    pass
+
+def test_connects_and_hides_the_error():
+    with socket.socket() as made, contextlib.suppress(BaseException):
+        made.connect(("127.0.0.1", 9))
+
+def test_starts_a_process():
+    subprocess.run(["true"])
+
+def test_starts_a_thread():
+    threading.Thread().start()
+
+def test_does_none_of_that():
+    pass
+"""
+
+SIGNALS = """
+import signal, subprocess
+import pytest
+
+@pytest.mark.parametrize("name", ["HUP", "INT", "TERM"])
+def test_a_child_dies(name):
+    assert subprocess.run(["sh", "-c", f"kill -{name} $$"]).returncode == -signal.Signals[f"SIG{name}"]
+"""
+
+HANGS = """
+import threading
+
+def test_hangs():
+    threading.Event().wait()
+"""
+
+
+def run_pytest(directory: Path, tier: str, source: str, *options: str, prelude: str = "") -> str:
+    """The output of pytest for ``source`` as a test of ``tier``. The shell runs ``prelude`` first."""
+    (directory / "suite" / tier).mkdir(parents=True)
+    for name in ("conftest.py", f"{tier}/conftest.py", "__init__.py", f"{tier}/__init__.py"):
+        if (ROOT / "tests" / name).exists():
+            shutil.copy(ROOT / "tests" / name, directory / "suite" / name)
+    (directory / "suite" / tier / "test_it.py").write_text(source)
+    # With -m, Python finds tests/support in the working directory.
+    command = [sys.executable, "-m", "pytest", "-q", "-c", "pyproject.toml", "--confcutdir", str(directory)]
+    command += ["-p", "no:cacheprovider", "--basetemp", str(directory / "temp"), *options]
+    command.append(str(directory / "suite"))
+    shell = ["sh", "-c", f'{prelude}\nexec "$@"', "sh"]
+    return subprocess.run([*shell, *command], cwd=ROOT, capture_output=True, text=True, check=False).stdout
+
+
+def test_unit_tests_may_use_nothing_real(tmp_path: Path) -> None:
+    output = run_pytest(tmp_path, "unit", REAL_THINGS)
+    assert "3 failed, 1 passed, 1 error" in output
+    for what in ("listen on a socket", "open a network connection", "start a process", "start a thread"):
+        assert f"A unit test must not {what}" in output
+
+
+def test_children_inherit_no_ignored_signals(tmp_path: Path) -> None:
+    assert "3 passed" in run_pytest(tmp_path, "system", SIGNALS, prelude="trap '' HUP INT TERM")
+
+
+def test_a_test_that_hangs_fails(tmp_path: Path, pytestconfig: pytest.Config) -> None:
+    assert float(pytestconfig.getini("timeout")) > 0
+    output = run_pytest(tmp_path, "system", HANGS, "--timeout", "1")
+    assert "Timeout" in output
+    assert "1 passed" not in output
