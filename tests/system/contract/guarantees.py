@@ -44,7 +44,7 @@ TESTED_ELSEWHERE = {
         "tests/unit/api/test_connections.py"
     ),
     "clients store more than fits in memory": "tests/system/cluster/test_memory.py",
-    "a node was away for long": "tests/system/cluster/test_snapshots.py",
+    "a node was away for long": "tests/unit/cluster/test_snapshots.py",
     "a member on a slow link is far behind": "tests/unit/sim",
     "nodes of different clusters meet": "tests/system/cluster/test_backup.py",
 }
