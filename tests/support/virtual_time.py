@@ -138,7 +138,7 @@ class MemoryLoop(VirtualLoop):
     async def create_connection(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], host: str = "", port: int = 0, **options: object
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
-        return await self.sockets.connect(self, str(port), protocol_factory())
+        return await self.sockets.connect(self, str(options.get("sock", port)), protocol_factory())
 
     async def create_server(  # type: ignore[override]
         self, protocol_factory: Callable[[], Any], host: str = "", port: int = 0, **options: object

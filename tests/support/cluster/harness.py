@@ -25,7 +25,7 @@ from tests.support.cluster.forked import ForkedNode
 from tests.support.waiting import DEADLINE_S, until
 
 PAGE_KEYS = 1_000
-# Options against elections on a busy machine.
+# These options save time on a busy machine. A test that needs the leader to stay must run in memory.
 LONG_ELECTION_TIMEOUT = ("--election-timeout-min-ms", "5000", "--election-timeout-max-ms", "6000")
 # The only event that may have a traceback.
 FATAL_EVENT = "Node failed, stopping"
@@ -195,7 +195,7 @@ class Cluster:
         found: dict[str, dict[str, Any]] = {}
         cursor: str | None = ""
         while cursor is not None:
-            path = f"/v1/kv?prefix={quote(prefix, safe='')}&limit={PAGE_KEYS}&timeout=20s"
+            path = f"/v1/kv?prefix={quote(prefix, safe='')}&limit={PAGE_KEYS}&timeout=1m"
             reply = await self.request("GET", node, path + (f"&cursor={cursor}" if cursor else ""))
             assert reply.status == 200, reply
             found.update((item["key"], item) for item in reply.body["items"])

@@ -25,8 +25,6 @@ from tests.support.cluster.connection import Connection, NoResponse, NotSent
 from tests.support.cluster.harness import Cluster, Node
 from tests.support.waiting import DEADLINE_S, until
 
-CLIENT_TIMEOUT_S = 20.0  # longer than the server's, which should respond first
-
 Put = Callable[[aiohttp.ClientSession, str, str, bytes], Awaitable[tuple[str, str]]]
 """(session, node's URL, new key, value) -> (outcome, error). The outcome is the name of a field of
 ``Writes``.
@@ -91,6 +89,9 @@ class Ack:
 class _Writers:
     """Tasks that run while ``async with`` is active. At the end, they finish their requests."""
 
+    # A closed-loop client pauses this long after each write. Only tests in virtual time need that.
+    pause_s = 0.0
+
     def __init__(self, nodes: Sequence[Node], prefix: str, writes: Writes) -> None:
         self.acks: list[Ack] = []
         self.writes = writes
@@ -141,7 +142,7 @@ class Load(_Writers):
         per_s: float = 0.0,
         value_bytes: int = 64,
         put: Put = raftkv_put,
-        timeout_s: float = CLIENT_TIMEOUT_S,
+        timeout_s: float = DEADLINE_S,
     ) -> None:
         super().__init__(nodes, prefix, writes)
         self._writers = writers
@@ -193,6 +194,8 @@ class Load(_Writers):
         for number in itertools.count(1):
             if self._stopping or not await self._write(node, f"{self._prefix}{writer:02}/{number:06}"):
                 return
+            if self.pause_s:
+                await asyncio.sleep(self.pause_s)
 
     async def _open_loop(self) -> None:
         started_at = perf_counter()
@@ -251,14 +254,14 @@ class ReconnectingLoad(_Writers):
                 self.reconnects += 1
             key, sent_at = f"{self._prefix}{writer:02}/{number:06}", perf_counter()
             try:
-                response = await connection.request(
-                    "PUT", f"/v1/kv/{key}", CLIENT_TIMEOUT_S, {}, key.encode()
-                )
+                response = await connection.request("PUT", f"/v1/kv/{key}", DEADLINE_S, {}, key.encode())
                 result = outcome_of(response.status, response.body.decode())
             except (NotSent, NoResponse) as problem:
                 result = "unknown", repr(problem)
             self._record(node, key, key, result, sent_at)
             self._acknowledged[writer] += result[0] == "acknowledged"
+            if self.pause_s:
+                await asyncio.sleep(self.pause_s)
         connection.close()
 
     async def _connect(self, nodes: Iterator[Node]) -> tuple[Node, Connection]:

@@ -20,11 +20,11 @@ def start_new_node(cluster: Cluster, name: str, by: Node) -> Node:
 
 async def add(cluster: Cluster, node: Node, by: Node, **more: Any) -> Reply:
     body = {"id": node.name, "address": node.peer_address, **more}
-    return await cluster.request("POST", by, "/v1/cluster/members?timeout=20s", json=body)
+    return await cluster.request("POST", by, "/v1/cluster/members", json=body)
 
 
-async def remove(cluster: Cluster, name: str, by: Node, query: str = "") -> Reply:
-    return await cluster.request("DELETE", by, f"/v1/cluster/members/{name}?timeout=20s{query}")
+async def remove(cluster: Cluster, name: str, by: Node) -> Reply:
+    return await cluster.request("DELETE", by, f"/v1/cluster/members/{name}")
 
 
 async def roles(cluster: Cluster, by: Node) -> dict[str, str]:

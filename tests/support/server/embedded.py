@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -10,13 +9,13 @@ from typing import Any
 
 import aiohttp
 
-from raftkv import AsyncClient, Node, RaftkvError, node_config
+from raftkv import AsyncClient, Node, node_config
 from raftkv.client.requests import JSON, Request, json_bytes, json_request
 from raftkv.config import Config
 from raftkv.launcher import free_ports
 from raftkv.server.secrets import Secrets
 from tests.support.certificates import node_files
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, until
 
 
 def configs(directory: Path, size: int, **more: Any) -> list[Config]:
@@ -34,18 +33,6 @@ def configs(directory: Path, size: int, **more: Any) -> list[Config]:
         )
         for i, (name, peer) in enumerate(peers.items())
     ]
-
-
-async def propose(node: Node, command: bytes, key: str | None = None) -> object:
-    """As long as it takes to have a leader."""
-    async with asyncio.timeout(DEADLINE_S):
-        while True:
-            try:
-                return await node.propose(command, idempotency_key=key)
-            except RaftkvError as error:
-                if error.status != 503:
-                    raise
-                await asyncio.sleep(0)
 
 
 async def put(client: AsyncClient, path: str, body: dict[str, object]) -> None:
@@ -89,14 +76,11 @@ async def add_group(other: Node, client: AsyncClient) -> None:
 
 
 async def shard(other: Node, client: AsyncClient) -> None:
-    call = client._caller.call
+    """Add ``other`` as a group, and wait until it serves some shards."""
     await add_group(other, client)
-    await call(Request("POST", "/v1/moves"))
-    while (
-        not other._started.database.sharding.shards
-        or sum(map(bool, other._started.database.sharding.shards.serving)) < 8
-    ):
-        await call(Request("GET", "/v1/shards"))
+    await client._caller.call(Request("POST", "/v1/moves"))
+    sharding = other._started.database.sharding
+    await until(lambda: sharding.shards and sum(map(bool, sharding.shards.serving)) >= 8)
 
 
 ADVICE = "requires a client certificate"

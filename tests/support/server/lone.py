@@ -1,4 +1,4 @@
-"""A node without ports, with real files, threads and time.
+"""A node without ports, with real files, in virtual time.
 
 It is its whole cluster, or the test says what the others' messages are.
 """
@@ -8,12 +8,10 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
-import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
-from time import perf_counter
 from typing import Any, cast
 
 from raftkv.base.metrics import NodeHistograms
@@ -28,28 +26,25 @@ from raftkv.server.bootstrap import start
 from raftkv.server.driver import Driver
 from raftkv.server.environment import NodeCore
 from raftkv.server.snapshots.snapshots import Snapshots
-from raftkv.server.worker import ThreadWorker
 from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
-from raftkv.storage.disk import Disk, OsFiles
+from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import AppendFile
 from tests.support.kv.encoded import encode_put
+from tests.support.server.in_memory import MemoryDisk, MemoryWorker
 from tests.support.virtual_time import after
-from tests.support.waiting import DEADLINE_S, until
+from tests.support.waiting import until
 
 
 class Reluctant(OsFiles):
-    """A file system that is full for snapshots, or waits, when told; it says which were begun."""
+    """A file system that is full for snapshots when told. It records which snapshots were begun."""
 
     def __init__(self) -> None:
         self.is_full = False
-        self.goes_on = threading.Event()
-        self.goes_on.set()
         self.begun: list[str] = []
 
     def create(self, path: Path, *, ahead_bytes: int = 0) -> AppendFile:
         if path.name.startswith("snapshot-"):
             self.begun.append(path.name)
-            assert self.goes_on.wait(DEADLINE_S)
             if self.is_full:
                 raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
         return super().create(path, ahead_bytes=ahead_bytes)
@@ -95,9 +90,9 @@ class Lone:
             timing=config.timing,
         )
         self.replica = Replica(node, self.machine, incarnation=begin.incarnation, applied=begin.applied.index)
-        self.disk = Disk(begin.wal, loop.call_soon_threadsafe, self.fatal.append)
+        self.disk = MemoryDisk(begin.wal)
         self.driver = Driver(self.replica, self.disk, self, on_fatal=self.fatal.append, on_turn=self._on_turn)
-        self.worker = ThreadWorker("test-snapshots")
+        self.worker = MemoryWorker()
         self.core = NodeCore(
             config=config,
             identity=begin.identity,
@@ -106,7 +101,7 @@ class Lone:
             driver=self.driver,
             disk=self.disk,
             network=cast(Any, self),
-            clock=perf_counter,
+            clock=loop.time,
             histograms=NodeHistograms(),
             certificates=None,
         )

@@ -1,10 +1,11 @@
-"""Peers on loopback: networks that record what they are told, and a raw peer that can say anything."""
+"""Peers: networks that record what they are told, and a raw peer that can say anything."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
+from random import Random
 from typing import Any
 
 import aiohttp
@@ -21,7 +22,13 @@ from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from raftkv.transport.wire.reports import Hello, encode_hello
 from tests.support.waiting import DEADLINE_S
 
-QUICK = LinkLimits(backoff_min_ms=5, backoff_max_ms=40, connect_timeout_ms=5_000)
+# Links are retried quickly, and they don't time out on a busy machine.
+QUICK = LinkLimits(
+    backoff_min_ms=5,
+    backoff_max_ms=40,
+    connect_timeout_ms=round(1000 * DEADLINE_S),
+    ping_interval_ms=round(1000 * DEADLINE_S),
+)
 NOWHERE = "127.0.0.1:1"
 
 
@@ -84,6 +91,7 @@ class Node:
             listen=("127.0.0.1", port),
             hints={NodeId(peer): address for peer, address in (hints or {}).items()},
             limits=limits,
+            rng=Random(name),
             certificates=certificates,
         )
         self.network.set_peers({NodeId(peer): address for peer, address in peers.items()})
@@ -218,3 +226,22 @@ async def talk(node: Node, data: bytes, *, eof: bool = False) -> bytes:
         return b""
     finally:
         writer.close()
+
+
+def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -> Node:
+    """A node that says where it listens."""
+    port = free_port()
+    return Node(name, peers or {}, port=port, peer_address=f"127.0.0.1:{port}", **settings)
+
+
+def frame(payload: bytes) -> bytes:
+    """A binary WebSocket frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
+    size, key = len(payload), bytes(4)
+    if size < 126:
+        return bytes([0x82, 0x80 | size]) + key + payload
+    code, length_bytes = (126, 2) if size < 1 << 16 else (127, 8)
+    return bytes([0x82, 0x80 | code]) + size.to_bytes(length_bytes) + key + payload
+
+
+def write(socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
+    socket._writer.transport.write(data)

@@ -124,7 +124,7 @@ async def idempotency_keys(api: Api) -> None:
 async def times_to_live(api: Api) -> None:
     put = await api("PUT", "/v1/kv/session?ttl=300ms", 201, data=b"v")
     assert put["lease"] > 0
-    await api("GET", f"/v1/kv/session?wait=30s&since={put['revision']}&timeout=30s", 404)
+    await api("GET", f"/v1/kv/session?wait=30s&since={put['revision']}", 404)
     await api("PUT", "/v1/kv/session?lease=999999", 404, data=b"v")
 
 
@@ -153,7 +153,5 @@ async def test_the_work_budget_is_that_of_the_node_that_is_asked(tmp_path: Path)
         assert (await cluster.request("POST", strict, "/v1/txn", json=txn)).status == 413
         assert (await cluster.request("POST", usual, "/v1/txn", json=txn)).status == 200
         assert len(await cluster.items(strict, "k")) == 500
-        put = await cluster.request(
-            "PUT", large, "/v1/kv/large?ttl=1m&timeout=30s", data=BytesIO(bytes(9 << 20))
-        )
+        put = await cluster.request("PUT", large, "/v1/kv/large?ttl=1m", data=BytesIO(bytes(9 << 20)))
         assert put.status == 201

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from raftkv import AsyncClient, Put
 from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.waiting import DEADLINE_S
 
 OPTIONS = ("--history-ms", "1", "--snapshot-margin-bytes", "0", "--max-kept-log-bytes", "1")
 LARGE = "x" * 300_000  # fills a block of the history in memory
@@ -14,7 +15,7 @@ LARGE = "x" * 300_000  # fills a block of the history in memory
 async def check(cluster: Cluster, node: Node, revision: int) -> None:
     """Only the archive has that revision."""
     await cluster.caught_up(node)
-    async with AsyncClient(node.url) as client:
+    async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
         assert (await client.get("config/a", revision=revision)).text == "1"
         page = await client.page(prefix="config/", revision=revision)
         assert [each.text for each in page.items] == ["1", "2"]
@@ -32,7 +33,7 @@ async def test_old_revisions_survive_restarts_and_reach_a_node_that_was_away(tmp
     async with running(tmp_path, options=(*OPTIONS, "--history-changes", "1")) as cluster:
         away, *others = reversed([leader := await cluster.leader(), *cluster.others(leader)])
         away.kill()
-        async with AsyncClient(leader.url) as client:
+        async with AsyncClient(leader.url, timeout=DEADLINE_S) as client:
             revision = (await client.txn().then(Put("config/a", "1"), Put("config/b", "2")).commit()).revision
             await client.put("config/a", "3")
             await client.delete_range(prefix="config/")

@@ -2,41 +2,33 @@
 
 from __future__ import annotations
 
-import asyncio
 import socket
 from pathlib import Path
+from tempfile import NamedTemporaryFile
 
 import pytest
 
-from raftkv.launcher import PROGRAM
+from tests.support.cluster.forked import ForkedNode
 from tests.support.cluster.harness import ERROR_PREFIX, Node, running
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import until
 
 USAGE, UNUSABLE, CONFIG = 2, 73, 78
 
 
 async def run_invalid(*arguments: str) -> tuple[int, str]:
     """Run ``raftkv serve`` until it exits. Return its exit code and its message."""
-    process = await asyncio.create_subprocess_exec(
-        *PROGRAM,
-        "serve",
-        *arguments,
-        stdout=asyncio.subprocess.PIPE,
-        stderr=asyncio.subprocess.PIPE,
-    )
-    try:
-        async with asyncio.timeout(DEADLINE_S):
-            out, err = await process.communicate()
-    finally:
-        if process.returncode is None:
+    with NamedTemporaryFile("r") as log:
+        process = ForkedNode(arguments, Path(log.name))
+        try:
+            exit_code = await until(process.poll, "the end of the node")
+        finally:
             process.kill()
-            await process.wait()
-    lines = [line for line in (out + err).decode().splitlines() if line and not line.startswith("{")]
-    if process.returncode == USAGE:
+        lines = [line for line in log.read().splitlines() if line and not line.startswith("{")]
+    if exit_code == USAGE:
         lines = lines[-1:]  # the usage text is above
     assert len(lines) == 1, lines
     assert lines[0].startswith(ERROR_PREFIX)
-    return process.returncode or 0, lines[0]
+    return exit_code, lines[0]
 
 
 def options(node: Node, **changed: str) -> list[str]:
@@ -90,7 +82,6 @@ async def test_the_data_directory_of_another_node(tmp_path: Path) -> None:
             assert (await cluster.get(node, "key")).raw == b"value"
 
 
-@pytest.mark.deep
 async def test_an_unusable_data_directory(tmp_path: Path) -> None:
     (node,) = Node.plan_cluster(tmp_path, 1)
     file = tmp_path / "file"

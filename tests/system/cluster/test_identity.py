@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.launcher import free_ports
-from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
+from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
 
 
 async def end(*nodes: Node, by: signal.Signals = signal.SIGKILL) -> None:
@@ -24,7 +24,7 @@ async def end(*nodes: Node, by: signal.Signals = signal.SIGKILL) -> None:
 
 async def write(cluster: Cluster, node: Node, *keys: str) -> None:
     for key in keys:
-        assert (await cluster.put(node, key, "v", "?timeout=20s")).status == 201
+        assert (await cluster.put(node, key, "v")).status == 201
 
 
 async def until_waiting_for(cluster: Cluster, node: Node, *names: str) -> None:
@@ -161,20 +161,44 @@ async def test_a_node_that_was_removed_while_it_was_down_exits(tmp_path: Path) -
     async with running(tmp_path) as cluster:
         n1, _, n3 = cluster.nodes
         await end(n3)
-        reply = await cluster.request("DELETE", n1, "/v1/cluster/members/n3?timeout=20s")
+        reply = await cluster.request("DELETE", n1, "/v1/cluster/members/n3?force=true")
         assert reply.status == 200
         n3.start()
         assert await n3.exit_code() == 0
         assert any("removed from the cluster" in event["event"] for event in n3.events())
 
 
-async def test_a_node_that_has_its_removal_in_its_log_exits(tmp_path: Path) -> None:
-    """After a start, it doesn't know that the entry is committed, and the leader no longer tells it."""
-    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+async def test_a_node_with_an_erased_disk_is_told_to_use_a_new_id(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster:
         leader = await cluster.leader()
-        removed = cluster.others(leader)[0]
-        reply = await cluster.request("DELETE", leader, f"/v1/cluster/members/{removed.name}?timeout=20s")
-        assert reply.status == 200
-        assert await removed.exit_code() == 0
-        removed.start()
-        assert await removed.exit_code() == 0
+        wiped, _ = cluster.others(leader)
+        wiped.kill()
+        shutil.rmtree(wiped.data_dir)
+        wiped.start()
+        assert await wiped.exit_code() == 65
+        (line,) = (line for line in wiped.messages() if line.startswith(ERROR_PREFIX))
+        assert f"raftkv member replace {wiped.name}" in line
+
+
+@pytest.mark.deep
+async def test_an_erased_disk_is_recognized_after_a_restart_of_the_others(tmp_path: Path) -> None:
+    """The others have restarted, so they know the node's starts only from the log."""
+    async with running(tmp_path, size=3) as cluster:
+        leader = await cluster.leader()
+        wiped, _ = cluster.others(leader)
+        wiped.kill()
+        wiped.start()
+        await cluster.leader()
+        assert (await cluster.put(wiped, "key", "value")).status == 201  # by its second run
+        wiped.kill()
+        shutil.rmtree(wiped.data_dir)
+        others = cluster.others(wiped)
+        for node in others:
+            await cluster.caught_up(node)
+        for node in others:
+            node.kill()
+        for node in others:
+            node.start()
+        await cluster.leader(among=others)
+        wiped.start()
+        assert await wiped.exit_code() == 65

@@ -54,7 +54,7 @@ async def test_the_quota_is_that_of_the_smallest_member(tmp_path: Path) -> None:
         metrics = (await cluster.request("GET", n1, "/metrics")).raw.decode()
         assert f"raftkv_memory_limit_bytes {4000 * MIB / 1e9}e+09" in metrics
 
-        assert (await cluster.request("DELETE", n1, "/v1/cluster/members/n3")).status == 200
+        assert (await cluster.request("DELETE", n1, "/v1/cluster/members/n3?force=true")).status == 200
         await until_quota(cluster, n1, n2, 2000)
 
 
@@ -77,9 +77,7 @@ async def test_a_full_store_fits_in_memory(tmp_path: Path, puts: Callable[[int],
 
         async def write(operations: list[Any]) -> Reply:
             while True:
-                reply = await cluster.request(
-                    "POST", leader, "/v1/batch?timeout=25s", json={"ops": operations}
-                )
+                reply = await cluster.request("POST", leader, "/v1/batch", json={"ops": operations})
                 if reply.body.get("code") != "overloaded":
                     return reply
 

@@ -61,48 +61,6 @@ async def test_a_node_that_was_down_for_long(tmp_path: Path) -> None:
         assert (await cluster.put(away, "after", "all")).status == 201
 
 
-@pytest.mark.parametrize(
-    "leads",
-    [
-        pytest.param(True, id="the leader is left"),
-        pytest.param(False, id="a follower is left", marks=pytest.mark.deep),
-    ],
-)
-async def test_a_minority_rejects_requests(tmp_path: Path, leads: bool) -> None:
-    """With two of three nodes down, writes and linearizable reads fail within their timeout. Stale reads
-    work.
-    """
-    async with running(tmp_path) as cluster:
-        assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
-        leader = await cluster.leader()
-        left = leader if leads else cluster.others(leader)[0]
-        await cluster.caught_up(left)
-        for node in cluster.others(left):
-            node.kill()
-        # The first requests may reach a leader that hasn't noticed yet, but must also be answered in time.
-        async with asyncio.timeout(2.5):
-            written, read = await asyncio.gather(
-                cluster.put(left, "minority", "?", "?timeout=1s"), cluster.get(left, "key", "?timeout=1s")
-            )
-        assert written.status == read.status == 503
-        assert read.body["outcome"] == "not_applied"
-        assert written.body["outcome"] in ("unknown", "not_applied")
-        stale = await cluster.get(left, "key", "?consistency=stale")
-        assert (stale.status, stale.raw) == (200, b"value")
-        assert int(stale.headers["Raftkv-Staleness-Ms"]) > 0
-        assert (await cluster.request("GET", left, "/livez")).status == 200
-        assert (await cluster.request("GET", left, "/readyz")).status == 503
-        back = cluster.others(left)[0]
-        back.start()
-        await cluster.leader()
-        assert (await cluster.put(left, "key", "again")).status == 200
-        assert (await cluster.get(back, "key")).raw == b"again"
-        later = await cluster.get(back, "minority")
-        if written.body["outcome"] == "not_applied":
-            assert later.status == 404
-        assert (await cluster.request("GET", left, "/readyz")).status == 200
-
-
 async def test_a_low_limit_of_open_files(tmp_path: Path) -> None:
     """The soft limit is raised. Leaked connections then leave enough files for new segments of the log."""
     async with running(tmp_path, size=1, options=("--segment-bytes", "4096"), start=False) as cluster:
@@ -118,7 +76,7 @@ async def test_a_low_limit_of_open_files(tmp_path: Path) -> None:
 
             for reader, writer in [await connect() for _ in range(100)]:
                 writer.write(b"GET /livez HTTP/1.1\r\nHost: localhost\r\n\r\n")
-                assert b" 200 " in await asyncio.wait_for(reader.readline(), DEADLINE_S)
+                assert b" 200 " in await reader.readline()
             for _ in range(600):
                 await connect()
             async with AsyncClient(node.url, timeout=DEADLINE_S) as client:

@@ -9,43 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.harness import running
-from tests.support.cluster.load import Load, Writes
-
-
-async def test_sigterm_answers_requests_in_flight(tmp_path: Path) -> None:
-    """Without a majority, requests wait. A node that stops must respond to them with their outcome."""
-    async with running(tmp_path) as cluster:
-        leader = await cluster.leader()
-        for node in cluster.others(leader):
-            node.kill()
-        requests = [cluster.put(leader, f"key/{i}", "?", "?timeout=30s") for i in range(5)]
-        requests += [cluster.get(leader, "key", "?timeout=30s") for _ in range(5)]
-        tasks = [asyncio.create_task(request) for request in requests]
-
-        async def all_wait() -> bool:
-            status = await cluster.running_status(leader)
-            waiting = status["waiting"]
-            return bool(waiting["commands"] + waiting["batches"] and waiting["barriers"] == 5)
-
-        await cluster.until(all_wait, "the requests are pending")
-        leader.signal(signal.SIGTERM)
-        replies = await asyncio.gather(*tasks)
-        assert {(reply.status, reply.body["code"]) for reply in replies} == {(503, "shutting_down")}
-        assert {reply.body["outcome"] for reply in replies[5:]} == {"not_applied"}
-        assert await leader.exit_code() == 0
-
-
-async def test_sigterm_does_not_wait_for_a_stalled_client(tmp_path: Path) -> None:
-    """A client has sent half a request."""
-    async with running(tmp_path, size=1) as cluster:
-        (node,) = cluster.nodes
-        _, writer = await asyncio.open_connection("127.0.0.1", node.port)
-        writer.write(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf of it")
-        await writer.drain()
-        assert (await cluster.put(node, "key", "value")).status == 201
-        node.signal(signal.SIGTERM)
-        assert await node.exit_code(8.0) == 0  # docker stop kills after 10 s
-        writer.close()
+from tests.support.cluster.load import Load, ReconnectingLoad, Writes
 
 
 @pytest.mark.parametrize("size", [1, 5])
@@ -64,4 +28,61 @@ async def test_clusters_of_other_sizes(tmp_path: Path, size: int) -> None:
             await load.until_acknowledged(100)
         assert not writes.failures
         for node in running_nodes:
+            await writes.check(cluster, node, "load/")
+
+
+@pytest.mark.parametrize("again", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.deep)])
+async def test_a_second_signal_stops_immediately(tmp_path: Path, again: signal.Signals) -> None:
+    async with running(tmp_path, options=["--drain-ms", "600000"]) as cluster:
+        leader = await cluster.leader()
+        for node in cluster.others(leader):
+            node.kill()
+        waiting = asyncio.create_task(cluster.put(leader, "key", "value"))
+
+        async def waits() -> bool:
+            status = await cluster.status(leader)
+            return status is not None and status["waiting"]["commands"] + status["waiting"]["batches"] == 1
+
+        await cluster.until(waits, "the write is pending")
+        leader.signal(signal.SIGTERM)
+        await cluster.until(
+            lambda: any(event["event"] == "Stopping" for event in leader.events()), "the node is stopping"
+        )
+
+        def stops_immediately() -> bool:
+            if any(event["event"] == "Stopping immediately" for event in leader.events()):
+                return True
+            leader.signal(again)  # a second signal within half a second is ignored
+            return False
+
+        await cluster.until(stops_immediately, "it stops immediately")
+        reply = await waiting
+        assert (reply.status, reply.body["code"]) == (503, "shutting_down")
+        assert await leader.exit_code() == 0
+
+
+async def test_sigterm_during_the_start(tmp_path: Path) -> None:
+    """The node has just loaded its log."""
+    async with running(tmp_path, size=1) as cluster:
+        (node,) = cluster.nodes
+        await node.terminate()
+        lines = len(node.log_lines())
+        node.start()
+        await cluster.until(lambda: len(node.log_lines()) > lines, "it has loaded its log")
+        await node.terminate()
+
+
+async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
+    """With real sockets, the kernel completes connections that the stopping node hasn't accepted yet."""
+    async with running(tmp_path, options=["--drain-ms", "600000"]) as cluster:
+        writes = Writes()
+        async with ReconnectingLoad(cluster.nodes, "load/", writes=writes, writers=6) as load:
+            for node in cluster.nodes:
+                await load.until_acknowledged(10)
+                await node.terminate()
+                await load.until_acknowledged(10)
+                node.start()
+                await cluster.caught_up(node)
+        assert not writes.failures
+        for node in cluster.nodes:
             await writes.check(cluster, node, "load/")

@@ -14,11 +14,9 @@ from typing import Any
 import aiohttp
 
 from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.snapshots import OFTEN
 
 WRITERS = 4
-STALL_S = 5.0
-# Nodes that come back may be sent a snapshot.
-OFTEN = ("--segment-bytes", "16384", "--snapshot-bytes", "100000", "--snapshot-margin-bytes", "20000")
 Done = dict[str, str | None]  # keys with their values; None: deleted
 
 
@@ -55,9 +53,8 @@ class Watcher:
 
     async def _read(self, node: Node) -> None:
         headers = {"Last-Event-ID": self.last_id} if self.last_id is not None else {}
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=2, sock_read=STALL_S)
-        path = "/v1/watch?prefix=w/&from=1&timeout=2s"
-        async with self.cluster.session.get(node.url + path, headers=headers, timeout=timeout) as answer:
+        path = "/v1/watch?prefix=w/&from=1"
+        async with self.cluster.session.get(node.url + path, headers=headers) as answer:
             if answer.status == 503:
                 return
             assert answer.status == 200, await answer.text()
@@ -103,7 +100,7 @@ async def write(cluster: Cluster, log: Log, writer: int) -> None:
         ]
         node = cluster.nodes[(writer + number) % len(cluster.nodes)]
         try:
-            reply = await cluster.request("POST", node, "/v1/txn?timeout=3s", json={"if": [], "then": ops})
+            reply = await cluster.request("POST", node, "/v1/txn", json={"if": [], "then": ops})
         except aiohttp.ClientConnectorError:
             await asyncio.sleep(0)
         except (aiohttp.ClientError, TimeoutError):

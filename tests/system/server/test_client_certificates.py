@@ -6,6 +6,7 @@ import asyncio
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +20,9 @@ from raftkv.client.requests import Request, json_request
 from raftkv.errors import StartError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
 from raftkv.etcd.api.server import SERVICES
+from raftkv.server.bootstrap.discovery import http_discovery
 from tests.support.certificates import node_files, user_files
-from tests.support.server.embedded import ADVICE, configs, create_token, put, requiring, status_of
+from tests.support.server.embedded import ADVICE, configs, create_token, put, requiring, role, status_of
 from tests.support.waiting import DEADLINE_S
 
 assert SERVICES  # importing them fills the tables of methods
@@ -39,7 +41,7 @@ def http_client(url: str, *, has_certificate: bool) -> aiohttp.ClientSession:
 
 @pytest.fixture
 async def node(tmp_path: Path) -> AsyncIterator[Node]:
-    async with Node(*requiring(tmp_path)) as started, started.client() as client:
+    async with Node(*requiring(tmp_path)) as started, started.client(timeout=DEADLINE_S) as client:
         await client.ready(timeout=DEADLINE_S)
         await client.put("k", "v")  # its own client has a certificate
         yield started
@@ -88,10 +90,10 @@ async def test_a_token_does_not_replace_the_certificate(tmp_path: Path) -> None:
     token, (ca, cert, key) = "0123456789abcdef" * 2, user_files()
     (file := tmp_path / "root.token").write_text(token)
     async with Node(*requiring(tmp_path, root_token_file=file)) as node:
-        async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=token) as both:
+        async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=token, timeout=DEADLINE_S) as both:
             await both.ready(timeout=DEADLINE_S)
             await both.put("k", "v")
-        async with AsyncClient(node.url, ca=ca, token=token) as only_token:
+        async with AsyncClient(node.url, ca=ca, token=token, timeout=DEADLINE_S) as only_token:
             with pytest.raises(Unauthenticated, match=ADVICE):
                 await only_token.get("k")
 
@@ -101,12 +103,14 @@ async def test_a_token_names_the_user_even_with_the_certificate_of_a_node(tmp_pa
     ca, cert, key = node_files()
     (file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
     async with Node(*requiring(tmp_path, root_token_file=file)) as node:
-        async with AsyncClient(node.url, ca=ca, cert=cert, key=key) as admin:
+        async with AsyncClient(node.url, ca=ca, cert=cert, key=key, timeout=DEADLINE_S) as admin:
             await admin.ready(timeout=DEADLINE_S)
             await put(admin, "/v1/users/ada", {"roles": []})
             token = await create_token(admin, "ada")
         for given, error in ((token, PermissionDenied), ("x" * 30, Unauthenticated)):
-            async with AsyncClient(node.url, ca=ca, cert=cert, key=key, token=given) as client:
+            async with AsyncClient(
+                node.url, ca=ca, cert=cert, key=key, token=given, timeout=DEADLINE_S
+            ) as client:
                 with pytest.raises(error):
                     await client.put("k", "v")
 
@@ -114,7 +118,7 @@ async def test_a_token_names_the_user_even_with_the_certificate_of_a_node(tmp_pa
 async def test_before_the_cluster_is_created(tmp_path: Path) -> None:
     async with (
         Node(requiring(tmp_path, 2)[0]) as node,
-        node.client(learn=False) as known,
+        node.client(learn=False, timeout=DEADLINE_S) as known,
         http_client(node.url, has_certificate=False) as stranger,
     ):
         assert (await known.status())["role"] == "bootstrapping"
@@ -126,9 +130,12 @@ async def test_before_the_cluster_is_created(tmp_path: Path) -> None:
 
 async def test_groups_reach_each_other(tmp_path: Path) -> None:
     ca, cert, key = user_files()
-    async with asyncio.timeout(2 * DEADLINE_S), AsyncExitStack() as stack:
+    async with asyncio.timeout(DEADLINE_S), AsyncExitStack() as stack:
         home, other = [await stack.enter_async_context(Node(*requiring(tmp_path / name))) for name in "ab"]
-        clients = [AsyncClient(each.url, ca=ca, cert=cert, key=key, learn=False) for each in (home, other)]
+        clients = [
+            AsyncClient(each.url, ca=ca, cert=cert, key=key, learn=False, timeout=DEADLINE_S)
+            for each in (home, other)
+        ]
         for client in clients:
             await (await stack.enter_async_context(client)).ready(timeout=DEADLINE_S)
         call = clients[0]._caller.call
@@ -146,3 +153,32 @@ async def test_groups_reach_each_other(tmp_path: Path) -> None:
 def test_it_needs_tls(tmp_path: Path) -> None:
     with pytest.raises(StartError, match="--client-cert-auth needs TLS"):
         configs(tmp_path, 1, client_cert_auth=True)
+
+
+async def test_a_certificate_names_the_user(tmp_path: Path) -> None:
+    (token_file := tmp_path / "root.token").write_text("0123456789abcdef" * 2)
+    files, alice = node_files(), user_files("alice")
+    tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
+    (config,) = configs(tmp_path, 1, root_token_file=token_file, **tls)
+    own = {"ca": files.ca, "cert": alice.certificate, "key": alice.key, "learn": False, "timeout": DEADLINE_S}
+    async with (
+        Node(config) as node,
+        node.client(timeout=DEADLINE_S) as admin,
+        AsyncClient(node.url, **own) as client,
+    ):
+        await admin.ready(timeout=DEADLINE_S)
+        with pytest.raises(Unauthenticated, match="the certificate names user 'alice', who doesn't exist"):
+            await client.get("app/k")
+        await put(admin, "/v1/roles/app", role("app/"))
+        await put(admin, "/v1/users/alice", {"roles": ["app"]})
+        for _ in range(3):
+            await client.put("app/k", "v")
+        with pytest.raises(PermissionDenied, match="user alice lacks the permission write:k"):
+            await client.put("k", "v")
+        async with AsyncClient(node.url, ca=files.ca, cert="", learn=False, timeout=DEADLINE_S) as stranger:
+            with pytest.raises(Unauthenticated, match="this cluster requires credentials"):
+                await stranger.get("app/k")
+        async with http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
+            for url in (node.url, node.url.replace("https", "http")):
+                with pytest.raises((OSError, ValueError), match="If the cluster uses TLS, set --tls-cert"):
+                    await others.ask_cluster(url)

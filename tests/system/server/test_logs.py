@@ -7,6 +7,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+from tests.support.waiting import DEADLINE_S
+
 ROOT = Path(__file__).parents[3]
 # In a process of its own: logging is set up once in a process, and for good.
 TALK = """
@@ -39,7 +41,7 @@ def said(level: str, log_format: str) -> list[str]:
         [sys.executable, "-c", TALK, level, log_format],
         cwd=ROOT,
         capture_output=True,
-        timeout=30,
+        timeout=DEADLINE_S,
         check=True,
         text=True,
     )

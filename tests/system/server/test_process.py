@@ -9,12 +9,14 @@ import signal
 import pytest
 
 from raftkv.server.process import StopSignals
+from tests.support.waiting import DEADLINE_S
 
 
 async def test_a_signal_that_comes_twice_at_once_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """``timeout 30 raftkv serve`` sends it to the process, and to the process group. The second one would end
     the node without an answer to pending requests.
     """
+    monkeypatch.setattr("raftkv.server.process._REPEAT_S", DEADLINE_S)
     received: asyncio.Queue[str] = asyncio.Queue()
     signals = StopSignals(received.put_nowait)
     assert not signals.received

@@ -37,7 +37,7 @@ async def test_a_cluster_whose_certificates_are_replaced_under_load(
         """Each write needs a new connection."""
         nonlocal written
         while not is_over.is_set():
-            async with node.client(learn=False) as client:
+            async with node.client(learn=False, timeout=DEADLINE_S) as client:
                 await client.put(f"{name}/{written}", "v")
             written += 1
 
@@ -45,7 +45,7 @@ async def test_a_cluster_whose_certificates_are_replaced_under_load(
         members = configs(tmp_path, 3, **tls)
         nodes = [await stack.enter_async_context(Node(config)) for config in members]
         assert all(node.url.startswith("https://") for node in nodes)
-        async with AsyncClient([node.url for node in nodes], ca=files.ca) as client:
+        async with AsyncClient([node.url for node in nodes], ca=files.ca, timeout=DEADLINE_S) as client:
             await client.ready(timeout=DEADLINE_S)
             writers = [asyncio.create_task(write(nodes[i % 3], i)) for i in range(CLIENTS)]
             with capture_logs() as lines:
@@ -68,7 +68,7 @@ async def test_a_cluster_whose_certificates_are_replaced_under_load(
             )
             async with Node(joining) as fourth:
                 await client.add_member("n4", f"{HOST}:{ports[1]}")
-                async with fourth.client(learn=False) as own:
+                async with fourth.client(learn=False, timeout=DEADLINE_S) as own:
                     await own.ready(timeout=DEADLINE_S)
                     assert await own.get("0/0") is not None
             is_over.set()

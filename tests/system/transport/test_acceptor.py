@@ -96,8 +96,9 @@ async def test_without_file_descriptors_it_listens_on(monkeypatch: pytest.Monkey
     await acceptor.close()
 
 
-async def test_closing_waits_for_handshakes() -> None:
+async def test_closing_waits_for_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """A client that has connected is served, although the node is stopping."""
+    monkeypatch.setattr("raftkv.transport.tls.listener._FINISH_S", DEADLINE_S)
     made: list[Echo] = []
 
     def protocol() -> Echo:

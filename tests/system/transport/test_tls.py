@@ -8,6 +8,7 @@ from collections.abc import Iterator, MutableMapping
 from contextlib import suppress
 from itertools import groupby
 from math import inf
+from pathlib import Path
 from typing import Any
 
 import aiohttp
@@ -23,10 +24,10 @@ from raftkv.transport.socket import new_session, target
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.tls.verified import Authorities
-from tests.support.certificates import HOST, ca, certificates, user_files
+from tests.support.certificates import DAY_S, HOST, Minimal, ca, certificates, install, user_files
 from tests.support.logs import capture_logs
 from tests.support.transport.nodes import NOWHERE, Node, envelope, pair, running, silent_server
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 Lines = list[MutableMapping[str, Any]]
 FAILED = "Connection to peer failed, retrying"
@@ -138,6 +139,7 @@ async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyP
 
 async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPatch) -> None:
     """Either after a while, or when there are too many. Nodes can connect all the time."""
+    monkeypatch.setattr("raftkv.transport.tls.listener._DEADLINE_S", DEADLINE_S)
     one = Node("n1", {"n2": NOWHERE}, certificates=certificates())
     two = Node("n2", {"n1": NOWHERE}, certificates=certificates())
     async with running(one):
@@ -219,3 +221,20 @@ def test_sending_on_a_link_that_was_just_reset_logs_no_error(passes: int) -> Non
         assert errors == []
 
     uvloop.run(check())
+
+
+async def test_a_certificate_is_loaded_once_it_is_valid(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The CA's clock is ahead. The failure is logged once."""
+    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.02)
+    monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCKS_DIFFER_S", 0)
+    authority = Minimal("ca")
+    found = Certificates(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
+    new = Minimal("node", authority, (2, 50 * DAY_S))
+    install(tmp_path, [new], [authority])
+    with capture_logs() as lines:
+        following = asyncio.create_task(found.follow())
+        await until(lambda: found.current.expires_s == new.expires_s)
+        following.cancel()
+    assert sum("not yet valid" in line.get("reason", "") for line in lines) <= 1

@@ -12,7 +12,7 @@ from raftkv.consensus.types import NodeId
 from raftkv.transport.hello import LINK_PATH
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 from raftkv.transport.wire.reports import Hello, encode_hello
-from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
+from tests.support.cluster.harness import Cluster, Node, running
 
 UPGRADE = (
     f"GET {LINK_PATH} HTTP/1.1\r\nHost: x\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
@@ -45,7 +45,7 @@ async def send(node: Node, data: bytes) -> None:
 
 
 async def test_garbage_on_the_peer_port(tmp_path: Path) -> None:
-    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+    async with running(tmp_path) as cluster:
         status = await cluster.running_status(await cluster.leader())
         term = status["term"]
         for node in cluster.nodes:
@@ -55,7 +55,7 @@ async def test_garbage_on_the_peer_port(tmp_path: Path) -> None:
 
 async def test_invalid_hellos(tmp_path: Path) -> None:
     """Of another cluster, an unknown node, the node itself, and another protocol version."""
-    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+    async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         status = await cluster.running_status(leader)
         right, term, peer = status["cluster_id"], status["term"], cluster.others(leader)[0].name

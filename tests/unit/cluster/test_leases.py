@@ -6,8 +6,6 @@ Times are those that a client can rely on: by its own clock, from when it *sent*
 from __future__ import annotations
 
 import asyncio
-import sys
-import time
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -17,7 +15,11 @@ import aiohttp
 import pytest
 
 from tests.support.cluster.harness import Cluster, Node, Reply, running
-from tests.support.waiting import until
+from tests.support.virtual_time import advance
+
+
+def now_s() -> float:
+    return asyncio.get_running_loop().time()
 
 
 async def post(cluster: Cluster, node: Node, path: str, **body: object) -> Reply:
@@ -32,7 +34,7 @@ async def test_a_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
         others = cluster.others(leader)
         sent_s = {}
         for name, node in zip(("kept", "left"), others, strict=True):
-            sent_s[name] = time.monotonic()
+            sent_s[name] = now_s()
             granted = await post(cluster, node, "/v1/leases", ttl=f"{round(ttl_s * 1000)}ms")
             assert granted.status == 201
             lease = granted.body["lease"]
@@ -41,7 +43,7 @@ async def test_a_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
             assert (shown["exact"], shown["keys"]) == (True, [{"key": name}])
             assert shown["remaining_ms"] <= ttl_s * 1000
             if name == "kept":
-                sent_s[name] = time.monotonic()
+                sent_s[name] = now_s()
                 assert (await post(cluster, node, f"/v1/leases/{lease}/keepalive")).status == 200
         leader.kill()
 
@@ -50,7 +52,7 @@ async def test_a_leader_change_does_not_shorten_leases(tmp_path: Path) -> None:
                 return (await cluster.get(others[0], name, "?timeout=20s")).status == 404
 
             await cluster.until(is_gone, "the lease has expired")
-            assert time.monotonic() >= sent_s[name] + ttl_s
+            assert now_s() >= sent_s[name] + ttl_s
 
         await asyncio.gather(*map(gone, sent_s))
         reply = await cluster.request("GET", others[1], f"/v1/leases/{lease}?timeout=20s")
@@ -84,7 +86,7 @@ class LockClient:
             try:
                 await self._once(node)
             except (aiohttp.ClientError, TimeoutError):
-                await asyncio.sleep(0)  # the node is down: try another one
+                await advance(10)  # the node is down: try another one
 
     async def _once(self, node: Node) -> None:
         reply = await post(self._cluster, node, "/v1/locks/job?wait=5s", ttl=f"{round(TTL_S * 1000)}ms")
@@ -94,18 +96,18 @@ class LockClient:
         lease, token = reply.body["lease"], reply.body["fencing_token"]
         sure_until_s, begun_s = 0.0, 0.0
         for _ in range(self._random.randrange(1, 3)):
-            sent_s = time.monotonic()
+            sent_s = now_s()
             reply = await post(self._cluster, node, f"/v1/leases/{lease}/keepalive")
             if reply.status != 200:
                 break
             sure_until_s = sent_s + TTL_S
-            begun_s = begun_s or time.monotonic()
+            begun_s = begun_s or now_s()
         if not begun_s:
             return
         if self._random.random() < 0.08:
             self._held.append(Held(token, begun_s, sure_until_s))
             return  # without a release
-        self._held.append(Held(token, begun_s, min(sure_until_s, time.monotonic())))
+        self._held.append(Held(token, begun_s, min(sure_until_s, now_s())))
         await self._cluster.request("DELETE", node, f"/v1/locks/job?fencing_token={token}")
 
 
@@ -127,39 +129,7 @@ async def test_a_lock_has_one_holder_and_growing_tokens(tmp_path: Path) -> None:
         for each in clients:
             each.stopping = True
         await asyncio.gather(*tasks)
-        await _command_line(cluster, tmp_path)
     held.sort(key=lambda each: each.begun_s)
     for one, next_one in pairwise(held):
         assert one.ended_s <= next_one.begun_s, "the lock had two holders"
         assert one.token < next_one.token
-
-
-async def _command_line(cluster: Cluster, directory: Path) -> None:
-    """``raftkv lock``: two commands must run one after the other. If one is killed, its lock expires."""
-    endpoints = ",".join(node.url for node in cluster.nodes)
-
-    async def lock(script: str, *options: str) -> asyncio.subprocess.Process:
-        return await asyncio.create_subprocess_exec(
-            sys.executable,
-            *("-m", "raftkv", "lock", "cron", "--endpoints", endpoints, *options, "--", "sh", "-c", script),
-            stdout=asyncio.subprocess.PIPE,
-        )
-
-    guarded = directory / "guarded"
-    script = f"mkdir {guarded} && echo $RAFTKV_FENCING_TOKEN && rmdir {guarded}"
-    several = [await lock(script) for _ in range(2)]
-    tokens = []
-    for process in several:
-        output, _ = await process.communicate()
-        assert process.returncode == 0, "mkdir fails if both commands run at the same time"
-        tokens.append(int(output))
-    assert len(set(tokens)) == 2
-
-    began = directory / "began"
-    killed = await lock(f"echo $PPID > {began}; exec sleep 60", "--ttl", "6s")
-    await until(lambda: began.exists() and began.read_text().endswith("\n"), "the command runs")
-    killed.kill()
-    await killed.wait()
-    process = await lock("echo $RAFTKV_FENCING_TOKEN")
-    output, _ = await process.communicate()
-    assert int(output) > max(tokens)

@@ -5,19 +5,17 @@ message.
 from __future__ import annotations
 
 import asyncio
-import shutil
 from pathlib import Path
 
 import pytest
 
 from raftkv.launcher import free_ports
-from tests.support.cluster.harness import ERROR_PREFIX, running
+from tests.support.cluster.harness import running
 from tests.support.cluster.load import Load, Writes
 from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
 
-DAMAGED = 65
 
-
+@pytest.mark.deep
 async def test_a_cluster_grows_and_shrinks_under_load(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -97,42 +95,6 @@ async def test_all_nodes_change_their_addresses(tmp_path: Path) -> None:
         await cluster.leader()
 
 
-async def test_a_node_with_an_erased_disk_is_told_to_use_a_new_id(tmp_path: Path) -> None:
-    async with running(tmp_path, size=3) as cluster:
-        leader = await cluster.leader()
-        wiped, _ = cluster.others(leader)
-        wiped.kill()
-        shutil.rmtree(wiped.data_dir)
-        wiped.start()
-        assert await wiped.exit_code() == DAMAGED
-        (line,) = (line for line in wiped.messages() if line.startswith(ERROR_PREFIX))
-        assert f"raftkv member replace {wiped.name}" in line
-
-
-@pytest.mark.deep
-async def test_an_erased_disk_is_recognized_after_a_restart_of_the_others(tmp_path: Path) -> None:
-    """The others have restarted, so they know the node's starts only from the log."""
-    async with running(tmp_path, size=3) as cluster:
-        leader = await cluster.leader()
-        wiped, _ = cluster.others(leader)
-        wiped.kill()
-        wiped.start()
-        await cluster.leader()
-        assert (await cluster.put(wiped, "key", "value")).status == 201  # by its second run
-        wiped.kill()
-        shutil.rmtree(wiped.data_dir)
-        others = cluster.others(wiped)
-        for node in others:
-            await cluster.caught_up(node)
-        for node in others:
-            node.kill()
-        for node in others:
-            node.start()
-        await cluster.leader(among=others)
-        wiped.start()
-        assert await wiped.exit_code() == DAMAGED
-
-
 async def test_a_node_that_waits_to_be_added(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes
@@ -156,7 +118,6 @@ async def test_a_node_that_waits_to_be_added(tmp_path: Path) -> None:
         reply = await cluster.request("POST", n1, "/v1/cluster/members/n2/promote?timeout=20s")
         assert reply.status == 200, reply
         # As a member, it knows the others from its log.
-        # And once more as a member: from its log it knows the others.
         n2.kill()
         n2.start()
         await cluster.leader()
@@ -186,29 +147,13 @@ async def test_a_removal_that_loses_the_quorum_is_rejected(tmp_path: Path) -> No
         await asyncio.gather(*(cluster.caught_up(node) for node in (leader, other)))
 
 
-@pytest.mark.deep
-async def test_members_are_in_snapshots(tmp_path: Path) -> None:
-    """A restart finds them there, and so does a new node that gets a snapshot."""
-    options = ("--snapshot-margin-bytes", "0")
-    async with running(tmp_path, size=1, options=options) as cluster:
-        (n1,) = cluster.nodes
-        n2 = start_new_node(cluster, "n2", n1)
-        n2.options = options
-        assert (await add(cluster, n2, n1)).status == 200
-        await until_voters(cluster, n1, "n1", "n2")
-        for number in range(20):
-            assert (await cluster.put(n1, f"k{number}", "v")).status == 201
-        await cluster.caught_up(n2)
-        for node in (n1, n2):
-            assert (await cluster.request("POST", node, "/v1/snapshot?timeout=20s")).status == 200
-        for node in (n1, n2):
-            node.kill()
-        for node in (n1, n2):
-            node.start()
-        await cluster.leader()
-        assert await roles(cluster, n1) == await roles(cluster, n2) == {"n1": "voter", "n2": "voter"}
-        n3 = start_new_node(cluster, "n3", n2)
-        assert (await add(cluster, n3, n2)).status == 200
-        await until_voters(cluster, n3, "n1", "n2", "n3")
-        await cluster.logged(n3, "Snapshot installed")
-        assert (await cluster.get(n3, "k19")).raw == b"v"
+async def test_a_node_that_has_its_removal_in_its_log_exits(tmp_path: Path) -> None:
+    """After a start, it doesn't know that the entry is committed, and the leader no longer tells it."""
+    async with running(tmp_path) as cluster:
+        leader = await cluster.leader()
+        removed = cluster.others(leader)[0]
+        reply = await cluster.request("DELETE", leader, f"/v1/cluster/members/{removed.name}?timeout=20s")
+        assert reply.status == 200
+        assert await removed.exit_code() == 0
+        removed.start()
+        assert await removed.exit_code() == 0

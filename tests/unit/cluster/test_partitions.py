@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.cluster.harness import running
 from tests.support.cluster.load import Load, Writes
 from tests.support.cluster.relays import running_with_relays
 
@@ -65,6 +66,7 @@ async def test_only_an_outdated_node_reaches_a_majority(
         assert {(await cluster.get(node, "key-3")).raw for node in cluster.nodes} == {b"old"}
 
 
+@pytest.mark.deep
 async def test_a_silent_partition_of_the_leader(tmp_path: Path) -> None:
     """The others elect a new leader after the election timeout. After the partition, the old leader catches
     up, and hasn't lost any acknowledged write.
@@ -97,6 +99,7 @@ async def test_a_silent_partition_of_the_leader(tmp_path: Path) -> None:
             await writes.check(cluster, node, "load/")
 
 
+@pytest.mark.deep
 async def test_a_leader_that_can_only_receive(tmp_path: Path) -> None:
     """It receives messages, but the others don't receive its own. It must step down, and not disrupt its
     successor.
@@ -147,3 +150,45 @@ async def test_a_partial_partition_keeps_the_leader(tmp_path: Path) -> None:
         assert (after["role"], after["term"]) == ("leader", before["term"])
         assert not writes.failures
         await writes.check(cluster, apart, "load/")
+
+
+@pytest.mark.parametrize(
+    "leads",
+    [
+        pytest.param(True, id="the leader is left"),
+        pytest.param(False, id="a follower is left"),
+    ],
+)
+async def test_a_minority_rejects_requests(tmp_path: Path, leads: bool) -> None:
+    """With two of three nodes down, writes and linearizable reads fail within their timeout. Stale reads
+    work.
+    """
+    async with running(tmp_path) as cluster:
+        assert (await cluster.put(cluster.nodes[0], "key", "value")).status == 201
+        leader = await cluster.leader()
+        left = leader if leads else cluster.others(leader)[0]
+        await cluster.caught_up(left)
+        for node in cluster.others(left):
+            node.kill()
+        # The first requests may reach a leader that hasn't noticed yet, but must also be answered in time.
+        async with asyncio.timeout(1.1):
+            written, read = await asyncio.gather(
+                cluster.put(left, "minority", "?", "?timeout=1s"), cluster.get(left, "key", "?timeout=1s")
+            )
+        assert written.status == read.status == 503
+        assert read.body["outcome"] == "not_applied"
+        assert written.body["outcome"] in ("unknown", "not_applied")
+        stale = await cluster.get(left, "key", "?consistency=stale")
+        assert (stale.status, stale.raw) == (200, b"value")
+        assert int(stale.headers["Raftkv-Staleness-Ms"]) > 0
+        assert (await cluster.request("GET", left, "/livez")).status == 200
+        assert (await cluster.request("GET", left, "/readyz")).status == 503
+        back = cluster.others(left)[0]
+        back.start()
+        await cluster.leader()
+        assert (await cluster.put(left, "key", "again")).status == 200
+        assert (await cluster.get(back, "key")).raw == b"again"
+        later = await cluster.get(back, "minority")
+        if written.body["outcome"] == "not_applied":
+            assert later.status == 404
+        assert (await cluster.request("GET", left, "/readyz")).status == 200

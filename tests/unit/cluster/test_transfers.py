@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
-import signal
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from tests.support.cluster.harness import LONG_ELECTION_TIMEOUT, Cluster, Node, running
+from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.load import Load, ReconnectingLoad, Writes
 
 
@@ -22,9 +20,10 @@ async def transfer(cluster: Cluster, through: Node, to: Node | None) -> str:
     return leader
 
 
+@pytest.mark.deep
 async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
     """Restart every node. Clients reconnect to another node after ``Connection: close``."""
-    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+    async with running(tmp_path) as cluster:
         writes = Writes()
         async with ReconnectingLoad(cluster.nodes, "load/", writes=writes, writers=6) as load:
             await load.until_acknowledged(20)
@@ -49,7 +48,7 @@ async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
 @pytest.mark.deep
 async def test_transfers_under_load(tmp_path: Path) -> None:
     """Requested through any node, to any node. No request fails, and each write is applied once."""
-    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+    async with running(tmp_path) as cluster:
         writes = Writes()
         async with Load(cluster.nodes, "load/", writes=writes, writers=6) as load:
             await load.until_acknowledged(50)
@@ -67,7 +66,7 @@ async def test_transfers_under_load(tmp_path: Path) -> None:
 
 async def test_a_transfer_to_a_stopped_node_is_rejected(tmp_path: Path) -> None:
     """It is rejected through any node, and the leader stays in the same term."""
-    async with running(tmp_path, options=LONG_ELECTION_TIMEOUT) as cluster:
+    async with running(tmp_path) as cluster:
         leader = await cluster.leader()
         down, other = cluster.others(leader)
         down.kill()
@@ -84,91 +83,3 @@ async def test_a_transfer_to_a_stopped_node_is_rejected(tmp_path: Path) -> None:
         assert (await cluster.put(other, "key", "value")).status == 201
         after = await cluster.running_status(leader)
         assert (after["role"], after["term"]) == ("leader", before["term"])
-
-
-async def test_a_stopping_node_finishes_its_requests(tmp_path: Path) -> None:
-    """It refuses new connections, and sends ``Connection: close``. Here, a write waits for a majority."""
-    async with running(tmp_path, options=["--drain-ms", "20000"]) as cluster:
-        leader = await cluster.leader()
-        others = cluster.others(leader)
-        for node in others:
-            node.signal(signal.SIGSTOP)
-        reader, writer = await asyncio.open_connection("127.0.0.1", leader.port)
-        waiting = asyncio.create_task(cluster.put(leader, "key", "value", "?timeout=20s"))
-
-        async def waits() -> bool:
-            status = await cluster.status(leader)
-            return status is not None and status["waiting"]["commands"] + status["waiting"]["batches"] == 1
-
-        await cluster.until(waits, "the write is pending")
-        leader.signal(signal.SIGTERM)
-
-        async def refuses() -> bool:
-            return await cluster.status(leader) is None
-
-        await cluster.until(refuses, "new connections are refused")
-        writer.write(b"GET /v1/status HTTP/1.1\r\nHost: x\r\n\r\n")
-        answer = await reader.readuntil(b"\r\n\r\n")
-        assert answer.startswith(b"HTTP/1.1 200 ")
-        assert b"\r\nConnection: close\r\n" in answer
-        writer.close()
-        for node in others:
-            node.signal(signal.SIGCONT)
-        assert (await waiting).status == 201
-        assert await leader.exit_code() == 0
-
-
-async def test_leadership_is_transferred_before_requests_finish(tmp_path: Path) -> None:
-    """The node is still waiting for the rest of a request."""
-    async with running(tmp_path, options=["--drain-ms", "600000"]) as cluster:
-        leader = await cluster.leader()
-        _, writer = await asyncio.open_connection("127.0.0.1", leader.port)
-        writer.write(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf of it")
-        await writer.drain()
-        assert (await cluster.get(leader, "key")).status == 404  # so that it has opened the other connection
-        leader.signal(signal.SIGTERM)
-        assert await cluster.leader(among=cluster.others(leader)) is not leader
-        assert leader.alive
-        await leader.terminate()
-        writer.close()
-
-
-@pytest.mark.parametrize("again", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.deep)])
-async def test_a_second_signal_stops_immediately(tmp_path: Path, again: signal.Signals) -> None:
-    async with running(tmp_path, options=["--drain-ms", "600000"]) as cluster:
-        leader = await cluster.leader()
-        for node in cluster.others(leader):
-            node.kill()
-        waiting = asyncio.create_task(cluster.put(leader, "key", "value", "?timeout=30s"))
-
-        async def waits() -> bool:
-            status = await cluster.status(leader)
-            return status is not None and status["waiting"]["commands"] + status["waiting"]["batches"] == 1
-
-        await cluster.until(waits, "the write is pending")
-        leader.signal(signal.SIGTERM)
-        await cluster.until(
-            lambda: any(event["event"] == "Stopping" for event in leader.events()), "the node is stopping"
-        )
-
-        def stops_immediately() -> bool:
-            if any(event["event"] == "Stopping immediately" for event in leader.events()):
-                return True
-            leader.signal(again)  # a second signal within half a second is ignored
-            return False
-
-        await cluster.until(stops_immediately, "it stops immediately")
-        reply = await waiting
-        assert (reply.status, reply.body["code"]) == (503, "shutting_down")
-        assert await leader.exit_code() == 0
-
-
-async def test_sigterm_during_the_start(tmp_path: Path) -> None:
-    """The node has just loaded its log."""
-    async with running(tmp_path, size=1) as cluster:
-        (node,) = cluster.nodes
-        await node.terminate()
-        lines = len(node.log_lines())
-        node.start()
-        await cluster.until(lambda: len(node.log_lines()) > lines, "it has loaded its log")
-        await node.terminate()

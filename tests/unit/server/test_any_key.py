@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator, Iterable
 from contextlib import AsyncExitStack, aclosing, closing
+from functools import partial
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -40,7 +40,7 @@ from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
 from raftkv.kv.store.store import prefix_end
 from tests.support.server.embedded import add_group, with_token
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, until
 
 KEYS = sorted(bytes(each) for size in (1, 2, 3) for each in product(b"\0\1\xff", repeat=size))
 MOVED = {shard_of(key) for key in (b"\0", b"\0\xff\1", b"t")}
@@ -68,6 +68,10 @@ async def reserved_rows(nodes: list[Node]) -> list[Any]:
     return [row for page in pages for row in page.items]
 
 
+async def has_moved(client: AsyncClient, shard: int) -> bool:
+    return (await client.shards.table()).shards[shard].group == "g2"
+
+
 @pytest.fixture(params=["single", "sharded"])
 async def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator[list[Node]]:
     """One for each group. In a sharded store, some of ``KEYS`` have moved."""
@@ -80,9 +84,7 @@ async def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> AsyncIterator
             await add_group(nodes[1], client)
             for shard in MOVED:
                 await client.shards.move(shard, "g2")
-                async with asyncio.timeout(DEADLINE_S):
-                    while (await client.shards.table()).shards[shard].group != "g2":
-                        pass
+                await until(partial(has_moved, client, shard))
         yield nodes
 
 

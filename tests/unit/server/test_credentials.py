@@ -13,8 +13,8 @@ import pytest
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.errors import StartError
 from raftkv.server.bootstrap.discovery import http_discovery
-from tests.support.certificates import node_files, user_files
 from tests.support.server.embedded import configs, create_token, put, role
+from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
 
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
@@ -60,6 +60,7 @@ async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
             number += 1
             await client.put("app/k", str(number))
             assert await client.get("app/k") is not None
+            await advance(10)
         return number
 
     working = [asyncio.create_task(load()) for _ in range(4)]
@@ -79,31 +80,6 @@ async def joins(url: str, token_file: Path, directory: Path) -> None:
             await others.ask_cluster(url)
     async with http_discovery(replace(config, root_token_file=token_file)) as others:
         assert b'"members"' in await others.ask_cluster(url)
-
-
-async def test_a_certificate_names_the_user(tmp_path: Path, token_file: Path) -> None:
-    """... of those that TLS has verified."""
-    files, alice = node_files(), user_files("alice")
-    tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
-    (config,) = configs(tmp_path, 1, root_token_file=token_file, **tls)
-    own = {"ca": files.ca, "cert": alice.certificate, "key": alice.key, "learn": False}
-    async with Node(config) as node, node.client() as admin, AsyncClient(node.url, **own) as client:
-        await admin.ready(timeout=DEADLINE_S)
-        with pytest.raises(Unauthenticated, match="the certificate names user 'alice', who doesn't exist"):
-            await client.get("app/k")
-        await put(admin, "/v1/roles/app", role("app/"))
-        await put(admin, "/v1/users/alice", {"roles": ["app"]})
-        for _ in range(3):
-            await client.put("app/k", "v")
-        with pytest.raises(PermissionDenied, match="user alice lacks the permission write:k"):
-            await client.put("k", "v")
-        async with AsyncClient(node.url, ca=files.ca, cert="", learn=False) as stranger:
-            with pytest.raises(Unauthenticated, match="this cluster requires credentials"):
-                await stranger.get("app/k")
-        async with http_discovery(replace(config, tls_cert=None, tls_key=None, tls_ca=None)) as others:
-            for url in (node.url, node.url.replace("https", "http")):
-                with pytest.raises((OSError, ValueError), match="If the cluster uses TLS, set --tls-cert"):
-                    await others.ask_cluster(url)
 
 
 async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Path) -> None:

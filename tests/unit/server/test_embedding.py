@@ -1,14 +1,10 @@
-"""Nodes within a program: the example of docs/guide/embedding.md, and other cases."""
+"""Nodes within a program, with a state machine of its own or without one."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-import subprocess
-import sys
 from contextlib import AsyncExitStack
 from pathlib import Path
-from typing import Any
 
 import aiohttp
 import pytest
@@ -16,15 +12,12 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv import Node, RaftkvError
 from raftkv.errors import BadRequest, StartError
-from raftkv.launcher import free_ports
 from raftkv.server.bootstrap.force_new_cluster import read_survivor
 from raftkv.storage.disk import OsFiles
 from tests.support.kv.words import Words
-from tests.support.server.embedded import configs, propose
+from tests.support.server.embedded import configs
 from tests.support.virtual_time import after
 from tests.support.waiting import DEADLINE_S
-
-DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "embedding.md"
 
 
 async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_path: Path) -> None:
@@ -35,10 +28,10 @@ async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_pat
             await stack.enter_async_context(Node(config, each))
             for config, each in zip(members, words, strict=True)
         ]
-        assert await propose(nodes[0], b"one", "key") == 1
-        assert await propose(nodes[1], b"one", "key") == 1  # it is the same
+        assert await nodes[0].propose(b"one", idempotency_key="key") == 1
+        assert await nodes[1].propose(b"one", idempotency_key="key") == 1  # it is the same
         with pytest.raises(BadRequest, match="'one' is there already"):
-            await propose(nodes[2], b"one")
+            await nodes[2].propose(b"one")
         for node, each in zip(nodes, words, strict=True):
             await node.barrier()
             assert each.words == ["one"]
@@ -50,14 +43,14 @@ async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_pat
             assert (item.value, item.mod_revision) == (b"v", put.revision)
         for node in nodes:
             await node._started.service.take_snapshot(after(DEADLINE_S * 1000))
-        assert await propose(nodes[0], b"two") == 2
+        assert await nodes[0].propose(b"two") == 2
     again = [Words(), Words(), Words()]
     async with AsyncExitStack() as stack:
         nodes = [
             await stack.enter_async_context(Node(config, each))
             for config, each in zip(members, again, strict=True)
         ]
-        assert await propose(nodes[1], b"three") == 3
+        assert await nodes[1].propose(b"three") == 3
         await nodes[1].barrier()
         assert again[1].words == ["one", "two", "three"]
 
@@ -66,7 +59,7 @@ async def test_a_machine_of_the_programs_own_is_replicated_and_recovered(tmp_pat
 async def test_a_recovery_refuses_to_leave_out_the_programs_state(tmp_path: Path, has_snapshot: bool) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config, Words()) as node:
-        await propose(node, b"one", "key")
+        await node.propose(b"one", idempotency_key="key")
         if has_snapshot:
             await node._started.service.take_snapshot(after(DEADLINE_S * 1000))
     with pytest.raises(StartError, match=r"only support keys\. Nothing was changed"):
@@ -123,60 +116,11 @@ async def test_a_machine_with_a_bug_stops_the_node_and_says_so(tmp_path: Path) -
         await node.wait()
 
 
-async def test_the_documents_examples_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    ports = free_ports(2)
-    text = DOCUMENT.read_text().replace(":8001", f":{ports[0]}").replace(":9001", f":{ports[1]}")
-    program, replay = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    printed = text.split("prints\n\n```\n")[1].split("```")[0]
-    namespace: dict[str, Any] = {"__name__": "example"}
-    exec(compile(program, "docs/guide/embedding.md", "exec"), namespace)
-    async with asyncio.timeout(DEADLINE_S):
-        await namespace["main"](tmp_path)
-    assert capsys.readouterr().out == printed
-    exec(compile(replay, "docs/guide/embedding.md", "exec"), namespace)
-    namespace["test_old_commands_keep_their_meaning"]()
-
-
-# In a process of its own: pytest has set up logging in this one.
-QUIET = """
-import asyncio, logging, sys
-from raftkv import Node, node_config
-
-async def main(directory, listen, peer):
-    config = node_config("n1", directory, listen=listen, peer_listen=peer, cluster=f"n1={peer}")
-    async with Node(config):
-        pass
-    logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(levelname)s %(name)s: %(message)s")
-    async with Node(config):
-        pass
-
-asyncio.run(main(*sys.argv[1:]))
-"""
-
-
-def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_path: Path) -> None:
-    listen, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
-    done = subprocess.run(
-        [sys.executable, "-c", QUIET, str(tmp_path), listen, peer],
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=True,
-    )
-    assert done.stderr == ""
-    lines = done.stdout.splitlines()
-    fields = f"url=http://{listen} peer_listen={peer} dashboard=http://{listen}/ui"
-    assert f"INFO raftkv.server.runtime: Node started {fields}" in lines
-    # A busy disk may be worth a warning.
-    assert all(line.startswith(("INFO raftkv.", "WARNING raftkv.")) for line in lines)
-    assert sum("Node started" in line for line in lines) == 1, "the first node was quiet"
-
-
 async def test_a_node_counts_its_work(tmp_path: Path) -> None:
     (config,) = configs(tmp_path, 1)
     async with Node(config, Words()) as node, aiohttp.ClientSession() as session:
         for number in range(3):
-            await propose(node, b"%d" % number)
+            await node.propose(b"%d" % number)
         async with session.get(f"{node.url}/metrics") as reply:
             text = await reply.text()
     found = {

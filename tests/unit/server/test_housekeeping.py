@@ -44,15 +44,12 @@ def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("next_release")
 @pytest.mark.parametrize(("level", "raised"), [(NEXT_LEVEL, True), (FEATURE_LEVEL, False), (None, False)])
-def test_the_level_rises_when_all_members_understand_it(level: int | None, raised: bool) -> None:
-    async def run() -> None:
-        table = Table()
-        status = None if level is None else {"supported_level": level}
-        peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
-        command = housekeeping(table, peer)._next_command()
-        assert command == (Level(NEXT_LEVEL) if raised else None)
-
-    run()
+async def test_the_level_rises_when_all_members_understand_it(level: int | None, raised: bool) -> None:
+    table = Table()
+    status = None if level is None else {"supported_level": level}
+    peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
+    command = housekeeping(table, peer)._next_command()
+    assert command == (Level(NEXT_LEVEL) if raised else None)
 
 
 @pytest.mark.usefixtures("next_release")
@@ -108,44 +105,40 @@ async def test_leases_that_are_too_many_for_one_entry_end_without_a_pause() -> N
 
 
 @pytest.mark.parametrize(("ttl_ms", "due_ms"), [(4_000, 1_000), (3_600_000, 10_000), (None, None)])
-def test_while_there_are_leases_the_log_is_told_the_time(ttl_ms: int | None, due_ms: int | None) -> None:
+async def test_while_there_are_leases_the_log_is_told_the_time(
+    ttl_ms: int | None, due_ms: int | None
+) -> None:
     """An outage of all nodes forgets the time since the last entry."""
 
-    async def run() -> None:
-        table = Table()
-        if ttl_ms is None or due_ms is None:
-            await advance(900)
-            assert housekeeping(table)._next_command() is None
-            return
-        table.grant(ttl_ms)
-        await advance(due_ms - 1)
+    table = Table()
+    if ttl_ms is None or due_ms is None:
+        await advance(900)
         assert housekeeping(table)._next_command() is None
-        await advance(1)
-        assert housekeeping(table)._next_command() == Tick()
-
-    run()
+        return
+    table.grant(ttl_ms)
+    await advance(due_ms - 1)
+    assert housekeeping(table)._next_command() is None
+    await advance(1)
+    assert housekeeping(table)._next_command() == Tick()
 
 
 @pytest.mark.parametrize(("others_disk", "forgotten_after_ms"), [("there", 0), ("away", 30_000)])
-def test_old_revisions_goes_where_disks_are_full_but_not_for_a_restart(
+async def test_old_revisions_go_where_disks_are_full_but_not_for_a_restart(
     others_disk: str, forgotten_after_ms: int
 ) -> None:
-    async def run() -> None:
-        table = Table()
-        table.apply(encode_put(b"key", b"value"))
-        looks = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
-        looks.note_disk_space(is_short=True)
-        if forgotten_after_ms:
-            assert looks._next_command() is None
-            await advance(forgotten_after_ms - 1)
-            looks.note_disk_space(is_short=True)
-            assert looks._next_command() is None
-            await advance(1)
-            looks.note_disk_space(is_short=True)
-        assert looks._next_command() == Trim(1)
-        looks.note_disk_space(is_short=False)
+    table = Table()
+    table.apply(encode_put(b"key", b"value"))
+    looks = housekeeping(table, PeerView(NodeId("n2"), "a:1", others_disk == "there", None, None, 1.0))
+    looks.note_disk_space(is_short=True)
+    if forgotten_after_ms:
         assert looks._next_command() is None
+        await advance(forgotten_after_ms - 1)
         looks.note_disk_space(is_short=True)
-        assert (looks._next_command() is None) == bool(forgotten_after_ms)
-
-    run()
+        assert looks._next_command() is None
+        await advance(1)
+        looks.note_disk_space(is_short=True)
+    assert looks._next_command() == Trim(1)
+    looks.note_disk_space(is_short=False)
+    assert looks._next_command() is None
+    looks.note_disk_space(is_short=True)
+    assert (looks._next_command() is None) == bool(forgotten_after_ms)

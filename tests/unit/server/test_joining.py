@@ -131,8 +131,7 @@ async def test_initial_members_create_a_cluster_over_their_ports_and_say_what_th
     assert one.cluster_id == two.cluster_id != ""
 
 
-async def test_a_joiner_asks_until_it_is_told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(joining, "_PAUSE_S", 0.0)
+async def test_a_joiner_asks_until_it_is_told(tmp_path: Path) -> None:
     with capture_logs() as lines:
         async with member(503, 503, "<html>", {**ANSWER, "members": []}, ANSWER) as (url, asked):
             identity = await enter(joiner(tmp_path, NOWHERE, url))

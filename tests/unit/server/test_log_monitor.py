@@ -14,12 +14,11 @@ import pytest
 
 from raftkv import Node
 from raftkv.consensus.messages import AppendEntries, Envelope
-from raftkv.server.monitors import log_monitor
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.transport.network import PeerNetwork
 from tests.support.kv.words import Words
 from tests.support.replica.harness import Cluster, Server
-from tests.support.server.embedded import configs, propose
+from tests.support.server.embedded import configs
 from tests.support.waiting import until
 
 INTERVAL_S = 0.25
@@ -85,12 +84,11 @@ async def test_no_node_is_ready_while_the_log_is_stuck(
         send(network, [each for each in envelopes if type(each.message) not in lost])
 
     monkeypatch.setattr(PeerNetwork, "send", send_some)
-    monkeypatch.setattr(log_monitor, "_MIN_STUCK_S", 0)
     members = configs(tmp_path, 3)
     async with AsyncExitStack() as stack:
         nodes = [await stack.enter_async_context(Node(config, Words())) for config in members]
         session = await stack.enter_async_context(aiohttp.ClientSession())
-        await propose(nodes[0], b"one")
+        await nodes[0].propose(b"one")
         services = [node._started.database.service for node in nodes]
         lost.append(AppendEntries)
         writing = asyncio.create_task(nodes[0].propose(b"two", timeout=600))

@@ -27,7 +27,7 @@ from raftkv.server.snapshots import snapshots
 from tests.support.api.node import FakeService
 from tests.support.kv.driven import Driven
 from tests.support.kv.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
-from tests.support.server.lone import Lone, Reluctant, config_of, lone
+from tests.support.server.lone import Lone, config_of, lone
 from tests.support.virtual_time import advance, after
 from tests.support.waiting import until
 
@@ -134,10 +134,8 @@ async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
 async def test_a_full_log_is_reported_until_the_snapshot_is_done(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshots, "_STALLED_S", 600)
-    files = Reluctant()
-    files.goes_on.clear()
-    async with lone(tmp_path, files) as node:
+    async with lone(tmp_path) as node:
+        node.worker.pause()
         monitor = monitor_of(node, 24 * MIB)  # a MiB for the log
         await node.fill(1, 4, 100_000)
         assert node.snapshots.is_taking
@@ -148,7 +146,7 @@ async def test_a_full_log_is_reported_until_the_snapshot_is_done(
         with monkeypatch.context() as patch:
             patch.setattr(snapshots, "_STALLED_S", 0)
             assert monitor.report() == {}, "a disk that hangs must not stop the cluster"
-        files.goes_on.set()
+        node.worker.resume()
         await until(lambda: not monitor.report())
 
 
@@ -161,18 +159,17 @@ async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: f
         assert monitor_of(node, 0, peer).quota.is_log_full == waits
 
 
-def test_writes_wait_while_a_log_is_full() -> None:
-    async def run() -> None:
-        database = FakeService(quota_bytes=1000).database
-        database.quota.is_log_full = True
-        with pytest.raises(Overloaded):
-            await database.execute(Put(b"k", b"v"), deadline=after(1000))
-        await database.execute(Delete(b"k"), deadline=after(1000))
-        waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(1000)))
-        await advance(300)
-        assert not waiting.done()
-        database.quota.is_log_full = False
-        assert (await waiting).version == 1
-        database.quota.overhead_bytes = 990
-        with pytest.raises(QuotaExceeded):
-            await database.execute(Put(b"k", b"v"), deadline=after(1000))
+async def test_writes_wait_while_a_log_is_full() -> None:
+    database = FakeService(quota_bytes=1000).database
+    database.quota.is_log_full = True
+    with pytest.raises(Overloaded):
+        await database.execute(Put(b"k", b"v"), deadline=after(1000))
+    await database.execute(Delete(b"k"), deadline=after(1000))
+    waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(1000)))
+    await advance(300)
+    assert not waiting.done()
+    database.quota.is_log_full = False
+    assert (await waiting).version == 1
+    database.quota.overhead_bytes = 990
+    with pytest.raises(QuotaExceeded):
+        await database.execute(Put(b"k", b"v"), deadline=after(1000))

@@ -207,18 +207,17 @@ async def test_a_machine_that_cannot_be_read(tmp_path: Path) -> None:
 
 
 async def test_its_own_that_is_being_taken_is_given_up(tmp_path: Path) -> None:
-    files = Reluctant()
-    async with follower(tmp_path, files) as (node, receiver):
+    async with follower(tmp_path) as (node, receiver):
         node.hear("n2", append(1, 30, commit=10))
         await until(lambda: node.replica.last_applied == 10)
-        files.goes_on.clear()
+        node.worker.pause()
         taking = asyncio.create_task(node.snapshots.take())
-        await until(lambda: files.begun)
+        await until(lambda: node.worker.waiting)
         coming = receiver.offered(N2, offer())
         assert coming is not None
         with pytest.raises(SnapshotFailed, match="was canceled"):
             await taking
-        files.goes_on.set()
+        node.worker.resume()
         for chunk in machine():
             await coming.chunk(chunk)
         await coming.finish()

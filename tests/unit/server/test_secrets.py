@@ -1,47 +1,26 @@
-"""The files of tokens and certificates are replaced while nodes and clients run."""
+"""The files of root tokens are replaced while nodes and clients run."""
 
 from __future__ import annotations
 
 import asyncio
-import dataclasses
 import os
-import socket
-import ssl
-import time
-from collections.abc import AsyncIterator
-from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
+from contextlib import AsyncExitStack, aclosing
 from functools import partial
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import aiohttp
 import pytest
 
 from raftkv import AsyncClient, Node, Unauthenticated
-from raftkv.base.certificate_names import NODE_URI, common_name
+from raftkv.base.certificate_names import NODE_URI
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
-from raftkv.config import Config
-from raftkv.errors import StartError
 from raftkv.kv.store.locks import LOCK, LockId
 from raftkv.server.secrets import Secrets
-from raftkv.transport.tls.certificates import TlsFiles
-from tests.support.certificates import DAY_S, HOST, Minimal, install
+from tests.support.certificates import HOST
 from tests.support.logs import capture_logs
 from tests.support.pipes import piped
 from tests.support.server.embedded import NEW, OLD, add_group, configs, running, secrets_of, shard, with_token
 from tests.support.waiting import DEADLINE_S, until
-
-READ = b"GET /v1/kv/k HTTP/1.1\r\nHost: localhost\r\n\r\n"
-WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"
-
-
-@pytest.fixture(autouse=True)
-def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
-
-
-# -- root tokens -------------------------------------------------------------------------------------------
 
 
 async def rotate(node: Node, file: Path, *tokens: str) -> None:
@@ -203,8 +182,11 @@ async def test_the_token_is_replaced_before_the_cluster_is_created(tmp_path: Pat
                 return response.status
 
         file.write_text(NEW)
-        while await status(NEW) != 200:
-            pass
+
+        async def is_accepted() -> bool:
+            return await status(NEW) == 200
+
+        await until(is_accepted)
         assert await status(OLD) == 401
 
 
@@ -229,170 +211,3 @@ async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path
             await rotate(node, file, OLD)
         for number in range(10):
             await groups[0][2].put(f"k{number}", "v")
-
-
-# -- certificates ------------------------------------------------------------------------------------------
-
-
-def with_tls(directory: Path, files: TlsFiles, size: int = 1, **more: Any) -> list[Config]:
-    tls = {"tls_cert": files.certificate, "tls_key": files.key, "tls_ca": files.ca}
-    return configs(directory, size, client_cert_auth=True, **tls, **more)
-
-
-def context_of(files: TlsFiles) -> ssl.SSLContext:
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.load_verify_locations(files.ca)
-    context.load_cert_chain(files.certificate, files.key)
-    return context
-
-
-@asynccontextmanager
-async def served(port: int, files: TlsFiles, request: bytes) -> AsyncIterator[asyncio.StreamReader]:
-    """A connection that stays open after its request was answered."""
-    reader, writer = await asyncio.open_connection(HOST, port, ssl=context_of(files))
-    try:
-        writer.write(request)
-        assert (await reader.readline()).startswith(b"HTTP/1.1 200")
-        yield reader
-    finally:
-        writer.transport.abort()
-
-
-async def replace(node: Node, directory: Path, chain: list[Minimal], cas: list[Minimal]) -> None:
-    certificates = secrets_of(node).certificates
-    assert certificates is not None
-    before = certificates.current
-    install(directory, chain, cas)
-    await until(lambda: certificates.current is not before)
-
-
-@pytest.mark.parametrize("reason", ["it expires", "its CA expires", "its CA is removed"])
-async def test_connections_end_with_their_certificate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, reason: str
-) -> None:
-    short, long = (-DAY_S, DAY_S), (-DAY_S, 90 * DAY_S)
-    ca, users_ca = Minimal("ca"), Minimal("users ca", None, short if reason == "its CA expires" else long)
-    own = Minimal("node", ca)
-    user = install(tmp_path / "u", [Minimal("u", users_ca, short if reason == "it expires" else long)], [ca])
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca, users_ca]), keep_alive_s=3600)
-    async with (
-        running(config) as node,
-        served(config.listen.port, user, READ) as idle,
-        served(config.listen.port, user, WATCH) as watch,
-    ):
-        with capture_logs() as lines:
-            await replace(node, tmp_path / "node", [Minimal("node", ca)], [Minimal("a ca"), users_ca, ca])
-        assert [line["event"] for line in lines if "Closed" in line["event"]] == [], "nothing was removed"
-        if reason == "its CA is removed":
-            await replace(node, tmp_path / "node", [own], [ca])
-        else:
-            later = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S)
-            monkeypatch.setattr("raftkv.transport.tls.reloading.time", later)
-        await idle.read()  # until it is closed
-        await watch.read()
-
-
-@pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
-async def test_a_session_is_not_resumed_with_an_expired_certificate(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, version: ssl.TLSVersion
-) -> None:
-    ca = Minimal("ca")
-    context = context_of(install(tmp_path / "u", [Minimal("u", ca, (-DAY_S, DAY_S))], [ca]))
-    context.maximum_version = version
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca)], [ca]))
-
-    def read(session: ssl.SSLSession | None) -> tuple[bytes, ssl.SSLSession | None]:
-        with (
-            socket.create_connection((HOST, config.listen.port), DEADLINE_S) as plain,
-            context.wrap_socket(plain, server_hostname=HOST, session=session) as connection,
-        ):
-            connection.sendall(READ)
-            return connection.recv(12), connection.session
-
-    async with running(config):
-        answer, session = await asyncio.to_thread(read, None)
-        assert answer == b"HTTP/1.1 200"
-        assert session is not None
-        assert not session.has_ticket
-        later = SimpleNamespace(time=lambda: time.time() + 2 * DAY_S)
-        monkeypatch.setattr("raftkv.transport.tls.verified.time", later)
-        with suppress(OSError):
-            assert (await asyncio.to_thread(read, session))[0] == b""
-
-
-@pytest.mark.deep
-async def test_a_cluster_gets_a_new_ca_and_drops_the_node_that_does_not(tmp_path: Path) -> None:
-    old_ca, new_ca = Minimal("old ca"), Minimal("new ca")
-    old, new = Minimal("node", old_ca), Minimal("node", new_ca)
-    shared, lost = (
-        install(tmp_path / "shared", [old], [old_ca]),
-        install(tmp_path / "lost", [old], [old_ca, new_ca]),
-    )
-    *members, last = with_tls(tmp_path, shared, 3)
-    last = dataclasses.replace(last, tls_cert=lost.certificate, tls_key=lost.key, tls_ca=lost.ca)
-    async with asyncio.timeout(2 * DEADLINE_S), AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node(each)) for each in (*members, last)]
-        client = await stack.enter_async_context(nodes[0].client(learn=False, timeout=DEADLINE_S))
-        await client.ready(timeout=DEADLINE_S)
-
-        def links(node: Node) -> list[bool]:
-            return [each["connected"] for each in node.status().get("links", {}).values()]
-
-        await until(lambda: all(links(node) == [True, True] for node in nodes))
-        for chain, cas in (([old], [old_ca, new_ca]), ([new], [old_ca, new_ca]), ([new], [new_ca])):
-            await replace(nodes[0], tmp_path / "shared", chain, cas)
-            await client.put("k", "v")
-        await until(lambda: links(nodes[2]) == [False, False])
-        await client.put("k", "v")
-
-
-async def test_a_client_changes_its_certificate_once_the_node_accepts_it(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Although its connection is never idle for long."""
-    monkeypatch.setattr("raftkv.client.http.exchanges._REJECTED_S", 0)
-    ca, new_ca = Minimal("ca"), Minimal("new ca")
-    own, user = Minimal("node", ca), install(tmp_path / "u", [Minimal("old", ca)], [ca])
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [own], [ca]))
-    tls = {"ca": user.ca, "cert": user.certificate, "key": user.key}
-    async with running(config) as node, AsyncClient(node.url, learn=False, **tls) as client:
-
-        async def names() -> list[str]:
-            await client.put("k", "v")
-            certificates = secrets_of(node).certificates
-            assert certificates is not None
-            newest = list(certificates.current.clients.connections._open)[-1:]
-            return [common_name(each.get_extra_info("peercert")) for each in newest]
-
-        assert await names() == ["old"]
-        for early in (Minimal("early", ca, (DAY_S, 2 * DAY_S)), Minimal("foreign", new_ca)):
-            install(tmp_path / "u", [early], [ca])
-            assert await names() == ["old"]
-        install(tmp_path / "u", [Minimal("new", ca)], [ca])
-        assert await names() == ["new"]
-
-
-async def test_a_node_shows_other_groups_only_a_certificate_that_it_has_loaded(tmp_path: Path) -> None:
-    ca = Minimal("ca")
-    (config,) = with_tls(tmp_path / "a", install(tmp_path / "first", [Minimal("node", ca)], [ca]))
-    (other,) = with_tls(tmp_path / "b", install(tmp_path / "second", [Minimal("node", ca)], [ca]))
-    async with (
-        Node(config) as home,
-        Node(other) as node,
-        home.client(learn=False, timeout=DEADLINE_S) as client,
-    ):
-        await client.ready(timeout=DEADLINE_S)
-        install(tmp_path / "first", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
-        await shard(node, client)
-
-
-async def test_a_node_waits_for_its_certificate_to_become_valid(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    ca = Minimal("ca")
-    (config,) = with_tls(tmp_path, install(tmp_path / "node", [Minimal("node", ca, (2, DAY_S))], [ca]))
-    assert (await Secrets.load(config)).certificates is not None
-    install(tmp_path / "node", [Minimal("node", ca, (DAY_S, 2 * DAY_S))], [ca])
-    monkeypatch.setattr("raftkv.server.secrets._RETRY_S", 0)
-    with pytest.raises(StartError, match=r"not yet valid.*\. Check this machine's clock"):
-        await Secrets.load(config)

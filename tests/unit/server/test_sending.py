@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import threading
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import replace
@@ -16,9 +15,9 @@ import pytest
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, Mark, NodeId, Term
 from raftkv.server.snapshots.sending import SnapshotSender
-from raftkv.server.worker import ThreadWorker
 from raftkv.transport.snapshot_transfer import SnapshotNotAccepted
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
+from tests.support.server.in_memory import MemoryWorker
 from tests.support.server.lone import Lone, lone
 from tests.support.waiting import until
 
@@ -71,7 +70,7 @@ async def leader(
         await node.snapshots.take()
         ended: list[NodeId] = []
         driver = cast(Any, SimpleNamespace(snapshot_ended=ended.append))
-        wire, reader = Wire(), ThreadWorker("test-reader")
+        wire, reader = Wire(), MemoryWorker()
         config = replace(node.core.config, snapshot_send_bytes_per_s=bytes_per_s)
         core = replace(node.core, config=config, driver=driver, network=cast(Any, wire))
         sender = SnapshotSender(core, node.snapshots, reader)
@@ -95,19 +94,21 @@ async def test_the_newest_is_sent_and_the_core_told(tmp_path: Path) -> None:
 async def test_a_file_that_is_opened_too_late_is_closed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    steps, stopped = list[str](), threading.Event()
+    steps: list[str] = []
 
-    def open_slowly(_: object) -> SimpleNamespace:
+    def open_file(_: object) -> SimpleNamespace:
         steps.append("open")
-        stopped.wait()
         return SimpleNamespace(close=lambda: steps.append("close"))
 
     async with leader(tmp_path) as (node, sender, _, _):
-        monkeypatch.setattr(node.snapshots.files, "open", open_slowly)
+        monkeypatch.setattr(node.snapshots.files, "open", open_file)
+        reader = cast(MemoryWorker, sender._reader)
+        reader.pause()
         sender.after_turn(asks(N2))
-        await until(lambda: steps)
+        await until(lambda: reader.waiting)
         sender.stop()
-        stopped.set()
+        await until(lambda: not sender.status())
+        reader.resume()
         await until(lambda: steps == ["open", "close"])
 
 

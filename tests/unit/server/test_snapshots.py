@@ -224,16 +224,15 @@ async def test_with_too_many_backups_under_way_it_is_tried_later(tmp_path: Path)
 
 
 async def test_one_that_is_given_up_leaves_nothing(tmp_path: Path) -> None:
-    files = Reluctant()
-    files.goes_on.clear()
-    async with lone(tmp_path, files) as node:
+    async with lone(tmp_path) as node:
+        node.worker.pause()
         await node.fill(1, 5)
         taking = asyncio.create_task(node.snapshots.take())
-        await until(lambda: files.begun)
+        await until(lambda: node.worker.waiting)
         node.snapshots.abort()
         with pytest.raises(SnapshotFailed, match="was canceled"):
             await taking
-        files.goes_on.set()
+        node.worker.resume()
         await node.worker.do(lambda: None)
         assert node.names() == []
         taken = await node.snapshots.take()  # the machine can be exported again

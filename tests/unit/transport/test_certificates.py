@@ -71,9 +71,8 @@ def replace(files: TlsFiles, issued: Issued) -> None:
     shutil.copy(issued.key, files.key)
 
 
-async def test_changed_files_are_loaded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_changed_files_are_loaded(tmp_path: Path) -> None:
     """Broken ones aren't, and the log says why."""
-    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
     files = files_of(TrialCa(tmp_path).issue_node([HOST], days=30))
     found = Certificates(files, HOST)
     first = found.current
@@ -170,23 +169,6 @@ async def test_files_are_replaced_in_any_order(tmp_path: Path, order: tuple[str,
             await found.look()
             await found.look()
     assert found.current.expires_s == new.expires_s
-
-
-async def test_a_certificate_is_loaded_once_it_is_valid(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """The CA's clock is ahead. The failure is logged once."""
-    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.02)
-    monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCKS_DIFFER_S", 0)
-    authority = Minimal("ca")
-    found = Certificates(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
-    new = Minimal("node", authority, (2, 50 * DAY_S))
-    install(tmp_path, [new], [authority])
-    with capture_logs() as lines:
-        following = asyncio.create_task(found.follow())
-        await until(lambda: found.current.expires_s == new.expires_s)
-        following.cancel()
-    assert sum("not yet valid" in line.get("reason", "") for line in lines) <= 1
 
 
 @pytest.mark.parametrize(("left_s", "is_used"), [(DAY_S, False), (1, True)])

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import socket
 from typing import Any
 
 import aiohttp
@@ -20,21 +19,15 @@ from tests.support.transport.nodes import (
     Node,
     close_of,
     envelope,
-    free_port,
     greeted,
     hello,
+    listening,
     raw_link,
     running,
 )
 from tests.support.waiting import DEADLINE_S, until
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
-
-
-def listening(name: str, peers: dict[str, str] | None = None, **settings: Any) -> Node:
-    """A node that says where it listens."""
-    port = free_port()
-    return Node(name, peers or {}, port=port, peer_address=f"127.0.0.1:{port}", **settings)
 
 
 def names(node: Node) -> list[str]:
@@ -163,26 +156,6 @@ async def test_strangers_are_so_many_at_most_and_must_say_where_they_are() -> No
         for link in links:
             await link.__aexit__(None, None, None)
         await until(lambda: len(one.network._links) == 1)
-
-
-async def test_a_peer_is_looked_for_where_its_name_leads_now(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A restarted container has another address under the same name."""
-    one, two = Node("n1", {}), listening("n2")
-    leads_to = ["127.0.0.2"]  # nobody listens there
-    asked = []
-
-    async def look_up(host: str, port: int, **_: Any) -> list[Any]:
-        asked.append(host)
-        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (leads_to[0], port))]
-
-    async with running(one, two):
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
-        two.set_peers(one)
-        one.network.set_peers({N2: f"n2.example:{two.port}"})
-        await until(lambda: asked.count("n2.example") >= 2)
-        assert ("n2", "out", True) not in one.changes
-        leads_to[0] = "127.0.0.1"
-        await until(lambda: ("n2", "out", True) in one.changes)
 
 
 async def test_a_peer_whose_address_changed_is_found_there() -> None:

@@ -1,16 +1,8 @@
-"""Two real networks on loopback: delivery, loss, reconnects."""
+"""Two real networks: delivery, loss, reconnects."""
 
 from __future__ import annotations
 
 import asyncio
-import gc
-import signal
-import socket
-import subprocess
-import sys
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 
 import aiohttp
 import pytest
@@ -18,7 +10,6 @@ from aiohttp import web
 
 from raftkv.consensus.messages import AppendEntries
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
-from raftkv.errors import StartError
 from raftkv.replica.interfaces import Transport
 from raftkv.transport.limits import LinkLimits
 from tests.support.logs import capture_logs
@@ -34,6 +25,7 @@ from tests.support.transport.nodes import (
     running,
     silent_server,
 )
+from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 
 N1, N2 = NodeId("n1"), NodeId("n2")
@@ -127,9 +119,7 @@ async def test_a_closed_peer_is_lost_once_and_found_again() -> None:
     one, two = pair()
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
-        for node in (one, two):  # on a busy machine, a slow first attempt may have been given up
-            node.lost.clear()
-            node.changes.clear()
+        one.changes.clear()
         await two.network.close()
         await until(lambda: ("n2", "in", False) in one.changes and ("n2", "out", False) in one.changes)
         assert one.lost == [N2]
@@ -188,103 +178,29 @@ async def test_an_incoming_link_ends_an_attempt_that_hangs() -> None:
         async with running(one):
             link = one.network._links[N2]
             await until(lambda: link._attempt is not None)
-            began_s = link._progress_at_s
-            await until(lambda: link._progress_at_s > began_s)  # it is connected
-            link._progress_at_s -= 1  # it has hung for a second
+            await advance(1000)
             two = Node("n2", {"n1": one.address})
             async with running(two):
                 one.network._register._peers[N2].address = two.address
                 await until(one.connected)
 
 
-@asynccontextmanager
-async def another_process(one: Node) -> AsyncIterator[asyncio.subprocess.Process]:
-    """n2 in a process of its own, linked with ``one`` both ways."""
-    process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", _OTHER, one.address, cwd=Path(__file__).parents[3], stdout=subprocess.PIPE
-    )
-    try:
-        assert process.stdout is not None
-        one.move_peer(N2, f"127.0.0.1:{int(await process.stdout.readline())}")
-        await until(one.connected)
-        yield process
-    finally:
-        with suppress(ProcessLookupError):  # the test may have killed it
-            process.kill()
-        await process.communicate()
-
-
-_OTHER = """
-import asyncio, sys
-from tests.support.transport.nodes import Node
-async def main():
-    node = Node("n2", {"n1": sys.argv[1]})
-    await node.network.start()
-    print(node.port, flush=True)
-    await asyncio.Event().wait()
-asyncio.run(main())
-"""
-
-
-async def test_a_killed_process_is_noticed_at_once() -> None:
-    """kill -9: the kernel closes its connections, and that is the news."""
-    limits = LinkLimits(ping_interval_ms=3_600_000, backoff_min_ms=5)
-    one = Node("n1", {"n2": NOWHERE}, limits=limits)
-    async with running(one), another_process(one) as process:
-        process.kill()
-        await until(lambda: ("n2", "in", False) in one.changes and ("n2", "out", False) in one.changes)
-        assert one.lost == [N2]
-
-
-async def test_a_stopped_process_is_noticed_by_its_silence() -> None:
-    """SIGSTOP: connections stay open, but nothing answers the pings."""
-    limits = LinkLimits(ping_interval_ms=200, backoff_min_ms=5)
-    one = Node("n1", {"n2": NOWHERE}, limits=limits)
-    async with running(one), another_process(one) as process:
-        process.send_signal(signal.SIGSTOP)
-        await until(lambda: ("n2", "in", False) in one.changes and ("n2", "out", False) in one.changes)
-        assert one.lost == [N2]
-        process.send_signal(signal.SIGCONT)
-        await until(one.connected)
-
-
-@pytest.mark.skipif(not hasattr(socket, "TCP_USER_TIMEOUT"), reason="Linux only")
-async def test_sockets_send_at_once_and_give_up_on_a_peer_that_acknowledges_nothing() -> None:
-    one, two = pair(limits=LinkLimits(ping_interval_ms=1234))
+async def test_a_stopped_process_is_noticed_by_its_silence(loop: MemoryLoop) -> None:
+    """As after SIGSTOP, its connections stay open, but nothing answers the pings."""
+    limits = LinkLimits()
+    one, two = pair(limits=limits)
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
-        session = one.network._links[N2]._session
-        assert session is not None
-        response = session._response
-        assert response is not None
-        assert response.connection is not None
-        assert response.connection.transport is not None
-        outgoing = response.connection.transport.get_extra_info("socket")
-        incoming = one.network._listener._links[N2].socket.get_extra_info("socket")
-        for end in (outgoing, incoming):
-            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT) == 2468
-            assert end.getsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY)
-
-
-async def test_a_taken_port_is_a_start_error() -> None:
-    one = Node("n1", {})
-    async with running(one):
-        other = Node("n2", {}, port=one.port)
-        with pytest.raises(StartError, match=f"127.0.0.1:{one.port}") as caught:
-            await other.network.start()
-        assert caught.value.exit_code == 73
-        assert "\n" not in str(caught.value)
-        await other.network.close()
-
-
-async def test_close_leaves_nothing_behind() -> None:
-    before = asyncio.all_tasks()
-    one, two = pair()
-    async with running(one, two):
-        await until(lambda: one.connected() and two.connected())
-    await one.network.close()  # again: nothing happens
-    assert asyncio.all_tasks() == before
-    gc.collect()  # an unclosed connection would warn, and a warning is an error here
+        await advance(60_000)
+        assert one.lost == []
+        ports = [str(one.port), str(two.port)]
+        loop.sockets.cuts.update(ports)
+        await advance(1.5 * limits.ping_interval_ms + 10)
+        assert {("n2", "in", False), ("n2", "out", False)} <= set(one.changes)
+        assert one.lost == [N2]
+        for port in ports:
+            loop.sockets.reconnect(port)
+        await until(one.connected)
 
 
 async def test_close_before_start_and_while_connecting() -> None:
@@ -358,10 +274,8 @@ async def test_the_next_run_of_a_peer_is_a_loss_of_the_last() -> None:
         assert one.changes == [("n2", "in", True), ("n2", "in", False), ("n2", "in", True)]
 
 
-def test_is_a_transport_and_no_peer_of_itself() -> None:
-    async def make() -> Transport:
-        return Node("n1", {}).network
-
-    assert asyncio.run(make())
+async def test_is_a_transport_and_no_peer_of_itself() -> None:
+    transport: Transport = Node("n1", {}).network
+    assert transport
     with pytest.raises(ValueError, match="own peer"):
         Node("n1", {"n1": NOWHERE}, limits=QUICK)

@@ -2,37 +2,32 @@
 
 from __future__ import annotations
 
-import asyncio
 import gc
 import tracemalloc
 
 import aiohttp
 import pytest
-import uvloop
 
-from raftkv.consensus.messages import Propose
 from raftkv.transport.hello import LINK_PATH, CloseCode
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelopes
-from tests.support.transport.nodes import NOWHERE, Node, close_of, envelope, greeted, raw_link, running
-from tests.support.waiting import DEADLINE_S, until
-
-
-def frame(payload: bytes) -> bytes:
-    """A binary WebSocket frame (RFC 6455, section 5.2), for tests that decide how the stream is cut."""
-    size, key = len(payload), bytes(4)
-    if size < 126:
-        return bytes([0x82, 0x80 | size]) + key + payload
-    code, length_bytes = (126, 2) if size < 1 << 16 else (127, 8)
-    return bytes([0x82, 0x80 | code]) + size.to_bytes(length_bytes) + key + payload
+from tests.support.transport.nodes import (
+    NOWHERE,
+    Node,
+    close_of,
+    envelope,
+    frame,
+    greeted,
+    raw_link,
+    running,
+    write,
+)
+from tests.support.virtual_time import advance
+from tests.support.waiting import until
 
 
 def heartbeat_reply(number: int, sender: str = "n2") -> bytes:
     return encode_envelopes([envelope(sender, "n1", number)])
-
-
-def write(socket: aiohttp.ClientWebSocketResponse, data: bytes) -> None:
-    socket._writer.transport.write(data)
 
 
 @pytest.mark.parametrize(
@@ -54,7 +49,6 @@ async def test_nothing_after_a_bad_frame_is_passed_on(bad: bytes, code: CloseCod
 async def test_a_frame_that_arrives_slowly_shows_that_the_peer_is_alive() -> None:
     """Its pong would be behind the frame."""
     node = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(ping_interval_ms=100))
-    now = asyncio.get_running_loop().time
     async with (
         running(node),
         aiohttp.ClientSession() as session,
@@ -62,10 +56,9 @@ async def test_a_frame_that_arrives_slowly_shows_that_the_peer_is_alive() -> Non
     ):
         await greeted(socket)
         write(socket, frame(bytes(1 << 20))[:14])
-        end_s = now() + 0.5
-        while now() < end_s:
+        for _ in range(20):
             write(socket, b"x")
-            await asyncio.sleep(0)
+            await advance(50)
         assert node.changes == [("n2", "in", True)]
 
 
@@ -92,19 +85,3 @@ async def test_a_partial_frame_is_freed_with_its_connection() -> None:
         finally:
             tracemalloc.stop()
             gc.enable()
-
-
-def test_a_backlog_of_frames_does_not_block_uvloop() -> None:
-    one = frame(encode_envelopes([envelope("n2", "n1", message=Propose((bytes(1_000),)))]))
-
-    async def most_in_one_pass() -> int:
-        node, most, count = Node("n1", {"n2": NOWHERE}), 0, 20_000
-        async with running(node), raw_link(node) as socket, asyncio.timeout(DEADLINE_S):
-            await greeted(socket)
-            write(socket, one * count)
-            while (before := len(node.frames)) < count:
-                await asyncio.sleep(0)
-                most = max(most, len(node.frames) - before)
-        return most
-
-    assert uvloop.run(most_in_one_pass()) * len(one) < 512 << 10

@@ -32,6 +32,7 @@ from tests.support.transport.nodes import (
     running,
     talk,
 )
+from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import DEADLINE_S, until
 
 REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
@@ -250,7 +251,7 @@ async def test_pings_are_no_hello() -> None:
         async with asyncio.timeout(DEADLINE_S):
             while not closed.done():
                 await socket.ping()
-                await asyncio.sleep(0)
+                await advance(10)
         assert closed.result()[0] == CloseCode.NO_HELLO
 
 
@@ -291,7 +292,6 @@ async def test_garbage_on_the_peer_port(name: str, caplog: pytest.LogCaptureFixt
     with capture_logs() as lines:
         async with running(one, two):
             await until(lambda: one.connected() and two.connected())
-            one.lost.clear()  # on a busy machine, the first attempt to connect may have been given up
             answer = await talk(one, data, eof=not expected)
             assert answer.startswith(expected), answer
             two.network.send([envelope("n2", "n1", 1)])
@@ -308,10 +308,9 @@ async def test_garbage_on_the_peer_port(name: str, caplog: pytest.LogCaptureFixt
 
 @examples(15)
 @given(st.lists(st.binary(max_size=300), min_size=1, max_size=10), st.booleans())
-def test_random_bytes_never_stop_the_node(pieces: list[bytes], upgraded: bool) -> None:
+def test_random_bytes_never_stop_the_node(loop: MemoryLoop, pieces: list[bytes], upgraded: bool) -> None:
     async def scenario() -> None:
-        # NB: a short time to connect in would also end the sound link below on a busy machine.
-        one = Node("n1", {"n2": NOWHERE}, limits=LinkLimits(connect_timeout_ms=20_000, close_timeout_ms=20))
+        one = Node("n1", {"n2": NOWHERE})
         async with running(one):
             for piece in pieces:
                 await talk(one, (UPGRADE if upgraded else b"") + piece, eof=not upgraded)
@@ -320,7 +319,7 @@ def test_random_bytes_never_stop_the_node(pieces: list[bytes], upgraded: bool) -
                 await socket.send_bytes(encode_envelopes([envelope("n2", "n1", 5)]))
                 await until(lambda: one.rounds == [5])
 
-    asyncio.run(scenario())
+    loop.run(scenario())
 
 
 async def test_an_identity_that_could_not_be_sent_is_refused_at_once() -> None:

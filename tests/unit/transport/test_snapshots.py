@@ -1,4 +1,4 @@
-"""Snapshots between peers on loopback: taken, refused, broken off; and strangers at the port."""
+"""Snapshots between peers: taken, refused, broken off; and strangers at the port."""
 
 from __future__ import annotations
 
@@ -20,7 +20,6 @@ from raftkv.transport.snapshot_transfer import (
 )
 from raftkv.transport.wire.reports import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer, StreamEncoder
-from tests.support.old_clocks import in_connected_time
 from tests.support.transport.nodes import hello, moved
 from tests.support.transport.snapshots import N1, N2, Receiver, pair
 from tests.support.waiting import DEADLINE_S, until
@@ -151,7 +150,6 @@ async def test_what_the_sender_meets_ends_it_on_both_sides() -> None:
     assert receiving.ends == ["given up"]
 
 
-@in_connected_time
 async def test_one_that_stops_coming_is_given_up() -> None:
     async def stuck() -> AsyncIterator[bytes]:
         encoder = StreamEncoder()
@@ -165,7 +163,6 @@ async def test_one_that_stops_coming_is_given_up() -> None:
     assert receiving.ends == ["given up"]
 
 
-@in_connected_time
 async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
     async def nothing() -> AsyncIterator[Sequence[bytes]]:
         await asyncio.Event().wait()
@@ -188,7 +185,6 @@ async def test_a_receiver_that_takes_nothing_is_given_up() -> None:
     await server.wait_closed()
 
 
-@in_connected_time
 async def test_a_receiver_that_never_answers_is_given_up() -> None:
     receiving = Receiver(hangs=True)
     async with pair(receiving) as (sender, _):

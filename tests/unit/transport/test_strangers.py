@@ -14,7 +14,7 @@ async def test_strangers_keep_no_peer_out_and_are_few() -> None:
     one, two = Node("n1", {"n2": NOWHERE}), Node("n2", {"n1": NOWHERE})
     await one.network.start()
     strangers = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(MAX_UNIDENTIFIED + 10)]
-    async with asyncio.timeout(20):
+    async with asyncio.timeout(1):
         for reader, _ in strangers[:10]:
             with suppress(ConnectionResetError):
                 assert await reader.read() == b""

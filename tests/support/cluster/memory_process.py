@@ -1,0 +1,163 @@
+"""The processes of the cluster harness in virtual time, for tests in which a timeout must not run out.
+
+Each one runs the code of ``raftkv serve`` on its own event loop, and has signals, a log file and an exit
+code. See ``tests.support.server.in_memory`` for what is replaced within it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import signal
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+from unittest.mock import Mock, patch
+
+import pytest
+from structlog import DropEvent
+from structlog.typing import EventDict
+
+from raftkv import cli
+from raftkv.base.logs import redirected
+from raftkv.config import Config
+from raftkv.errors import StartError
+from raftkv.server import process
+from raftkv.sim.world.internals import running_loop
+from raftkv.sim.world.loop import VirtualLoop
+from tests.support.virtual_time import MemoryLoop, Server
+
+
+class MemoryProcess(VirtualLoop):
+    """``raftkv serve`` with these arguments. It has the methods of ``Popen`` that the harness needs."""
+
+    def __init__(
+        self, host: MemoryLoop, started: list[MemoryProcess], arguments: Sequence[str], log_path: Path
+    ) -> None:
+        super().__init__(host.world, host.name)
+        self.returncode: int | None = None
+        self.has_ended = False
+        self._host, self._log_path, self._config = host, log_path, _config_of(arguments)
+        self._signal_handlers: dict[int, Callable[[], object]] = {}
+        self._earlier = [each for each in started if each._config.data_dir == self._config.data_dir]
+        self._at_kill = self._config.data_dir.with_suffix(f".killed-{len(started)}")
+        self._main = self.create_task(self._serve())
+        self._main.add_done_callback(self._end)
+        started.append(self)
+
+    # -- for the harness -----------------------------------------------------------------------------------
+
+    def poll(self) -> int | None:
+        return self.returncode
+
+    def wait(self, timeout: float) -> None:
+        assert self.returncode is not None, "This can't block: use exit_code"
+
+    def send_signal(self, number: int) -> None:
+        if self.returncode is not None:
+            return
+        if number == signal.SIGKILL:
+            self._crash()
+        elif number == signal.SIGSTOP:
+            self.pause()
+        elif number == signal.SIGCONT:
+            self.resume()
+        else:
+            self.call_soon(self._signal_handlers[number])
+
+    def _crash(self) -> None:
+        """The node still closes its files, but it has no connections, and what it writes is undone."""
+        self.returncode = -signal.SIGKILL
+        sockets = self._host.sockets
+        for port in [port for port, (owner, _) in sockets.listeners.items() if owner is self]:
+            del sockets.listeners[port]
+        sockets.reset_all(self)
+        if self._config.data_dir.exists():
+            shutil.copytree(self._config.data_dir, self._at_kill)
+        self.resume()
+        self._main.cancel()
+
+    # -- the process ---------------------------------------------------------------------------------------
+
+    async def _serve(self) -> None:
+        while not all(each.has_ended for each in self._earlier):  # noqa: ASYNC110 - they have other loops
+            await asyncio.sleep(0)
+        try:
+            await process._serve(self._config)
+        except StartError as error:
+            self.print(f"Error: {error}")
+            self.returncode = self.returncode or error.exit_code
+
+    def _end(self, main: asyncio.Task[None]) -> None:
+        self.has_ended = True
+        self._host.sockets.reset_all(self)
+        if self._at_kill.exists():
+            shutil.rmtree(self._config.data_dir)
+            self._at_kill.rename(self._config.data_dir)
+        if self.returncode is None:
+            self.returncode = 0
+            main.result()
+
+    def print(self, line: str) -> None:
+        if self.returncode is None:
+            with self._log_path.open("a") as log:
+                log.write(f"{line}\n")
+
+    # -- for asyncio ---------------------------------------------------------------------------------------
+
+    def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
+        self._signal_handlers[sig] = partial(callback, *args)
+
+    def default_exception_handler(self, context: dict[str, Any]) -> None:
+        self._host.complaints.append(context)
+
+    def call_exception_handler(self, context: dict[str, Any]) -> None:
+        if self.returncode != -signal.SIGKILL:
+            process.report_loop_error(self, context)
+
+    async def create_connection(  # type: ignore[override]
+        self, protocol_factory: Callable[[], Any], *, sock: int, **options: object
+    ) -> tuple[asyncio.Transport, asyncio.Protocol]:
+        if self.returncode is not None:
+            raise ConnectionAbortedError("This process has ended")
+        return await self._host.sockets.connect(self, str(sock), protocol_factory())
+
+    async def create_server(  # type: ignore[override]
+        self, protocol_factory: Callable[[], Any], host: str, port: int
+    ) -> Server:
+        server = await self._host.create_server(protocol_factory, host, port)
+        self._host.sockets.listeners[str(port)] = self, protocol_factory
+        return server
+
+
+def _config_of(arguments: Sequence[str]) -> Config:
+    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure"):
+        cli.main(["serve", *arguments], standalone_mode=False)
+    config: Config = serve.call_args.args[0]
+    return config
+
+
+def _log(logger: object, level: str, event: EventDict) -> EventDict:
+    """Write to the log of the process that is running."""
+    if isinstance(running := running_loop(), MemoryProcess) and level != "debug":
+        traceback = {"exception": repr(event["exc_info"])} if event.get("exc_info") else {}
+        running.print(json.dumps({**event, **traceback, "level": level}, default=str))
+    raise DropEvent
+
+
+@pytest.fixture(autouse=True)
+def processes_in_memory(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Import this into a ``conftest.py``. Then the harness starts a ``MemoryProcess`` for each node there."""
+    started: list[MemoryProcess] = []
+    monkeypatch.setattr("tests.support.cluster.harness.ForkedNode", partial(MemoryProcess, loop, started))
+    monkeypatch.setattr(process, "gc", Mock(callbacks=[]))
+    # Otherwise, each second of virtual time would have thousands of writes.
+    monkeypatch.setattr("tests.support.cluster.load._Writers.pause_s", 0.05)
+    with redirected(_log):
+        yield
+        loop.run_until(lambda: all(each.has_ended for each in started), within_s=60)
+        loop.skip(0.01)
+    for each in started:
+        each.close()

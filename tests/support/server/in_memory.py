@@ -1,0 +1,139 @@
+"""Runs real nodes on the loop of a unit test, by replacing their threads, their listening sockets and their
+clock. Everything else is the code of ``raftkv serve``, with temporary files and without TLS.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Callable
+from functools import partial
+from itertools import count
+from random import Random
+from typing import Any, TypeVar
+
+import pytest
+
+from raftkv.consensus.types import Index, Write
+from raftkv.server.os_environment import RealEnvironment
+from raftkv.sim.world.loop import settle
+from raftkv.storage.disk import DiskStatistics
+from raftkv.storage.wal import Wal
+from raftkv.transport.acceptor import TcpAcceptor
+
+T = TypeVar("T")
+
+
+class MemoryWorker:
+    """Stands in for ``ThreadWorker``. While it is paused, its calls wait as for a disk that hangs."""
+
+    def __init__(self) -> None:
+        self.waiting: deque[Callable[[], object]] = deque()
+        self._loop = asyncio.get_running_loop()
+        self._is_paused = False
+
+    async def do(self, call: Callable[[], T]) -> T:
+        done: asyncio.Future[T] = self._loop.create_future()
+
+        def run() -> None:
+            try:
+                settle(done, call(), None)
+            except Exception as error:
+                settle(done, None, error)
+
+        self.later(run)
+        return await done
+
+    def later(self, call: Callable[[], object]) -> None:
+        self.waiting.append(call)
+        self._loop.call_soon(self._work)
+
+    def pause(self) -> None:
+        self._is_paused = True
+
+    def resume(self) -> None:
+        self._is_paused = False
+        self._loop.call_soon(self._work)
+
+    def close(self) -> None:
+        self._work()
+
+    def _work(self) -> None:
+        while self.waiting and not self._is_paused:
+            self.waiting.popleft()()
+
+
+class MemoryDisk:
+    """Stands in for ``Disk``. Each write completes after ``fsync_s``."""
+
+    fsync_s = 0.0001
+
+    def __init__(self, wal: Wal, on_fsync: Callable[[float], None] = lambda seconds: None) -> None:
+        self._wal = wal
+        self._on_fsync = on_fsync
+        self._loop = asyncio.get_running_loop()
+        self._queue: deque[tuple[Callable[[], object], Callable[[], None]]] = deque()
+        self._is_closed = False
+
+    def write(self, write: Write, then: Callable[[], None]) -> None:
+        self._put(partial(self._wal.commit, [write]), then)
+
+    def drop_before(self, index: Index, then: Callable[[], None]) -> None:
+        self._put(partial(self._wal.drop_before, index), then)
+
+    def statistics(self) -> DiskStatistics:
+        return DiskStatistics(waiting=len(self._queue))
+
+    def close(self) -> None:
+        self._is_closed = True
+        while self._queue:
+            self._queue.popleft()[0]()
+        self._wal.close()
+
+    def _put(self, work: Callable[[], object], then: Callable[[], None]) -> None:
+        if not self._is_closed:
+            self._queue.append((work, then))
+            self._loop.call_later(self.fsync_s, self._complete)
+
+    def _complete(self) -> None:
+        if self._queue:
+            work, then = self._queue.popleft()
+            work()
+            self._on_fsync(self.fsync_s)
+            then()
+
+
+@pytest.fixture(autouse=True)
+def nodes_in_memory(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Import this into a ``conftest.py``. Then nodes, aiohttp and ``free_ports`` need no sockets there."""
+    seeds, servers = count(), dict[TcpAcceptor, Any]()
+    create_environment = RealEnvironment.__init__
+
+    def with_virtual_clock(environment: RealEnvironment, *arguments: Any) -> None:
+        create_environment(environment, *arguments)
+        environment.clock, environment.random = asyncio.get_running_loop().time, Random(next(seeds))
+
+    async def listen(acceptor: TcpAcceptor, host: str, port: int) -> None:
+        servers[acceptor] = await asyncio.get_running_loop().create_server(acceptor._protocol, host, port)
+
+    async def stop_listening(acceptor: TcpAcceptor) -> None:
+        if acceptor in servers:
+            servers.pop(acceptor).close()
+
+    # aiohttp passes the result of this function to ``create_connection``, as ``sock``.
+    async def port_as_socket(addr_infos: list[Any], **options: object) -> int:
+        return int(addr_infos[0][-1][1])
+
+    monkeypatch.setattr(RealEnvironment, "__init__", with_virtual_clock)
+    monkeypatch.setattr(
+        RealEnvironment, "disk", lambda _, wal, on_failure, on_fsync: MemoryDisk(wal, on_fsync)
+    )
+    monkeypatch.setattr(RealEnvironment, "worker", lambda _, name: MemoryWorker())
+    monkeypatch.setattr(TcpAcceptor, "open", listen)
+    monkeypatch.setattr(TcpAcceptor, "close", stop_listening)
+    monkeypatch.setattr(TcpAcceptor, "port", property(lambda acceptor: servers[acceptor].port))
+    monkeypatch.setattr("aiohappyeyeballs.start_connection", port_as_socket)
+    monkeypatch.setattr("raftkv.launcher.is_free", lambda port: True)
+    # No test cuts the power, and a real fsync takes real time.
+    monkeypatch.setattr("raftkv.storage.disk._sync", lambda fd: None)
+    monkeypatch.setattr("raftkv.storage.disk.OsFiles.sync_directory", lambda files, path: None)

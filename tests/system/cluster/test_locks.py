@@ -1,0 +1,46 @@
+"""``raftkv lock`` with a real node. For the expiry of locks, see tests/unit/cluster/test_leases.py."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftkv.launcher import PROGRAM
+from tests.support.cluster.harness import Node, running
+from tests.support.waiting import DEADLINE_S, until
+
+
+async def lock(node: Node, script: str) -> asyncio.subprocess.Process:
+    options = ("--endpoints", node.url, "--ttl", "1h", "--timeout", f"{DEADLINE_S:g}s")
+    return await asyncio.create_subprocess_exec(
+        *PROGRAM, "lock", "cron", *options, "--", "sh", "-c", script, stdout=asyncio.subprocess.PIPE
+    )
+
+
+async def token_of(command: asyncio.subprocess.Process) -> int:
+    output, _ = await command.communicate()
+    assert command.returncode == 0
+    return int(output)
+
+
+@pytest.mark.deep
+async def test_commands_run_one_after_the_other_also_if_one_is_killed(tmp_path: Path) -> None:
+    guarded, began = tmp_path / "guarded", tmp_path / "began"
+    async with running(tmp_path, size=1) as cluster:
+        (node,) = cluster.nodes
+        # mkdir fails if both commands run at the same time.
+        script = f"mkdir {guarded} && echo $RAFTKV_FENCING_TOKEN && rmdir {guarded}"
+        tokens = {await token_of(each) for each in [await lock(node, script) for _ in range(2)]}
+        assert len(tokens) == 2
+
+        killed = await lock(node, f"touch {began}; exec sleep 600")
+        await until(began.exists, "the start of the command")
+        killed.kill()
+        await killed.communicate()
+        following = await lock(node, "echo $RAFTKV_FENCING_TOKEN")
+        # This ends the lease of the killed command as its TTL would.
+        holder = (await cluster.request("GET", node, "/v1/locks/cron")).body["holder"]
+        assert (await cluster.request("DELETE", node, f"/v1/leases/{holder['lease']}")).status == 200
+        assert await token_of(following) > max(tokens)

@@ -1,0 +1,114 @@
+"""Snapshots of real nodes: taken, loaded at the start, and sent to other nodes."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.cluster.disks import limit_file_size
+from tests.support.cluster.harness import running
+from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.members import add, roles, start_new_node, until_voters
+from tests.support.cluster.snapshots import OFTEN, write_beyond
+
+
+@pytest.mark.deep
+async def test_members_are_in_snapshots(tmp_path: Path) -> None:
+    """A restart finds them there, and so does a new node that gets a snapshot."""
+    options = ("--snapshot-margin-bytes", "0")
+    async with running(tmp_path, size=1, options=options) as cluster:
+        (n1,) = cluster.nodes
+        n2 = start_new_node(cluster, "n2", n1)
+        n2.options = options
+        assert (await add(cluster, n2, n1)).status == 200
+        await until_voters(cluster, n1, "n1", "n2")
+        for number in range(20):
+            assert (await cluster.put(n1, f"k{number}", "v")).status == 201
+        await cluster.caught_up(n2)
+        for node in (n1, n2):
+            assert (await cluster.request("POST", node, "/v1/snapshot")).status == 200
+        for node in (n1, n2):
+            node.kill()
+        for node in (n1, n2):
+            node.start()
+        await cluster.leader()
+        assert await roles(cluster, n1) == await roles(cluster, n2) == {"n1": "voter", "n2": "voter"}
+        n3 = start_new_node(cluster, "n3", n2)
+        assert (await add(cluster, n3, n2)).status == 200
+        await until_voters(cluster, n3, "n1", "n2", "n3")
+        await cluster.logged(n3, "Snapshot installed")
+        assert (await cluster.get(n3, "k19")).raw == b"v"
+
+
+@pytest.mark.deep
+async def test_kill_all_nodes_with_frequent_snapshots(tmp_path: Path) -> None:
+    async with running(tmp_path, options=(*OFTEN, "--snapshot-bytes", "25000")) as cluster:
+        writes = Writes()
+        for number in range(3):
+            async with Load(cluster.nodes, f"load/{number}/", writes=writes, writers=12) as load:
+                await load.until_acknowledged(1_000)
+                for node in cluster.nodes:
+                    node.kill()
+                for node in cluster.nodes:
+                    await node.exit_code()
+                    node.start()
+                await cluster.leader()
+        for node in cluster.nodes:
+            await writes.check(cluster, node, "load/")
+            assert len(node.events("Snapshot taken")) > 3
+            starts = node.events("Data loaded")
+            assert starts[-1]["snapshot_index"] > starts[1]["snapshot_index"] > 0
+            segments = sorted(path.name for path in node.data_dir.glob("wal-*.log"))
+            assert not segments[0].startswith("wal-0000000001-"), "the beginning of the log must be removed"
+            assert len(list(node.data_dir.glob("snapshot-*"))) <= 3  # two, and one in progress
+
+
+async def test_on_request(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (node,) = cluster.nodes
+        assert (await cluster.put(node, "key", "value")).status == 201
+        applied = (await cluster.running_status(node))["last_applied"]
+        taken = await cluster.request("POST", node, "/v1/snapshot")
+        assert taken.status == 200
+        status = await cluster.running_status(node)
+        assert applied <= taken.body["index"] == status["snapshot"]["index"]
+        assert taken.body["bytes"] == status["snapshot"]["bytes"]
+        assert status["log"]["begins_after"] == 0, "the margin is larger than the log"
+        (path,) = node.data_dir.glob("snapshot-*")
+        assert path.stat().st_size == taken.body["bytes"]
+        node.kill()
+        node.start()
+        await cluster.leader()
+        assert (await cluster.get(node, "key")).raw == b"value"
+        assert node.events("Data loaded")[-1]["snapshot_index"] == taken.body["index"]
+
+
+@pytest.mark.deep
+async def test_a_disk_that_is_too_full_for_snapshots(tmp_path: Path) -> None:
+    """The node can't take snapshots, and can't receive one from the leader, until there is space."""
+    async with running(tmp_path, options=OFTEN) as cluster:
+        writes = Writes()
+        away = cluster.others(await cluster.leader())[0]
+        limit_file_size(away, 200_000)
+        async with Load(cluster.nodes, "load/", writes=writes, writers=12, value_bytes=1_000) as load:
+            await load.until_acknowledged(400)
+            await cluster.logged(away, "Snapshot failed: the log grows until the next one")
+            await load.until_acknowledged(50)
+        assert not writes.failures
+        away.kill()
+        await write_beyond(cluster, [away], writes, "more/", 300)
+        # The others wait, so that no snapshot arrives before the limit is set.
+        for node in cluster.others(away):
+            node.pause()
+        away.start()
+        await cluster.until_serving(away)
+        lift = limit_file_size(away, 50_000)
+        for node in cluster.others(away):
+            node.resume()
+        await cluster.logged(away, "Receiving the snapshot failed")
+        assert not away.events("Snapshot installed")
+        lift()
+        await cluster.caught_up(away)
+        assert len(away.events("Data loaded")) == 2, "the node must not have exited"
+        await writes.check(cluster, away, "")

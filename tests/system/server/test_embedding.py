@@ -1,0 +1,66 @@
+"""Nodes within a program, with real threads and sockets: the guide's example, and logging."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.launcher import free_ports
+from tests.support.waiting import DEADLINE_S
+
+# In a process of its own: pytest has set up logging in this one.
+QUIET = """
+import asyncio, logging, sys
+from raftkv import Node, node_config
+
+async def main(directory, listen, peer):
+    config = node_config("n1", directory, listen=listen, peer_listen=peer, cluster=f"n1={peer}")
+    async with Node(config):
+        pass
+    logging.basicConfig(level=logging.INFO, stream=sys.stdout, format="%(levelname)s %(name)s: %(message)s")
+    async with Node(config):
+        pass
+
+asyncio.run(main(*sys.argv[1:]))
+"""
+
+
+def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_path: Path) -> None:
+    listen, peer = (f"127.0.0.1:{port}" for port in free_ports(2))
+    done = subprocess.run(
+        [sys.executable, "-c", QUIET, str(tmp_path), listen, peer],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=True,
+    )
+    assert done.stderr == ""
+    lines = done.stdout.splitlines()
+    fields = f"url=http://{listen} peer_listen={peer} dashboard=http://{listen}/ui"
+    assert f"INFO raftkv.server.runtime: Node started {fields}" in lines
+    # A busy disk may be worth a warning.
+    assert all(line.startswith(("INFO raftkv.", "WARNING raftkv.")) for line in lines)
+    assert sum("Node started" in line for line in lines) == 1, "the first node was quiet"
+
+
+DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "embedding.md"
+
+
+async def test_the_documents_examples_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    ports = free_ports(2)
+    text = DOCUMENT.read_text().replace(":8001", f":{ports[0]}").replace(":9001", f":{ports[1]}")
+    program, replay = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    printed = text.split("prints\n\n```\n")[1].split("```")[0]
+    namespace: dict[str, Any] = {"__name__": "example"}
+    exec(compile(program, "docs/guide/embedding.md", "exec"), namespace)
+    async with asyncio.timeout(DEADLINE_S):
+        await namespace["main"](tmp_path)
+    assert capsys.readouterr().out == printed
+    exec(compile(replay, "docs/guide/embedding.md", "exec"), namespace)
+    namespace["test_old_commands_keep_their_meaning"]()

@@ -1,0 +1,34 @@
+"""The thread in which a node makes calls that wait for a disk."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from contextlib import closing
+
+import pytest
+
+from raftkv.server.worker import ThreadWorker
+from tests.support.waiting import DEADLINE_S, until
+
+
+async def test_calls_are_made_in_order_even_if_their_caller_is_cancelled() -> None:
+    made, goes_on = list[str](), threading.Event()
+    with closing(ThreadWorker("test")) as worker:
+        worker.later(lambda: goes_on.wait(DEADLINE_S))
+        cancelled = asyncio.create_task(worker.do(lambda: made.append("cancelled")))
+        await asyncio.sleep(0)
+        cancelled.cancel()
+        worker.later(lambda: made.append("later"))
+        await until(cancelled.done)
+        assert made == []
+        goes_on.set()
+        assert await worker.do(made.copy) == ["cancelled", "later"]
+
+
+async def test_the_caller_gets_the_error_of_its_call() -> None:
+    with closing(ThreadWorker("test")) as worker:
+        with pytest.raises(ZeroDivisionError):
+            await worker.do(lambda: 1 / 0)
+        with pytest.raises(RuntimeError, match="StopIteration"):
+            await worker.do(lambda: next(iter(())))
