@@ -91,7 +91,7 @@ class Connection(asyncio.Protocol):
         self.handling: asyncio.Task[Any] | None = None  # the request that has no response yet
         self.when_lost: set[asyncio.Task[Any]] = set()  # to cancel, since they only work for this client
         self.usage: Usage | None = None  # of its user, who has limits
-        # The client has left or the node is stopping, so no request may begin or wait any more.
+        # The client has left or the node is stopping, so no request may wait any more.
         self.has_ended = False
         self.has_sent_nothing = True
         self.is_watcher = False
@@ -222,9 +222,6 @@ class Connection(asyncio.Protocol):
 
     async def serve(self, http: web.BaseRequest, handler: Handler) -> web.StreamResponse:
         """Have ``handler`` answer a request that aiohttp has parsed."""
-        if self.has_ended:
-            self.close()
-            return web.Response()
         self._begin_request(http)
         try:
             return await handler(http, self)

@@ -142,15 +142,12 @@ def test_huge_headers_are_not_read_to_their_end(node: RestNode, client: Connecti
     assert node.store.revision == 0
 
 
-def test_a_large_request_does_not_delay_the_next_one(loop: MemoryLoop) -> None:
+def test_a_large_request_does_not_delay_the_next_one(client: Connection, loop: MemoryLoop) -> None:
     """Until the request begins, its body looks like huge headers."""
-    node = RestNode(loop, replace(LIMITS, max_value_bytes=1 << 20, max_request_bytes=1 << 20))
-    with Connection(node) as client:
-        assert client.request("PUT", "/v1/kv/a", body=bytes(200_000)).status == 201
-        began_s = loop.time()
-        assert client.request("GET", "/livez").status == 200
-        assert loop.time() - began_s < 0.001
-    node.close()
+    assert client.request("PUT", "/nowhere", body=bytes(200_000)).status == 404
+    began_s = loop.time()
+    assert client.request("GET", "/livez").status == 200
+    assert loop.time() - began_s < 0.001
 
 
 @pytest.mark.parametrize("target", ["/v1/kv?limit=1000", "/v1/kv/a"], ids=["in pieces", "whole"])

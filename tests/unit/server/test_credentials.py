@@ -98,6 +98,19 @@ async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Pat
             assert (answer.status, "n2" in await answer.text()) == (503, False)
 
 
+async def test_invalid_http_is_not_logged_before_the_cluster_is_created(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    config, _ = configs(tmp_path, 2)
+    async with (
+        Node(config) as node,
+        aiohttp.ClientSession() as session,
+        session.get(f"{node.url}/{'x' * 40_000}") as answer,
+    ):
+        assert answer.status == 400
+    assert [record for record in caplog.records if record.name.startswith("aiohttp")] == []
+
+
 @pytest.mark.parametrize("content", [None, "", "short", "x" * 2000, "with a space in it, twice", "\xff" * 30])
 def test_a_node_without_its_token_does_not_start(tmp_path: Path, content: str | None) -> None:
     file = tmp_path / "root.token"
