@@ -36,6 +36,7 @@ _HTTP_2 = b"PRI * HTTP/2.0"
 # A key of 8 KiB takes up to 24 KiB when it is percent-encoded.
 _MAX_LINE_BYTES = 32 << 10
 _MAX_HEADER_BYTES = 16 << 10
+_MAX_HEADERS = 128
 
 # Reading pauses when so many bytes of headers, or of pipelined requests, wait for a handler.
 _MAX_WAITING_BYTES = 128 << 10
@@ -79,6 +80,7 @@ def http_server(handler: Handler) -> web.Server:
         keepalive_timeout=_NEVER_S,
         max_line_size=_MAX_LINE_BYTES,
         max_field_size=_MAX_HEADER_BYTES,
+        max_headers=_MAX_HEADERS,
     )
 
 

@@ -120,8 +120,6 @@ async def serving_pair(limits: LinkLimits) -> AsyncIterator[Pair]:
             server.network._register.stop_reporting()
             for link in server.network._links.values():
                 await link.close()
-        for _ in range(8):
-            await asyncio.sleep(0)
         for server in pair.servers:
             await server.network.close()
     assert complaints == [], "the loop was told of something that nobody took care of"

@@ -41,7 +41,7 @@ TESTED_ELSEWHERE = {
     "memory errors or bugs change a node's data": "tests/system/cluster/test_diverged_data.py",
     "a member loses its disk": "tests/system/cluster/test_identity.py",
     "clients use too many connections or too much memory, through any API": (
-        "tests/unit/api/test_connections.py"
+        "tests/unit/api/test_connection_limits.py"
     ),
     "clients store more than fits in memory": "tests/system/cluster/test_memory.py",
     "a node was away for long": "tests/unit/cluster/test_snapshots.py",

@@ -7,6 +7,7 @@ from dataclasses import fields
 from pathlib import Path
 from typing import Any
 
+from raftkv.api.http import connection
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.rest import ranges
 from raftkv.config import MAX_BODY_BYTES, Config
@@ -35,6 +36,8 @@ LIMITS = {
     "key": size(DEFAULTS["max_key_bytes"]),
     "value": size(DEFAULTS["max_value_bytes"]),
     "request body": size(DEFAULTS["max_request_bytes"]),
+    "URL": size(connection._MAX_LINE_BYTES),
+    "headers": f"{connection._MAX_HEADERS}, each of up to {size(connection._MAX_HEADER_BYTES)}",
     "work of a write ([what counts](../guide/transactions.md#limits))": f"{DEFAULTS['work_budget']:,} steps",
     "transaction": f"{API.max_txn_operations:,} conditions and operations",
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
