@@ -109,7 +109,3 @@ class Groups:
             assert others is not None
             self._loop.run(others.close())
             node.close()
-
-
-def url_of(node: RestNode) -> str:
-    return node.url

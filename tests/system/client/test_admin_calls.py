@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import Client, LockHeld, NoQuorum, NotFound, NotHolder, Permission, Role, Unauthenticated, User
 from tests.support.api.accounts import ROOT_TOKEN
-from tests.support.api.groups import Groups, url_of
+from tests.support.api.groups import Groups
 from tests.support.cli.faults import DEAD_URL
 from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
@@ -25,7 +25,7 @@ def groups() -> Iterator[Groups]:
 
 @pytest.fixture
 def client(groups: Groups) -> Iterator[Client]:
-    with Client(url_of(groups.home), token=ROOT_TOKEN, timeout=DEADLINE_S, learn=False) as client:
+    with Client(groups.home.url, token=ROOT_TOKEN, timeout=DEADLINE_S, learn=False) as client:
         yield client
 
 
@@ -55,7 +55,7 @@ def test_users_roles_and_tokens(client: Client) -> None:
 def test_moves_are_planned_and_aborted(client: Client, groups: Groups) -> None:
     table = client.shards.table()
     assert [(group.name, group.shards) for group in table.groups] == [("g1", 256), ("g2", 0)]
-    assert (table.endpoint, table.cluster_id) == (url_of(groups.home), table.group("g1").cluster_id)
+    assert (table.endpoint, table.cluster_id) == (groups.home.url, table.group("g1").cluster_id)
     assert sum(shard.target == "g2" for shard in client.shards.rebalance(dry_run=True).shards) == 128
     assert client.shards.poll() == table
     assert client.shards.move(7, "g2").shards[7].target == "g2"
@@ -63,7 +63,7 @@ def test_moves_are_planned_and_aborted(client: Client, groups: Groups) -> None:
 
 
 def test_a_probe_is_one_attempt_at_one_node(client: Client, groups: Groups) -> None:
-    url = url_of(groups.home)
+    url = groups.home.url
     assert client.nodes.status(url).report is not None
     assert client.nodes.status(DEAD_URL).reason == "connection refused"
     with Client(url, timeout=DEADLINE_S) as stranger:
@@ -96,7 +96,7 @@ def test_results_keep_the_document_of_the_node(client: Client) -> None:
 
 def test_a_snapshot_of_another_group_with_the_same_credentials(client: Client, groups: Groups) -> None:
     with (
-        client.with_endpoints(url_of(groups.other)) as other,
+        client.with_endpoints(groups.other.url) as other,
         closing(other.snapshots.download()) as download,
     ):
         assert (download.group, download.cluster_id) == ("g2", groups.other.service.cluster_id)

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from raftkv.database.listing import RangeView
@@ -15,7 +13,7 @@ NEWER_KEYS = 12_000
 
 @pytest.mark.parametrize("limit", [1, 2, 100, None])
 @pytest.mark.parametrize("reverse", [False, True])
-def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> None:
+async def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> None:
     store = Store()
     store.history = History(0)
     for key in (b"a", b"z"):
@@ -33,4 +31,4 @@ def test_newer_keys_are_skipped(*, limit: int | None, reverse: bool) -> None:
             if (bound := page.rest) is None:
                 return seen
 
-    assert asyncio.run(pages()) == ([b"z", b"a"] if reverse else [b"a", b"z"])
+    assert await pages() == ([b"z", b"a"] if reverse else [b"a", b"z"])

@@ -10,34 +10,26 @@ from raftkv.database.auth import passwords
 from raftkv.errors import TooManyLogins
 
 
-def test_logins_at_the_same_time_are_throttled(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_logins_at_the_same_time_are_throttled(monkeypatch: pytest.MonkeyPatch) -> None:
     """... and those of one address leave room for others."""
     guesses: list[str] = []
     monkeypatch.setattr(passwords, "matches", lambda password, hashed: guesses.append(password))
-
-    async def guess() -> None:
-        checks = passwords.PasswordChecks()
-        many = [checks.check(("1.2.3.4", "ada"), "guess", "") for _ in range(60)]
-        other = checks.check(("5.6.7.8", "ada"), "right", "")
-        *refused, last = await asyncio.gather(*many, other, return_exceptions=True)
-        assert sum(isinstance(each, TooManyLogins) for each in refused) == 50
-        assert last is None, "what matches returned"
-
-    asyncio.run(guess())
+    checks = passwords.PasswordChecks()
+    many = [checks.check(("1.2.3.4", "ada"), "guess", "") for _ in range(60)]
+    other = checks.check(("5.6.7.8", "ada"), "right", "")
+    *refused, last = await asyncio.gather(*many, other, return_exceptions=True)
+    assert sum(isinstance(each, TooManyLogins) for each in refused) == 50
+    assert last is None, "what matches returned"
     assert guesses == ["guess"] * 10 + ["right"]
 
 
-def test_memory_for_failed_logins_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_memory_for_failed_logins_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "matches", lambda password, hashed: False)
     monkeypatch.setattr(passwords, "_MAX_COUNTED", 5)
-
-    async def fail() -> int:
-        checks = passwords.PasswordChecks()
-        for number in range(20):
-            assert not await checks.check(("1.2.3.4", str(number)), "", "")
-        return len(checks._failures)
-
-    assert asyncio.run(fail()) == 5
+    checks = passwords.PasswordChecks()
+    for number in range(20):
+        assert not await checks.check(("1.2.3.4", str(number)), "", "")
+    assert len(checks._failures) == 5
 
 
 async def test_cancelled_logins_count_as_failures(monkeypatch: pytest.MonkeyPatch) -> None:
