@@ -10,10 +10,11 @@ from contextlib import contextmanager
 from playwright.sync_api import Browser, Locator, Page, expect, sync_playwright
 
 from raftkv.launcher import PROGRAM, free_ports
+from tests.support.waiting import DEADLINE_S
 
 CHROMIUM = shutil.which("chromium") or shutil.which("chromium-browser") or shutil.which("google-chrome")
 
-expect.set_options(timeout=60_000)
+expect.set_options(timeout=DEADLINE_S * 1000)
 
 
 @contextmanager

@@ -11,6 +11,7 @@ import pytest
 from playwright.sync_api import Browser, Page
 
 from tests.support.dashboard.browser import CHROMIUM, chromium
+from tests.support.waiting import DEADLINE_S
 
 AXE = "axe-core@4.14.1"
 
@@ -27,6 +28,7 @@ def browser() -> Iterator[Browser]:
 def page(browser: Browser) -> Iterator[Page]:
     errors: list[object] = []
     with browser.new_context() as context:
+        context.set_default_timeout(DEADLINE_S * 1000)
         page = context.new_page()
         page.on("pageerror", lambda error: errors.append(error.stack))
         yield page

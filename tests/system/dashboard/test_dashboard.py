@@ -14,6 +14,7 @@ from raftkv.launcher import PROGRAM
 from raftkv.testing import LocalCluster
 from tests.support.dashboard.browser import click, row_of, see
 from tests.support.etcd.servers import Server
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 
@@ -24,6 +25,13 @@ Check = Callable[[], None]
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
     steady = ["--election-timeout-min-ms=2000", "--election-timeout-max-ms=3000"]  # beside a busy browser
     with LocalCluster(directory=tmp_path, options=steady) as started:
+        yield started
+
+
+@pytest.fixture
+def single(tmp_path: Path) -> Iterator[LocalCluster]:
+    """A cluster of one node, which doesn't have to wait for an election."""
+    with LocalCluster(nodes=1, directory=tmp_path) as started:
         yield started
 
 
@@ -54,7 +62,7 @@ def test_the_page_works_under_a_prefix(page: Page, tmp_path: Path, path: str) ->
             outside.append(url)
             route.abort()
 
-    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client() as client:
+    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client(timeout=DEADLINE_S) as client:
         client.put("behind-the-proxy", "v")
         page.route("**/*", forward)
         page.goto(f"{prefix}{path}#keys")
@@ -76,7 +84,7 @@ def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_acc
     click(page, "Watch all keys")
     see(page, "Watching.")
     old.kill()
-    with cluster.client() as client:
+    with cluster.client(timeout=DEADLINE_S) as client:
         client.put("after", "the kill")
     see(page, "after = the kill")
     see(page, f"{old.name}, which served this page, doesn't respond")
@@ -108,7 +116,7 @@ def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_acc
 
 
 def test_its_node_dies_before_the_page_has_asked_the_others(page: Page, cluster: LocalCluster) -> None:
-    with cluster.client() as client:
+    with cluster.client(timeout=DEADLINE_S) as client:
         client.put("key", "still there")
     page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # so it polls only once
     page.goto(f"{cluster.nodes[0].url}/ui#keys")
@@ -152,11 +160,11 @@ def test_other_programs_get_no_credentials(page: Page, cluster: LocalCluster) ->
     assert "secret" not in str(received)
 
 
-def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check_access: Check) -> None:
-    with cluster.client() as client:
+def test_editing_a_key_that_has_changed(page: Page, single: LocalCluster, check_access: Check) -> None:
+    with single.client(timeout=DEADLINE_S) as client:
         client.put("app/config", '{"id":12345678901234567890,"workers":1}')
         client.put(b"app/\xff?", b"\0\1A")
-        page.goto(f"{cluster.nodes[0].url}/ui")
+        page.goto(f"{single.nodes[0].url}/ui")
         for name in ("Keys", "app/", "config"):
             press(page, name)
         see(page, '"id": 12345678901234567890,')
@@ -166,7 +174,7 @@ def test_editing_a_key_that_has_changed(page: Page, cluster: LocalCluster, check
         click(page, "Cluster")
         see(page, "Timeline")
         page.go_back()  # the text is kept, with the revision that it is based on
-        lease = int(Server(cluster.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
+        lease = int(Server(single.nodes[0].port).call("lease/grant", TTL=1000)["ID"])
         client.put(
             "app/config", '{"id":12345678901234567890,"workers":2}', lease=lease, content_type="text/x"
         )
@@ -200,7 +208,7 @@ def test_invalid_json_is_saved_only_after_a_warning(page: Page, tmp_path: Path) 
         page.get_by_role("textbox", name="Value").fill(text)
         click(page, "Save")
 
-    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client() as client:
+    with LocalCluster(nodes=1, directory=tmp_path) as cluster, cluster.client(timeout=DEADLINE_S) as client:
         page.goto(f"{cluster.nodes[0].url}/ui#keys")
         page.get_by_label("Key", exact=True).fill("new")
         page.get_by_role("textbox", name="Value").fill('{"a": 1,}')
@@ -226,8 +234,8 @@ def test_invalid_json_is_saved_only_after_a_warning(page: Page, tmp_path: Path) 
             see(page, "Saved as revision")
 
 
-def test_a_lock_queue(page: Page, cluster: LocalCluster, check_access: Check) -> None:
-    node = Server(cluster.nodes[0].port)
+def test_a_lock_queue(page: Page, single: LocalCluster, check_access: Check) -> None:
+    node = Server(single.nodes[0].port)
     node.call("/v1/services/web", id="web-1", address="10.0.0.1:80", ttl="1h")
     node.call("/v1/elections/boss", value="cleo", ttl="1h")
     leases = [node.call("/v1/leases", ttl="1h")["lease"] for _ in range(2)]
@@ -235,7 +243,7 @@ def test_a_lock_queue(page: Page, cluster: LocalCluster, check_access: Check) ->
     page.goto(f"{node.url}/ui#coordination")
     queue = page.get_by_role("group", name="Queues of locks").locator("tbody tr")
     with ThreadPoolExecutor() as threads:
-        threads.submit(node.call, "/v1/locks/job?wait=60s", value="bob", lease=leases[0])
+        threads.submit(node.call, f"/v1/locks/job?wait={DEADLINE_S}s", value="bob", lease=leases[0])
         expect(queue).to_contain_text(["holderada", "waiting, no. 1bob"])
         for text in ("10.0.0.1:80", "leadercleo", "3,600 s"):
             see(page, text)
@@ -244,18 +252,22 @@ def test_a_lock_queue(page: Page, cluster: LocalCluster, check_access: Check) ->
         expect(queue).to_contain_text(["holderbob"])
 
 
-def test_semaphores_job_queues_and_schedules(page: Page, cluster: LocalCluster, check_access: Check) -> None:
+def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, check_access: Check) -> None:
     def stop(run: object) -> None:
         raise KeyboardInterrupt
 
-    with cluster.client() as client, client.semaphore("pool", 2), client.semaphore("pool", 2):
-        queue = client.queue("mail")
+    with (
+        single.client(timeout=DEADLINE_S) as client,
+        client.semaphore("pool", 2, ttl=3600),
+        client.semaphore("pool", 2, ttl=3600),
+    ):
+        queue = client.queue("mail", ttl=3600)
         for text in "abc":
             queue.put(text)
         queue.get()
         with pytest.raises(KeyboardInterrupt):
             client.schedule("report", "* * * * * *", stop)
-        page.goto(f"{cluster.nodes[0].url}/ui#coordination")
+        page.goto(f"{single.nodes[0].url}/ui#coordination")
         for name, texts in (
             ("Queues of locks", ["poolholder", "poolholder"]),
             ("Jobs", ["mail210"]),

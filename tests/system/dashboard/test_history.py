@@ -13,6 +13,7 @@ from raftkv import Client
 from raftkv.testing import LocalCluster
 from tests.support.dashboard.browser import click, see
 from tests.support.etcd.servers import Server
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 
@@ -29,7 +30,7 @@ def ada(page: Page, tmp_path: Path) -> Iterator[Client]:
         root.send("/v1/users/ada", {"roles": ["app"]}, "PUT")
         page.add_init_script(f"sessionStorage.setItem('authorization', 'Bearer {TOKEN}')")
         page.goto(f"{root.url}/ui#keys?prefix=app/")
-        with cluster.client(token=root.call("/v1/tokens", user="ada")["token"]) as client:
+        with cluster.client(token=root.call("/v1/tokens", user="ada")["token"], timeout=DEADLINE_S) as client:
             yield client
 
 

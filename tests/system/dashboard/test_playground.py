@@ -14,6 +14,7 @@ from raftkv import Client
 from raftkv.launcher import PROGRAM
 from raftkv.playground.stories import STORIES
 from tests.support.dashboard.browser import click, leader_on, playground, row_of, see
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.deep
 
@@ -27,7 +28,7 @@ def url() -> Iterator[str]:
 def play(page: Page) -> None:
     page.get_by_label("Speed").select_option("50")
     click(page, "Play")
-    expect(page.locator(".story")).to_contain_text(re.compile("The end|can't go on"), timeout=180_000)
+    expect(page.locator(".story")).to_contain_text(re.compile("The end|can't go on"))
     assert "The end" in page.inner_text(".story")
 
 
@@ -110,7 +111,7 @@ def test_a_split_vote_with_a_follower_that_is_behind(page: Page, url: str) -> No
         nodes = page.request.get(url.replace("ui", "playground/state")).json()["nodes"]
         cut = {"sources": ["n1"], "targets": ["n2", "n3"], "both_ways": True}
         assert page.request.post(url.replace("ui", "playground/cut"), data=cut).ok
-        with Client([node["url"] for node in nodes[1:]]) as client:
+        with Client([node["url"] for node in nodes[1:]], timeout=DEADLINE_S) as client:
             client.put("missed", "by n1")
         play(page)
     finally:

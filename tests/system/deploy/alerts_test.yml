@@ -1,5 +1,5 @@
 # For `promtool test rules`: a healthy cluster raises no alert, and each alert is raised by its problem.
-rule_files: [../../deploy/alerts.yml]
+rule_files: [../../../deploy/alerts.yml]
 evaluation_interval: 15s
 tests:
   - name: a healthy cluster, whose leader changes once

@@ -15,11 +15,11 @@ import pytest
 import yaml
 
 from raftkv import Client
+from tests.support.waiting import DEADLINE_S
 from tools.nemesis.hosts import Host
 from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
 
 ROOT = Path(__file__).parents[3]
-DEADLINE_S = 60.0
 
 
 def image_environment() -> dict[str, str]:
@@ -44,7 +44,11 @@ def test_two_groups_become_one_store(tmp_path: Path) -> None:
 
         def start(host: Host) -> subprocess.Popen[bytes]:
             service = services[host.ip]
-            environment = {**image_environment(), "RAFTKV_DATA_DIR": str(tmp_path / host.name)}
+            environment = {
+                **image_environment(),
+                "RAFTKV_TIMEOUT": str(DEADLINE_S),
+                "RAFTKV_DATA_DIR": str(tmp_path / host.name),
+            }
             path = f"{Path(sys.executable).parent}:{os.environ['PATH']}"
             process = subprocess.Popen(
                 [
@@ -62,9 +66,12 @@ def test_two_groups_become_one_store(tmp_path: Path) -> None:
         *nodes, join = hosts
         for node in nodes:
             start(node)
-        with Client(f"http://{nodes[0].ip}:8000") as first, Client(f"http://{nodes[-1].ip}:8000") as last:
-            first.ready(timeout=DEADLINE_S)
-            last.ready(timeout=DEADLINE_S)
+        with (
+            Client(f"http://{nodes[0].ip}:8000", timeout=DEADLINE_S) as first,
+            Client(f"http://{nodes[-1].ip}:8000", timeout=DEADLINE_S) as last,
+        ):
+            first.ready()
+            last.ready()
             assert start(join).wait(DEADLINE_S) == 0
             keys = {str(number): b"%d" % number for number in range(8)}
             for key, value in keys.items():

@@ -3,17 +3,24 @@
 from __future__ import annotations
 
 import json
-import re
 import shutil
 import subprocess
-from pathlib import Path
 
 import pytest
 
-DOCS = Path(__file__).parents[3] / "docs"
+from tests.support.pages import blocks, read
+
 MISUNDERSTOOD = ("bad_request", "not_found", "method_not_allowed", "unsupported_media_type")
-# Streams and waits end with exit code 28.
-CURL = """curl() { command curl -sS -w '\\n' --max-time 0.5 "$@" || [ $? = 28 ]; }; set -e\n"""
+# Streams and long polls never end by themselves, so curl gives them up, and exits with 28.
+CURL = r"""
+set -e
+curl() {
+  case $* in
+    -N* | *since=*) command curl -sS -w '\n' --max-time 0.5 "$@" || [ $? = 28 ] ;;
+    *) command curl -sS -w '\n' "$@" ;;
+  esac
+}
+"""
 pytestmark = [
     pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed"),
 ]
@@ -22,11 +29,10 @@ pytestmark = [
 @pytest.mark.parametrize("page", ["consistency", "leases", "transactions", "watch"])
 def test_curl_commands(page: str, raftkv_endpoints: str) -> None:
     """Responses depend on earlier ones, such as a lease's id, so any answer of the store will do."""
-    text = next(DOCS.glob(f"*/{page}.md")).read_text(encoding="utf-8")
+    text = read(f"docs/guide/{page}.md")
     for number, url in enumerate(raftkv_endpoints.split(","), 1):
         text = text.replace(f"http://127.0.0.1:800{number}", url)
-    blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-    script = "".join(block for block in blocks if block.startswith("curl "))
+    script = "".join(block for block in blocks(text, "sh") if block.startswith("curl "))
     assert script
     run = subprocess.run(["bash", "-c", CURL + script], capture_output=True, check=True, text=True)
     errors = [json.loads(line) for line in run.stdout.splitlines() if line.startswith('{"type":')]

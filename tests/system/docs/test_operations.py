@@ -12,16 +12,20 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.pages import blocks, read, section
+from tests.support.waiting import DEADLINE_S
 
-PAGES = Path(__file__).parents[3] / "docs" / "operations"
+
+@pytest.fixture(autouse=True)
+def patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The pages' commands have the default timeout, which a busy machine could exceed."""
+    monkeypatch.setenv("RAFTKV_TIMEOUT", str(DEADLINE_S))
 
 
 def commands(page: str, heading: str) -> list[str]:
     """The commands in the section ``heading`` of ``page``, with continued lines joined."""
-    text = (PAGES / page).read_text(encoding="utf-8")
-    parts = dict(part.split("\n", 1) for part in text.split("\n## ")[1:])
-    blocks = re.findall(r"```sh\n(.*?)```", parts[heading], re.DOTALL)
-    lines = "".join(blocks).replace("\\\n", " ").splitlines()
+    text = section(read(f"docs/operations/{page}"), heading)
+    lines = "".join(blocks(text, "sh")).replace("\\\n", " ").splitlines()
     return [line.strip() for line in lines if line.strip()]
 
 
@@ -36,7 +40,7 @@ def arguments(command: str, clients: list[Node], peers: list[Node]) -> list[str]
 
 async def run(directory: Path, given: list[str]) -> None:
     command = (sys.executable, "-m", "raftkv", *given)
-    done = await asyncio.to_thread(subprocess.run, command, cwd=directory, capture_output=True, timeout=60)
+    done = await asyncio.to_thread(subprocess.run, command, cwd=directory, capture_output=True)
     assert done.returncode == 0, (given, done.stderr.decode())
 
 
@@ -134,7 +138,7 @@ async def test_changing_members(tmp_path: Path) -> None:
                 roles = {each["id"]: each["role"] for each in members["members"]}
                 return set(roles) == set(names) and set(roles.values()) == {"leader", "voter"}
 
-            await cluster.until(settled, f"{names} vote", 60.0)
+            await cluster.until(settled, f"{names} vote")
 
         await join(spare[0])
         await vote("n1", "n2", "n3", "n4")

@@ -13,20 +13,22 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.harness import Cluster, running
+from tests.support.pages import blocks, read
+from tests.support.waiting import DEADLINE_S
 
-ROOT = Path(__file__).parents[3]
+# The examples rely on default timeouts, which a busy machine could exceed.
+PATIENT = ("--request-timeout-ms", f"{DEADLINE_S}s")
 pytestmark = [
     pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed"),
 ]
 
 
 def examples(page: str, language: str) -> str:
-    text = (ROOT / page).read_text(encoding="utf-8")
-    return "".join(re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL))
+    return "".join(blocks(read(page), language))
 
 
 async def output_of(*command: str) -> str:
-    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True, timeout=60)
+    done = await asyncio.to_thread(subprocess.run, command, capture_output=True, text=True)
     assert done.returncode == 0, (command, done.stderr)
     return done.stdout
 
@@ -45,12 +47,15 @@ async def follow(page: str, cluster: Cluster) -> list[str]:
         elif line == "docker compose kill n1":
             cluster.nodes[0].kill()
             await cluster.nodes[0].exit_code()
-    program = examples(page, "python").replace("Client()", f"Client({','.join(urls)!r})")
+    program = examples(page, "python").replace(
+        "Client()", f"Client({','.join(urls)!r}, timeout={DEADLINE_S})"
+    )
+    program = re.sub(r"ttl=\d+", f"ttl={DEADLINE_S}", program)
     return [*outputs, await output_of(sys.executable, "-c", program)]
 
 
 async def test_the_readme(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with running(tmp_path, options=PATIENT) as cluster:
         put, get, second_put, second_get, printed = await follow("README.md", cluster)
         assert cluster.nodes[0].process.returncode is not None
     assert json.loads(put) == {"key": "hello", "revision": 1, "version": 1, "created": True}
@@ -61,7 +66,7 @@ async def test_the_readme(tmp_path: Path) -> None:
 
 
 async def test_getting_started(tmp_path: Path) -> None:
-    async with running(tmp_path) as cluster:
+    async with running(tmp_path, options=PATIENT) as cluster:
         put, get, page, conflict, members, printed = await follow("docs/guide/getting-started.md", cluster)
     assert json.loads(put) == {"key": "hello", "revision": 1, "version": 1, "created": True}
     assert get == "world"

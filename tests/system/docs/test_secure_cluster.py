@@ -14,11 +14,12 @@ from pathlib import Path
 import pytest
 
 from raftkv import Client
+from tests.support.pages import blocks, read
+from tests.support.waiting import DEADLINE_S
 from tools.nemesis.hosts import Host
 from tools.nemesis.network import NamespaceNetwork, why_no_namespaces
 
-PAGE = (Path(__file__).parents[3] / "docs" / "operations" / "secure-cluster.md").read_text(encoding="utf-8")
-DEADLINE_S = 60.0
+PAGE = read("docs/operations/secure-cluster.md")
 # Copies to the directory of the other host.
 SCP = 'set -e; scp() { for to; do :; done; cp -r "${@:1:$#-1}" "../${to%%:*}/${to#*:}"; }\n'
 
@@ -46,7 +47,7 @@ def start(host: Host, commands: str) -> subprocess.Popen[str]:
     return subprocess.Popen(
         [*host.command_prefix, "bash", "-c", commands],
         cwd=host.disk,
-        env={**os.environ, "PATH": path},
+        env={**os.environ, "PATH": path, "RAFTKV_TIMEOUT": str(DEADLINE_S)},
         stdout=subprocess.PIPE,
         text=True,
         start_new_session=True,
@@ -61,8 +62,7 @@ def run(host: Host, commands: str) -> str:
 @pytest.mark.deep
 def test_the_page_leads_to_a_secured_cluster(hosts: list[Host]) -> None:
     text = re.sub(r"10\.0\.0\.([123])", lambda match: hosts[int(match[1]) - 1].ip, PAGE)
-    blocks = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
-    install, create, copy, names, serve, use = blocks
+    install, create, copy, names, serve, use = blocks(text, "sh")
     activate = install.splitlines()[1]
     with ExitStack() as stack:
         run(hosts[0], create)

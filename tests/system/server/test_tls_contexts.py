@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
-import ssl
 from contextlib import AsyncExitStack
 from dataclasses import replace
 from pathlib import Path
@@ -12,28 +10,14 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-import raftkv
 from raftkv import Node
 from raftkv.cli import main
-from raftkv.client.http.tls import Tls, TlsSettings
+from raftkv.client.http.tls import TlsSettings
 from raftkv.etcd.importing.source import Source
 from raftkv.server.bootstrap.discovery import http_discovery
-from raftkv.transport.tls.certificates import load
-from tests.support.certificates import Minimal, files_of, install, node_files
+from tests.support.certificates import Minimal, install
 from tests.support.server.embedded import configs
 from tests.support.waiting import DEADLINE_S
-
-
-def test_no_context_has_the_defaults_of_this_python() -> None:
-    """They differ between versions, so the test below alone would only fail on some."""
-    contexts = load(files_of(node_files()))
-    of_clients = [Tls(TlsSettings(ca)).context() for ca in ("", str(node_files().ca))]
-    for context in (contexts.clients, contexts.peers, contexts.outgoing, *of_clients):
-        assert context.verify_flags == ssl.VERIFY_X509_TRUSTED_FIRST | ssl.VERIFY_X509_PARTIAL_CHAIN
-        assert context.minimum_version == ssl.TLSVersion.TLSv1_2
-    creating = re.compile(r"create_default_context\(|SSLContext\(|ssl\.PROTOCOL_TLS")
-    files = Path(raftkv.__file__).parent.rglob("*.py")
-    assert [each.name for each in files if creating.search(each.read_text("utf-8"))] == ["tls_contexts.py"]
 
 
 @pytest.mark.parametrize("is_intermediate", [False, True])

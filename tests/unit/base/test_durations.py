@@ -5,19 +5,13 @@ from __future__ import annotations
 from datetime import timedelta
 from typing import Any
 
-import msgspec
 import pytest
 from click.testing import CliRunner
-from structlog.testing import capture_logs
 
-from raftkv import Client
 from raftkv.base.durations import limit, milliseconds, seconds
 from raftkv.cli import main
 from raftkv.cli.node.serve import ms
 from raftkv.config import Config
-from tests.support.api.client import Connection
-from tests.support.api.node import RestNode
-from tests.support.loop_thread import LoopThread
 
 
 @pytest.mark.parametrize(
@@ -76,30 +70,6 @@ def test_backups_are_retained_for_days(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.cli.backup.backup._follow", lambda *arguments: given.extend(arguments[2:4]))
     CliRunner().invoke(main, ["backup", "--follow", "there", "--every", "90m", "--retain", "30d"])
     assert given == [5400, 30 * 86_400]
-
-
-def test_every_interface_accepts_them() -> None:
-    thread = LoopThread()
-    node = RestNode(thread)
-    url = f"http://127.0.0.1:{node.port}"
-    try:
-        with capture_logs(), Client(url, timeout="5s", learn=False) as client:
-            for ttl in (30, "30s", "30", timedelta(seconds=30)):
-                assert client.grant(ttl, timeout=timedelta(seconds=5)).ttl_s == 30
-                client.put("k", "v", ttl=ttl)
-                client.lock("l", ttl=ttl, wait="1s")
-        for text in ("30", "30s", "0.5m"):
-            arguments = ["lease", "grant", text, "--endpoints", url, "--timeout", "5", "--output", "json"]
-            with capture_logs():  # else they were in the output
-                done = CliRunner().invoke(main, arguments)
-            assert msgspec.json.decode(done.stdout)["ttl_ms"] == 30_000, done.output
-        with Connection(node) as connection:
-            for ttl_json in (b"30", b'"30s"', b'"30"'):
-                reply = connection.request("POST", "/v1/leases?timeout=5", body=b'{"ttl": %s}' % ttl_json)
-                assert reply.json["ttl_ms"] == 30_000
-    finally:
-        node.close()
-        thread.close()
 
 
 def test_options_in_milliseconds_take_units() -> None:

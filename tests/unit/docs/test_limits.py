@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 from dataclasses import fields
-from pathlib import Path
 from typing import Any
 
 from raftkv.api.http import connection
@@ -17,8 +16,8 @@ from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISS
 from raftkv.kv.commands.cost import most_leased
 from raftkv.kv.store.lease import MAX_LEASES
 from raftkv.server import os_environment
+from tests.support.pages import read
 
-DOCS = Path(__file__).parents[3] / "docs"
 DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (ApiLimits, Config) for field in fields(cls)}
 API = ApiLimits(1, 1, 1, 1, 1)
 
@@ -67,7 +66,7 @@ LIMITS = {
 
 
 def test_the_documented_limits() -> None:
-    section = (DOCS / "reference" / "limits.md").read_text(encoding="utf-8")
+    section = read("docs/reference/limits.md")
     rows = dict(re.findall(r"^\| (\w.*?) \| (.+?) \|", section, re.MULTILINE))
     assert rows.pop("what")
     assert rows == LIMITS

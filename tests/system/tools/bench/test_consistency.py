@@ -24,7 +24,7 @@ def test_levels(tmp_path: Path) -> None:
     benchmark = [sys.executable, "-m", "tools.bench.consistency"]
     size = ["--seconds", "1", "--repetitions", "1", "--connections", "1", "--keys", "10", "--own-writes", "5"]
     place = ["--write", str(document), "--directory", str(tmp_path)]
-    subprocess.run([*benchmark, *size, "--only", "lease", *place], check=True, timeout=60)
+    subprocess.run([*benchmark, *size, "--only", "lease", *place], check=True)
     before, _, rest = document.read_text().partition("| level | sent to |")
     rows = rest.splitlines()[2:4]
     assert [row.split(" | ")[:2] for row in rows] == [["| `lease`", "leader"], ["| `lease`", "follower"]]

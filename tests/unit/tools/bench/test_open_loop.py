@@ -8,14 +8,19 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from tests.support.virtual_time import MemoryLoop
 from tools.bench.common import open_loop as module
 from tools.bench.common.harness import RunError
 from tools.bench.common.open_loop import Connection, RequestQueue, percentile, run_open_loop
 
-DEADLINE_S = 30.0
 REQUEST = b"PUT /v1/kv/key HTTP/1.1\r\nContent-Length: 1\r\n\r\nx"
 CREATED = b"HTTP/1.1 201 Created\r\ncontent-length: 2\r\n\r\n{}"
 ERROR = b"HTTP/1.1 503 Service Unavailable\r\nContent-Length: 0\r\n\r\n"
+
+
+@pytest.fixture(autouse=True)
+def virtual_clock(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(module, "perf_counter", loop.time)
 
 
 class RecordingTransport(asyncio.Transport):
@@ -98,7 +103,7 @@ class Server:
         self.open: set[ServerConnection] = set()
 
     async def until_hundred_requests(self) -> None:
-        await asyncio.wait_for(self.hundred_requests.wait(), DEADLINE_S)
+        await self.hundred_requests.wait()
 
 
 class ServerConnection(asyncio.Protocol):
@@ -135,7 +140,7 @@ async def serving(respond: Callable[[int], bytes | None]) -> AsyncIterator[tuple
     )
     async with listening:
         yield server, f"127.0.0.1:{listening.sockets[0].getsockname()[1]}"
-        await asyncio.wait_for(server.all_closed.wait(), DEADLINE_S)
+        await server.all_closed.wait()
 
 
 async def test_it_runs_until_the_other_task_is_done() -> None:
@@ -147,8 +152,7 @@ async def test_it_runs_until_the_other_task_is_done() -> None:
     assert 0 < run.p50_ms <= run.p99_ms
 
 
-async def test_unanswered_requests_are_failures(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(module, "RESPONSE_DEADLINE_S", 0.5)
+async def test_unanswered_requests_are_failures() -> None:
     async with serving(lambda n: None if n in (10, 20) else CREATED) as (server, address):
         run = await run_open_loop(address, lambda: REQUEST, 1_000, server.until_hundred_requests())
     assert run.failed == 2

@@ -10,16 +10,16 @@ import pytest
 
 from raftkv.playground.relays import Relay
 from tests.support.cluster.harness import Node
-from tests.unit.tools.nemesis.test_http_client import respond, server
+from tests.support.tools.fake_node import respond, server
 from tools.nemesis.bad_clients import send_costly_commands
-from tools.nemesis.hosts import make_hosts
+from tools.nemesis.hosts import Host
 
 TOO_COSTLY = {"code": "too_costly", "outcome": "not_applied"}
 
 
 async def send(status: int, body: dict[str, Any], directory: Path) -> None:
     async with server(respond(status, body)) as connection:
-        await send_costly_commands(Node("n1", connection.port, 0, directory, host=connection.host), 0.01)
+        await send_costly_commands(Node("n1", connection.port, 0, directory, host=connection.host), 0)
 
 
 async def test_a_costly_command_may_be_rejected(tmp_path: Path) -> None:
@@ -37,7 +37,7 @@ async def test_any_other_response_is_a_bug(status: int, body: dict[str, Any], tm
 
 
 def test_connections_share_the_bandwidth_of_a_relay(tmp_path: Path) -> None:
-    source, target = make_hosts(tmp_path, 2)
+    source, target = Host("h1", 8001, 9001, tmp_path), Host("h2", 8002, 9002, tmp_path)
     relay = Relay(source, target)
     assert relay.transfer_s(1 << 20, target, now_s=5.0) == 0.0
     relay.bytes_per_s = 1000.0

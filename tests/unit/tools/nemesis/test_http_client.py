@@ -5,16 +5,12 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
 from pathlib import Path
 from random import Random
-from typing import Any
 
 import pytest
 from aiohttp import web
 
-from raftkv.launcher import free_ports
 from raftkv.verify.history import (
     Action,
     Condition,
@@ -33,6 +29,7 @@ from raftkv.verify.history import (
     Written,
 )
 from tests.support.cluster.connection import Connection
+from tests.support.tools.fake_node import PORT, Handler, respond, server
 from tools.nemesis.client import WorkloadClient, flatten
 from tools.nemesis.http_client import UNAVAILABLE, UnexpectedResponse, perform
 from tools.nemesis.request_log import Request, read_requests, to_json
@@ -45,30 +42,6 @@ REVISIONS = {
     "Raftkv-Mod-Revision": "3",
     "Raftkv-Version": "2",
 }
-Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
-
-
-@asynccontextmanager
-async def server(handler: Handler) -> AsyncIterator[Connection]:
-    """A server in place of a node. Yields a connection to it."""
-    (port,) = free_ports(1)
-    runner = web.ServerRunner(web.Server(handler))
-    await runner.setup()
-    await web.TCPSite(runner, "127.0.0.1", port).start()
-    connection = Connection("127.0.0.1", port)
-    try:
-        yield connection
-    finally:
-        connection.close()
-        await runner.cleanup()
-
-
-def respond(status: int, body: Any, headers: dict[str, str] | None = None) -> Handler:
-    async def handler(request: web.BaseRequest) -> web.Response:
-        raw = body if isinstance(body, bytes) else json.dumps(body).encode()
-        return web.Response(status=status, body=raw, headers=headers)
-
-    return handler
 
 
 @pytest.mark.parametrize(
@@ -123,8 +96,7 @@ async def test_unexpected_responses(action: Action, handler: Handler) -> None:
 
 
 async def test_a_refused_connection_is_a_failure() -> None:
-    (port,) = free_ports(1)
-    operation = await perform(Connection("127.0.0.1", port), "c", Put(b"a", b"v"), TIMEOUT_MS)
+    operation = await perform(Connection("127.0.0.1", PORT), "c", Put(b"a", b"v"), TIMEOUT_MS)
     assert operation.outcome is Outcome.FAIL
 
 
@@ -153,9 +125,7 @@ async def test_after_a_timeout_the_outcome_is_unknown() -> None:
         return web.Response()
 
     async with server(hang) as connection:
-        operation = await perform(
-            connection, "c", Put(b"a", b"v"), -900
-        )  # 100 ms, with the client's extra time
+        operation = await perform(connection, "c", Put(b"a", b"v"), TIMEOUT_MS)
         assert (operation.outcome, operation.end) == (Outcome.UNKNOWN, math.inf)
         hanging.set()
 
@@ -250,9 +220,8 @@ async def test_workload_clients_reject_unexpected_responses(status: int) -> None
 
 
 async def test_a_workload_client_without_a_server() -> None:
-    (port,) = free_ports(1)
     requests: list[Request] = []
-    client = WorkloadClient("w.1", [f"127.0.0.1:{port}"], Random(1), requests.append)
+    client = WorkloadClient("w.1", [f"127.0.0.1:{PORT}"], Random(1), requests.append)
     request = await client.send("grant", "POST", "/v1/leases", {})
     assert (request.outcome, request.ok, request.revision) == (Outcome.FAIL, False, None)
 

@@ -12,7 +12,7 @@ import pytest
 from tests.support.cluster.harness import Cluster, Node, Reply
 from tools.nemesis import membership as module
 from tools.nemesis.final_state import check_members
-from tools.nemesis.hosts import make_hosts
+from tools.nemesis.hosts import Host
 from tools.nemesis.membership import Membership, voters
 from tools.nemesis.nemesis import select_nodes
 
@@ -52,10 +52,9 @@ class FakeCluster:
 
 
 @pytest.fixture
-def membership(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Membership:
+def membership(tmp_path: Path) -> Membership:
     """n1, n2 and n3, on four hosts."""
-    monkeypatch.setattr(module, "POLL_S", 0.0)
-    hosts = make_hosts(tmp_path, 4)
+    hosts = [Host(f"h{number}", 8000 + number, 9000 + number, tmp_path) for number in (1, 2, 3, 4)]
     for host in hosts:
         host.peer_address = f"relay:{host.name}"
     membership = Membership(tmp_path, hosts, ("--segment-bytes", "4096"))

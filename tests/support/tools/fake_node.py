@@ -1,0 +1,37 @@
+"""An HTTP server in memory that stands in for a node, for the tests of the nemesis' clients."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+from aiohttp import web
+
+from tests.support.cluster.connection import Connection
+
+PORT = 8001
+Handler = Callable[[web.BaseRequest], Awaitable[web.StreamResponse]]
+
+
+@asynccontextmanager
+async def server(handler: Handler) -> AsyncIterator[Connection]:
+    """A server in place of a node. Yields a connection to it."""
+    runner = web.ServerRunner(web.Server(handler))
+    await runner.setup()
+    await web.TCPSite(runner, "127.0.0.1", PORT).start()
+    connection = Connection("127.0.0.1", PORT)
+    try:
+        yield connection
+    finally:
+        connection.close()
+        await runner.cleanup()
+
+
+def respond(status: int, body: Any, headers: dict[str, str] | None = None) -> Handler:
+    async def handler(request: web.BaseRequest) -> web.Response:
+        raw = body if isinstance(body, bytes) else json.dumps(body).encode()
+        return web.Response(status=status, body=raw, headers=headers)
+
+    return handler

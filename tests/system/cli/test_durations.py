@@ -1,0 +1,43 @@
+"""The blocking client, the command line and REST accept the same forms of a duration."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from datetime import timedelta
+
+import msgspec
+from click.testing import CliRunner
+from structlog.testing import capture_logs
+
+from raftkv import Client
+from raftkv.cli import main
+from tests.support.api.client import Connection
+from tests.support.api.node import RestNode
+from tests.support.loop_thread import LoopThread
+
+
+def test_every_interface_accepts_them() -> None:
+    with closing(LoopThread()) as thread, closing(RestNode(thread)) as node, capture_logs():
+        with Client(node.url, timeout="2m", learn=False) as client:
+            for ttl in (3600, "1h", "3600", timedelta(hours=1)):
+                assert client.grant(ttl, timeout=timedelta(minutes=2)).ttl_s == 3600
+                client.put("k", "v", ttl=ttl)
+                client.lock("l", ttl=ttl, wait="1s")
+        for text in ("30", "30s", "0.5m"):
+            arguments = [
+                "lease",
+                "grant",
+                text,
+                "--endpoints",
+                node.url,
+                "--timeout",
+                "120",
+                "--output",
+                "json",
+            ]
+            done = CliRunner().invoke(main, arguments)
+            assert msgspec.json.decode(done.stdout)["ttl_ms"] == 30_000, done.output
+        with Connection(node) as connection:
+            for ttl_json in (b"30", b'"30s"', b'"30"'):
+                reply = connection.request("POST", "/v1/leases?timeout=60", body=b'{"ttl": %s}' % ttl_json)
+                assert reply.json["ttl_ms"] == 30_000

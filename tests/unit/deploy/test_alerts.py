@@ -1,0 +1,24 @@
+"""Each alert of ``deploy/alerts.yml`` is documented, and has a case for ``promtool``."""
+
+from __future__ import annotations
+
+import re
+
+import yaml
+
+from tests.support.pages import read, section
+
+
+def alerts() -> set[str]:
+    document = yaml.safe_load(read("deploy/alerts.yml"))
+    return {rule["alert"] for group in document["groups"] for rule in group["rules"]}
+
+
+def test_every_alert_has_a_runbook_entry() -> None:
+    runbook = section(read("docs/operations/troubleshooting.md"), "Alerts")
+    assert set(re.findall(r"^\| `(\w+)` \|", runbook, re.MULTILINE)) == alerts()
+
+
+def test_every_alert_is_tested() -> None:
+    cases = read("tests/system/deploy/alerts_test.yml")
+    assert set(re.findall(r'alertname="(\w+)"', cases)) == alerts()
