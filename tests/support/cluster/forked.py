@@ -11,6 +11,7 @@ import os
 import subprocess
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 
 _context = multiprocessing.get_context("forkserver")
@@ -50,6 +51,17 @@ class ForkedNode(subprocess.Popen[bytes]):
     def send_signal(self, sig: int) -> None:
         if self.poll() is None:
             os.kill(self.pid, sig)
+
+
+def forked_command(arguments: Sequence[str], log_path: Path) -> ForkedNode:
+    """Start any other command of ``raftkv`` in the same way."""
+    return ForkedNode([], log_path, partial(_run_command, arguments))
+
+
+def _run_command(arguments: Sequence[str]) -> None:
+    from raftkv import cli  # noqa: PLC0415 # already imported, see preloaded.py
+
+    cli.main(arguments, "raftkv")
 
 
 def _run(

@@ -21,16 +21,17 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
 from dataclasses import replace
 from functools import partial
+from itertools import count
 from pathlib import Path
 from typing import IO, Any, TypeVar
 
 from raftkv.cli.admin.certificates import TrialCa
-from raftkv.launcher import HOST, PROGRAM, NodeProcess, free_ports, kill_all
-from tests.support.cluster.forked import ForkedNode
-from tests.support.waiting import until
+from raftkv.launcher import HOST, NodeProcess, free_ports, kill_all
+from tests.support.cluster.forked import ForkedNode, forked_command
+from tests.support.waiting import DEADLINE_S, until
 from tests.system.contract import front_ends, program
 from tests.system.contract.configurations import Api, Configuration, Security, Topology
-from tests.system.contract.front_ends import DEADLINE_S, Endpoint, Failure, FrontEnd, Rest, User
+from tests.system.contract.front_ends import LONG_TTL_S, Endpoint, Failure, FrontEnd, Rest, User
 
 TAG = "{contract}"  # all keys of the promises begin with it, so they are in one shard
 SHARD = zlib.crc32(TAG[1:-1].encode()) >> 24
@@ -82,6 +83,7 @@ class Deployment:
         self._clients = AsyncExitStack()
         self._all_nodes: list[Node] = []
         self._moving: asyncio.Task[None] | None = None
+        self._commands = count()
         self._moves = 0
         self._group = "g1"  # that has the shard
         self._may_move = asyncio.Lock()
@@ -112,7 +114,9 @@ class Deployment:
         nodes = Node.plan_cluster(self.directory / name, size)
         for node in nodes:
             node.group = name
-            node.settings = {"request_timeout_ms": DEADLINE_S * 1000, "drain_ms": 500}
+            # These timeouts never run out, so only the timeout of a request itself can end it.
+            timeouts = "request_timeout_ms", "max_request_timeout_ms", "drain_ms"
+            node.settings = dict.fromkeys(timeouts, LONG_TTL_S * 1000)
             node.settings["work_budget"] = 10_000  # so that a transaction can exceed it
             if self.configuration.api == Api.EMBEDDED:
                 (node.program_port,) = free_ports(1)
@@ -151,7 +155,7 @@ class Deployment:
         """SIGTERM. They must exit with 0."""
         for node in nodes:
             node.signal(signal.SIGTERM)
-        await until(lambda: not any(node.alive for node in nodes), "the nodes stop", DEADLINE_S)
+        await until(lambda: not any(node.alive for node in nodes), "the nodes stop")
         assert [node.exit_status for node in nodes] == [0] * len(nodes)
 
     async def heal(self) -> None:
@@ -169,7 +173,7 @@ class Deployment:
             found[:] = [node for node in clients if {node.name} == names]
             return bool(found)
 
-        await until(agreed, "the nodes agree on a leader", DEADLINE_S)
+        await until(agreed, "the nodes agree on a leader")
         return found[0]
 
     async def eventually(self, call: Callable[[], Awaitable[Any]]) -> Any:
@@ -184,7 +188,7 @@ class Deployment:
             return not isinstance(results[0], Failure)
 
         try:
-            await until(succeeds, "a call succeeds", DEADLINE_S)
+            await until(succeeds, "a call succeeds")
         except AssertionError as error:
             raise error from results[0]
         return results[0]
@@ -220,15 +224,14 @@ class Deployment:
 
     async def run(self, *arguments: object) -> str:
         """Run ``raftkv``, and return its output. Raises ``Failure`` with the code "exit N"."""
-        process = await asyncio.create_subprocess_exec(
-            *PROGRAM, *map(str, arguments), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
-        )
+        path = self.directory / f"command-{next(self._commands)}.log"
+        process = forked_command(list(map(str, arguments)), path)
         try:
-            output = (await process.communicate())[0].decode()
+            await until(lambda: process.poll() is not None, f"raftkv {arguments[0]} ends")
         finally:
-            with suppress(ProcessLookupError):
-                process.kill()
-            await process.wait()
+            process.kill()
+            process.wait()
+        output = path.read_text()
         if process.returncode:
             raise Failure(
                 f"exit {process.returncode}", "unknown" if process.returncode == 3 else "not_applied", output
@@ -294,7 +297,7 @@ class Deployment:
 
         try:
             await self.eventually(partial(operator.request, "PUT", f"/v1/moves/{SHARD}", json={"to": group}))
-            await until(has_arrived, f"the shard is in {group}", DEADLINE_S)
+            await until(has_arrived, f"the shard is in {group}")
             self._group = group
         finally:
             await operator.close()
@@ -317,7 +320,7 @@ class Deployment:
         """If the shard keeps moving, return when it has changed its group."""
         if (moving := self._moving) is not None:
             enough = self._moves + 2  # the current move may be complete already
-            await until(lambda: self._moves >= enough or moving.done(), "the shard moves", DEADLINE_S)
+            await until(lambda: self._moves >= enough or moving.done(), "the shard moves")
             if moving.done():
                 moving.result()
 

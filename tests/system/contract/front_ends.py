@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -24,8 +24,8 @@ import grpc
 
 import raftkv
 from tests.support.etcd.grpc_client import message_types
+from tests.support.waiting import DEADLINE_S
 
-DEADLINE_S = 60  # for what should succeed
 LONG_TTL_S = 3600  # no promise takes as long
 NOT_APPLIED, UNKNOWN = "not_applied", "unknown"
 # What a client may be told when nodes fail.
@@ -67,6 +67,7 @@ class User:
     cert: Path | None = None
     key: Path | None = None
 
+    @cached_property
     def tls(self) -> ssl.SSLContext | None:
         if self.ca is None:
             return None
@@ -149,7 +150,7 @@ class Rest(FrontEnd):
         if user.password:
             headers = {"Authorization": aiohttp.encode_basic_auth(user.name, user.password)}
         self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=user.tls() or True),
+            connector=aiohttp.TCPConnector(ssl=user.tls or True),
             headers=headers,
             timeout=aiohttp.ClientTimeout(),
             middlewares=[self._send_once],

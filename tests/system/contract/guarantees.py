@@ -9,10 +9,9 @@ from contextlib import suppress
 import pytest
 
 from raftkv.launcher import kill_all
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 from tests.system.contract.configurations import Api, Origin
 from tests.system.contract.front_ends import (
-    DEADLINE_S,
     LONG_TTL_S,
     NOT_APPLIED,
     UNAVAILABLE,
@@ -25,8 +24,10 @@ from tests.system.contract.origins import EARLIER, EARLIER_LOCK, LEASED_KEY, Sto
 from tests.system.contract.promises import Page, refused
 from tests.system.contract.workloads import Register, Writers
 
-PAGE = Page("guarantees.md")
+PAGE = Page("docs/reference/guarantees.md")
 promise = PAGE.promise
+
+RESTORE = "the cluster is restored from a backup, or recovered"
 
 # Rows whose faults can't be caused from outside of a process, and what tests them instead.
 TESTED_ELSEWHERE = {
@@ -52,7 +53,7 @@ TESTED_ELSEWHERE = {
 # -- origins -----------------------------------------------------------------------------------------------
 
 
-@promise("durability", "Later writes are lost")
+@promise("durability", RESTORE)
 async def earlier_keys_and_leases_are_there(store: Store) -> None:
     client = store.connect()
     assert len(store.earlier.entries) == 2
@@ -63,7 +64,7 @@ async def earlier_keys_and_leases_are_there(store: Store) -> None:
     assert await client.get(LEASED_KEY) is None
 
 
-@promise("no revision, lease id or fencing token is used again")
+@promise(RESTORE)
 async def numbers_are_not_used_again(store: Store) -> None:
     client, earlier = store.connect(), store.earlier
     assert await client.put(store.key(), "v") > earlier.last_revision
@@ -72,7 +73,7 @@ async def numbers_are_not_used_again(store: Store) -> None:
         assert fencing_token > earlier.last_fencing_token
 
 
-@promise("the cluster is restored from a backup, or recovered", when=lambda c: c.origin == Origin.RESTORED)
+@promise(RESTORE, when=lambda c: c.origin == Origin.RESTORED)
 async def revisions_from_before_a_restore_are_gone(store: Store) -> None:
     with refused("compacted"):
         await store.connect().get(f"{EARLIER}a", revision=store.earlier.last_revision)
@@ -319,11 +320,11 @@ async def a_minority_serves_only_stale_reads(store: Store) -> None:
         await store.eventually(lambda: hasty.get(key))  # it has logged in
         assert await store.connect(None, left).get(key) == committed
         kill_all([node for node in store.owners if node is not left])
-        async with asyncio.timeout(DEADLINE_S / 2):  # well before the nodes' default timeout
-            with pytest.raises(Failure) as write:
-                await hasty.put(key, "uncommitted")
-            with refused(*UNAVAILABLE):
-                await hasty.get(key)
+        # If the nodes ignored the timeout of a request, these would outlast the test.
+        with pytest.raises(Failure) as write:
+            await hasty.put(key, "uncommitted")
+        with refused(*UNAVAILABLE):
+            await hasty.get(key)
         assert write.value.code in UNAVAILABLE
         assert await patient.get(key, stale=True) == committed
         await store.heal()

@@ -14,7 +14,7 @@ from tests.system.contract.front_ends import LONG_TTL_S, Change, User
 from tests.system.contract.origins import EARLIER, Store
 from tests.system.contract.promises import Page, refused
 
-PAGE = Page("history.md")
+PAGE = Page("docs/guide/history.md")
 promise = PAGE.promise
 
 
@@ -76,7 +76,7 @@ async def moment_of(store: Store, key: str) -> str:
     return time
 
 
-@promise("each version, with its time and its user", "also for keys that have moved")
+@promise("Look at the past", "In a sharded store")
 async def every_node_has_each_version(store: Store) -> None:
     client, key, began = store.connect(), store.key("k"), datetime.now(UTC)
     await client.put(key, "1")
@@ -103,22 +103,18 @@ async def every_node_has_each_version(store: Store) -> None:
         assert [each["revision"] for each in page["versions"]] == [each["revision"] for each in versions]
 
 
-@promise("It survives restarts", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
+@promise("How far it reaches back", when=lambda c: c.origin in (Origin.NEW, Origin.RESTARTED))
 async def earlier_versions_are_there(store: Store) -> None:
     assert await History(store).values(f"{EARLIER}deleted") == [None, "4"]
 
 
-@promise("an import of etcd begins a new history", when=lambda c: c.origin == Origin.RESTORED)
+@promise("How far it reaches back", when=lambda c: c.origin == Origin.RESTORED)
 async def the_time_before_a_restore_is_gone(store: Store) -> None:
     with refused("compacted"):
         await History(store).at(EARLIER, "1d")
 
 
-@promise(
-    "so watchers see it",
-    "Keys that change after the preview are skipped",
-    "Keys with a lease are left alone",
-)
+@promise("Roll back")
 async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
     client, history = store.connect(), History(store)
     deleted, fixed, leased = (store.key(name) for name in ("deleted", "fixed", "leased"))
@@ -141,7 +137,7 @@ async def a_rollback_undoes_what_its_preview_showed(store: Store) -> None:
     assert found[deleted].version == 1
 
 
-@promise("erases the old versions of a key")
+@promise("Erase a leaked secret")
 async def a_purged_version_is_gone_at_every_node(store: Store) -> None:
     client, key = store.connect(), store.key("k")
     await client.put(key, "leaked")
@@ -155,7 +151,7 @@ async def a_purged_version_is_gone_at_every_node(store: Store) -> None:
             await store.rest(store.app, node).request("GET", "/v1/kv", {"prefix": key, "at": leaked})
 
 
-@promise("Reading the past of a key needs `read`", when=lambda c: c.is_secured)
+@promise("Permissions", when=lambda c: c.is_secured)
 async def the_past_needs_the_permissions_of_the_present(store: Store) -> None:
     await store.connect().put(key := store.key("own/k"), "v")
     moment = await moment_of(store, key)

@@ -17,7 +17,7 @@ Check = Callable[[Store], Awaitable[None]]
 
 class Promise(NamedTuple):
     page: str
-    quotes: tuple[str, ...]
+    headings: tuple[str, ...]
     applies: Callable[[Configuration], bool]
     check: Check
 
@@ -27,21 +27,24 @@ class Promise(NamedTuple):
 
 
 class Page:
-    """The promises of one page of the documentation."""
+    """The promises of one page of the documentation. ``name`` is its path in the repository."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.promises: list[Promise] = []
 
     def promise(
-        self, *quotes: str, when: Callable[[Configuration], bool] = lambda _: True
+        self, *headings: str, when: Callable[[Configuration], bool] = lambda _: True
     ) -> Callable[[Check], Check]:
-        """``quotes``: where the page makes it: the first cell of a row, or words of a sentence. ``when``: the
-        configurations in which it means something. It is not for those in which it fails.
+        """Declare a check of a promise.
+
+        ``headings`` say where the page makes the promise: each is the heading of a section, or the first cell
+        of a row. ``when`` selects the configurations in which the promise means something. It must not leave
+        out those in which the promise fails.
         """
 
         def declare(check: Check) -> Check:
-            self.promises.append(Promise(self.name, quotes, when, check))
+            self.promises.append(Promise(self.name, headings, when, check))
             return check
 
         return declare

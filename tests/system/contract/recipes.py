@@ -8,14 +8,15 @@ from typing import Any
 import pytest
 
 from raftkv import BarrierBroken, Increment
+from tests.support.waiting import DEADLINE_S
 from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Configuration
 from tests.system.contract.deployment import TAG
-from tests.system.contract.front_ends import DEADLINE_S, LONG_TTL_S
+from tests.system.contract.front_ends import LONG_TTL_S
 from tests.system.contract.origins import Store
 from tests.system.contract.promises import Page, refused
 
-PAGE = Page("coordination.md")
+PAGE = Page("docs/guide/coordination.md")
 promise = PAGE.promise
 NAME = TAG[1:-1]
 
@@ -37,7 +38,7 @@ async def connect(store: Store, kind: str = "") -> tuple[Any, Any]:
     return front_end._client, front_end._call
 
 
-@promise("never has more holders than its limit", when=has_python)
+@promise("Semaphores", when=has_python)
 async def a_semaphore_admits_its_limit(store: Store) -> None:
     client, call = await connect(store)
     first, second, third = (client.semaphore(store.key(), 2, ttl=LONG_TTL_S) for _ in range(3))
@@ -54,7 +55,7 @@ async def a_semaphore_admits_its_limit(store: Store) -> None:
     await call(third.release)
 
 
-@promise("many readers or one writer", when=has_python)
+@promise("Read-write locks", when=has_python)
 async def readers_exclude_writers(store: Store) -> None:
     client, call = await connect(store)
     shared = client.read_write_lock(store.key(), ttl=LONG_TTL_S, wait=0)
@@ -67,7 +68,7 @@ async def readers_exclude_writers(store: Store) -> None:
         await call(reader.release)
 
 
-@promise("Either all parties of a round pass", when=has_python)
+@promise("Barriers", when=has_python)
 async def parties_pass_together(store: Store) -> None:
     client, call = await connect(store, "barriers")
     rounds = await asyncio.gather(*(call(client.barrier(NAME, 2, ttl=LONG_TTL_S).wait) for _ in range(2)))
@@ -77,7 +78,7 @@ async def parties_pass_together(store: Store) -> None:
         await call(client.barrier(NAME, 2, ttl=LONG_TTL_S).wait, 0.1)
 
 
-@promise("delivered at least once", "exactly once for each job", when=has_python)
+@promise("Queues", when=has_python)
 async def a_job_is_delivered_until_it_is_acknowledged(store: Store) -> None:
     client, call = await connect(store, "queues")
     queue = client.queue(NAME, ttl=LONG_TTL_S)
@@ -95,7 +96,7 @@ async def a_job_is_delivered_until_it_is_acknowledged(store: Store) -> None:
     assert await call(queue.get, 0) is None
 
 
-@promise("share one limit", when=has_python)
+@promise("Rate limiters", when=has_python)
 async def a_rate_limiter_runs_out(store: Store) -> None:
     client, call = await connect(store, "rate-limiters")
     limiter = client.rate_limiter(NAME, 2, per=LONG_TTL_S)
@@ -105,7 +106,7 @@ async def a_rate_limiter_runs_out(store: Store) -> None:
         await call(limiter.acquire, 0.1)
 
 
-@promise("Each instant is claimed by one process", when=has_python)
+@promise("Schedules", when=has_python)
 async def a_schedule_runs(store: Store) -> None:
     client, call = await connect(store, "schedules")
     runs: list[Any] = []

@@ -26,7 +26,7 @@ from tests.system.contract.front_ends import (
 from tests.system.contract.origins import EARLIER, PASSWORD, Store
 from tests.system.contract.promises import Page, refused
 
-PAGE = Page("security.md")
+PAGE = Page("docs/operations/security.md")
 promise = partial(PAGE.promise, when=lambda c: c.is_secured)
 
 DENIED = "unauthenticated", "permission_denied"
@@ -59,7 +59,7 @@ async def can_do_nothing(store: Store, client: FrontEnd, *codes: str) -> None:
 # -- credentials -------------------------------------------------------------------------------------------
 
 
-@promise("has no credentials, and reaches the client port", "A restored cluster requires credentials")
+@promise("Threat model")
 async def every_node_refuses_clients_without_credentials(store: Store) -> None:
     stranger = store.stranger("stranger")
     for node in store.nodes:
@@ -74,7 +74,7 @@ async def every_node_refuses_clients_without_credentials(store: Store) -> None:
             await store.eventually(partial(anonymous.request, "GET", path))
 
 
-@promise("**Passwords** are for people")
+@promise("Users and roles")
 async def a_password_works_like_other_credentials(store: Store) -> None:
     user = replace(store.app, token=None, password=PASSWORD)
     client = store.connect(user)
@@ -86,7 +86,7 @@ async def a_password_works_like_other_credentials(store: Store) -> None:
         await store.connect(replace(user, password="not the password")).get(store.key())
 
 
-@promise("They can expire", when=lambda c: c.security == Security.TOKENS)
+@promise("Users and roles", when=lambda c: c.security == Security.TOKENS)
 async def a_token_expires(store: Store) -> None:
     created = await store.rest(store.admin).request("POST", "/v1/tokens", json={"user": "app", "ttl": "1s"})
     client = store.connect(User("app", token=created["token"]))
@@ -104,7 +104,7 @@ async def a_token_expires(store: Store) -> None:
 # -- permissions -------------------------------------------------------------------------------------------
 
 
-@promise("`read:config`", "`write:shop/*`", "`watch:a..d`", "Everything else is denied")
+@promise("Users and roles")
 async def a_permission_allows_one_action_on_its_keys(store: Store) -> None:
     readable, writable, watchable = (store.key(f"{name}/") for name in ("read", "write", "watch"))
     user = await store.add_user(
@@ -130,7 +130,7 @@ async def a_permission_allows_one_action_on_its_keys(store: Store) -> None:
     assert len(await app.scan(store.key())) == 3
 
 
-@promise("is a user", "**Leases** need the permissions for all keys", "**Locks, elections and services**")
+@promise("Threat model", "Users and roles")
 async def a_user_can_do_nothing_with_the_keys_of_others(store: Store) -> None:
     user = await store.add_user("neighbour", may("read,write,watch", store.key("own/")))
     client = store.connect(user)
@@ -142,7 +142,7 @@ async def a_user_can_do_nothing_with_the_keys_of_others(store: Store) -> None:
     assert await client.get(store.key("own/k")) is None
 
 
-@promise("**Monitoring** needs a role without permissions", "Users without any role can do nothing")
+@promise("Users and roles")
 async def monitoring_sees_the_status_but_no_keys(store: Store) -> None:
     user = await store.add_user("monitoring")
     await can_do_nothing(store, store.connect(user), "permission_denied")
@@ -158,7 +158,7 @@ async def monitoring_sees_the_status_but_no_keys(store: Store) -> None:
         await store.rest(user).request("GET", "/v1/status")
 
 
-@promise("`admin`")
+@promise("Users and roles")
 async def only_administrators_manage_the_store(store: Store) -> None:
     for node in (group[0] for group in store.groups.values()):
         app = store.rest(store.app, node)
@@ -177,7 +177,7 @@ async def only_administrators_manage_the_store(store: Store) -> None:
         assert {user["name"]: user["roles"] for user in users["users"]}["app"] == ["app"]
 
 
-@promise("**Limits** keep one user from slowing down the others")
+@promise("Users and roles")
 async def a_user_cannot_exceed_its_limits(store: Store) -> None:
     user = await store.add_user("limited", may("read", TAG), limits={"requests_per_s": 1})
     client = store.rest(user, store.entries[0])  # the Python clients would wait and repeat
@@ -189,7 +189,7 @@ async def a_user_cannot_exceed_its_limits(store: Store) -> None:
 # -- changes -----------------------------------------------------------------------------------------------
 
 
-@promise("a deleted token is useless there, a new one works")
+@promise("When a change takes effect")
 async def a_change_of_users_holds_at_every_node(store: Store) -> None:
     user = await store.add_user("leaver", may("read", TAG))
     clients = [store.connect(user, node) for node in store.nodes]
@@ -201,7 +201,7 @@ async def a_change_of_users_holds_at_every_node(store: Store) -> None:
             await client.get(store.key())
 
 
-@promise("watches that are no longer permitted have ended")
+@promise("When a change takes effect")
 async def a_watch_ends_with_its_permission(store: Store) -> None:
     user, app = await store.add_user("watcher", may("watch", TAG)), store.connect()
     async with store.shard_at_rest(), store.connect(user).watch(store.key()) as changes:
@@ -214,7 +214,7 @@ async def a_watch_ends_with_its_permission(store: Store) -> None:
             await anext(changes)
 
 
-@promise("a deleted token is useless there", when=lambda c: c.is_secured and c.is_sharded)
+@promise("When a change takes effect", when=lambda c: c.is_secured and c.is_sharded)
 async def a_removed_group_admits_no_deleted_user(store: Store) -> None:
     user = await store.add_user("former", may("read,write,watch", ""))
     async with store.spare_cluster() as node, store.shard_at_rest():
@@ -225,11 +225,7 @@ async def a_removed_group_admits_no_deleted_user(store: Store) -> None:
         await can_do_nothing(store, store.opened(Rest, user, [node], timeout_s=0.2))
 
 
-@promise(
-    "Backups contain users, roles and tokens",
-    "deleted after the backup are valid again",
-    when=lambda c: c.is_secured and c.origin == Origin.RESTORED,
-)
+@promise("Threat model", when=lambda c: c.is_secured and c.origin == Origin.RESTORED)
 async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
     for node in store.nodes:
         assert await store.connect(store.earlier.deleted_user, node).scan(EARLIER) == store.earlier.entries
@@ -240,7 +236,7 @@ async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
 # -- what is written down ------------------------------------------------------------------------------------
 
 
-@promise("Values, passwords and tokens are never written. Keys are.")
+@promise("Audit log")
 async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
     user, node = await store.add_user("audited", may("write", TAG)), store.entries[0]
     await store.connect(user, node).put(store.key("audited-key"), "audited-value")
@@ -255,7 +251,7 @@ async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
     assert "audited-value" not in path.read_text()
 
 
-@promise("reads a backup or a node's disk", "Values, passwords and tokens are never written")
+@promise("Threat model", "Audit log")
 async def no_file_of_a_node_has_a_token_or_password(store: Store) -> None:
     secrets = [
         each.encode() for each in (store.root.token, store.admin.token, store.app.token, PASSWORD) if each
@@ -270,7 +266,7 @@ async def no_file_of_a_node_has_a_token_or_password(store: Store) -> None:
 # -- connections ---------------------------------------------------------------------------------------------
 
 
-@promise("it only accepts TLS", "A node rejects one that its CA hasn't signed", when=lambda c: c.has_tls)
+@promise("Encryption", "Clients", when=lambda c: c.has_tls)
 async def only_tls_with_a_certificate_of_the_ca_is_accepted(store: Store) -> None:
     await store.run("cert", other := store.directory / "other-ca", "--user", "app")
     foreign = replace(store.app, cert=other / "app" / "tls.crt", key=other / "app" / "tls.key")
@@ -288,7 +284,7 @@ async def only_tls_with_a_certificate_of_the_ca_is_accepted(store: Store) -> Non
     assert await store.connect().get(store.key()) is None
 
 
-@promise("is a web page in a user's browser", when=lambda c: c.api == Api.REST)
+@promise("Threat model", when=lambda c: c.api == Api.REST)
 async def a_web_page_cannot_use_the_store(store: Store) -> None:
     headers, client = {"Origin": "https://example.com"}, store.rest(store.app)
     with refused("cross_site"):

@@ -13,7 +13,7 @@ from tests.system.contract.origins import Store
 from tests.system.contract.program import Idle
 from tests.system.contract.promises import Page, refused
 
-PAGE = Page("guarantees.md")
+PAGE = Page("docs/reference/guarantees.md")
 promise = PAGE.promise
 
 

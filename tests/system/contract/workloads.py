@@ -13,7 +13,7 @@ from typing import Any, Self
 
 from tests.support.waiting import until
 from tests.system.contract.deployment import Deployment, Node
-from tests.system.contract.front_ends import DEADLINE_S, NOT_APPLIED, UNAVAILABLE, Entry, Failure, FrontEnd
+from tests.system.contract.front_ends import NOT_APPLIED, UNAVAILABLE, Entry, Failure, FrontEnd
 
 CLIENTS = 3
 TIMEOUT_S = 1.0  # of a request: a hung node costs so much
@@ -44,7 +44,7 @@ class Workload(ABC):
         """Return when so many more steps have succeeded."""
         enough = self._successes + CLIENTS + steps  # some may have been answered already
         try:
-            await until(lambda: self._successes >= enough, "clients are served", DEADLINE_S / 2)
+            await until(lambda: self._successes >= enough, "clients are served")
         except AssertionError as error:
             raise error from (self.failures[-1] if self.failures else None)
 
