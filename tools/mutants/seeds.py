@@ -36,7 +36,7 @@ IN_DEPTH = {
     "fsync does nothing": 1,
     "directory never synced": 1,
     "vote without comparing logs": 7,
-    "truncation without a conflict": 2,
+    "truncation without a conflict": 3,
     "acknowledgement beyond what was covered": 15,
     "follower commits its unchecked tail": 10,
     "no no-op at the begin of a term": 7,

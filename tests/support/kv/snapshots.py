@@ -61,7 +61,7 @@ def advanced() -> KvMachine:
         encode_level(FEATURE_LEVEL),
         encode_grant(60_000),
         encode_put(b"leased", b"v", lease=1),
-        encode_once("token", b"print", encode_put(b"once", b"v")),
+        encode_once("payment", b"print", encode_put(b"once", b"v")),
         *[encode_put(b"%d" % number, b"v") for number in range(1_000)],
         encode_delete(b"7"),
     ]

@@ -61,7 +61,7 @@ def test_a_refusal_is_the_answer_and_changes_nothing() -> None:
 def test_under_an_idempotency_key_a_command_is_applied_once() -> None:
     words = Words()
     host = Host(words)
-    once = encode_once("token", b"fingerprint", encode_custom(b"one"))
+    once = encode_once("payment", b"fingerprint", encode_custom(b"one"))
     assert host.do(once) == host.do(once) == CustomResult(1)
     refused = encode_once("another", b"fingerprint", encode_custom(b"one"))
     assert host.do(refused) == host.do(refused) == Malformed("'one' is there already")

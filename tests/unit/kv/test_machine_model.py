@@ -94,7 +94,7 @@ def draw(random: Random, driven: Driven, model: Model) -> None:  # noqa: PLR0915
                 changes[other] = None
             model.step(changes)
         case 8:
-            name = f"token{random.randrange(20)}"
+            name = f"payment{random.randrange(20)}"
             driven.do(encode_once(name, b"print", encode_increment(b"n", 2)))
             if name not in model.idempotency_keys:
                 model.idempotency_keys.add(name)
@@ -216,14 +216,14 @@ def test_a_lease_that_somebody_names_leaves_names_for_all_to_come() -> None:
 def test_once_is_once() -> None:
     driven = Driven()
     command = encode_batch_of([encode_increment(b"n", 2), encode_put(b"k", b"v")])
-    first = driven.do(encode_once("token", b"print", command))
+    first = driven.do(encode_once("payment", b"print", command))
     driven.machine = restored(driven.machine)
-    assert driven.do(encode_once("token", b"print", command)) == first
-    other = driven.do(encode_once("token", b"other", command))
+    assert driven.do(encode_once("payment", b"print", command)) == first
+    other = driven.do(encode_once("payment", b"other", command))
     assert isinstance(other, Rejected)
     assert other.reason is Reason.KEY_REUSED
     driven.time_ms += 3_600_000
-    assert driven.do(encode_once("token", b"other", command)).results[0] == IncrementResult(4, 3, 2)
+    assert driven.do(encode_once("payment", b"other", command)).results[0] == IncrementResult(4, 3, 2)
 
 
 def test_results_are_packed_and_unpacked() -> None:

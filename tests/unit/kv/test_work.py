@@ -111,7 +111,7 @@ def large() -> Costed:
 )
 def test_what_costs_too_much_changes_nothing(large: Costed, command: bytes) -> None:
     assert large.is_too_costly(command)
-    assert large.is_too_costly(encode_once("token" + str(hash(command)), b"", command))
+    assert large.is_too_costly(encode_once("payment" + str(hash(command)), b"", command))
 
 
 def test_a_compare_stops_at_the_first_row_that_decides_it(large: Costed) -> None:

@@ -33,7 +33,7 @@ from tests.support.kv.encoded import (
 )
 
 CLIENT = "0123456789abcdef" * 2
-COUNT = encode_once("token", b"print", encode_increment(b"n", 2))
+COUNT = encode_once("payment", b"print", encode_increment(b"n", 2))
 HOLDS = [
     Compare(b"n", Target.VALUE, Relation.EQUAL, b"2"),
     Compare(b"", Target.VERSION, Relation.GREATER, 0, b""),
@@ -49,7 +49,7 @@ STEPS = (  # (cluster time, command): each changes something
     (30, encode_put(b"b", b"2", lease=9)),
     (40, COUNT),
     (50, COUNT),
-    (60, encode_once("token", b"other", encode_increment(b"n", 2))),
+    (60, encode_once("payment", b"other", encode_increment(b"n", 2))),
     (70, encode_txn(HOLDS, [encode_put(b"c", b"3"), encode_increment(b"n", 1), RANGE], [encode_get(b"a")])),
     (80, encode_txn([], [MORTAL, encode_increment(b"c", 1), INVALID], [])),
     (90, encode_txn([], [MORTAL, encode_put(b"e", b"x"), encode_delete(b"a"), encode_put(b"a", b"y")], [])),
@@ -105,7 +105,7 @@ def test_it_says_what_the_machine_says(steps: int) -> None:
     ("steps", "instead", "what"),
     [
         (2, encode_put(b"a", b"1", ttl_ms=201), "leases"),
-        (5, encode_once("token", b"other", encode_increment(b"n", 2)), "idempotency_keys"),
+        (5, encode_once("payment", b"other", encode_increment(b"n", 2)), "idempotency_keys"),
         (13, encode_compact(3), "numbers"),
         (13, encode_compact(5), "numbers"),
     ],
