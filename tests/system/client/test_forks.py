@@ -463,9 +463,7 @@ def test_under_gevent_a_child_inherits_no_lock_that_a_callback_waits_for(url: st
     program = """
         from gevent import monkey; monkey.patch_all()
         import os, sys, threading, time, raftkv
-        from raftkv.client import forks
 
-        forks._LONGEST_DELAY_S = 600
         parent, lock, begun = os.getpid(), threading.Lock(), []
 
         def callback(items):

@@ -30,7 +30,7 @@ from raftkv import (
 from raftkv.client.recipes import barrier, locks, queue, rate_limiter, schedule
 from raftkv.kv.store import locks as stored_locks
 from raftkv.testing import Sim, SimulationFailed, simulate
-from tests.support.scale import scaled
+from tests.support.scale import scaled, spread
 
 FAULTS_S = 40
 TTL_S = 4
@@ -199,16 +199,15 @@ PLANTED_BUGS: dict[Program, tuple[Any, ...]] = {
     a_leader: (locks.Held, "_cancel_if_lost", _nothing),
     a_schedule: (schedule.Schedule, "_write", _unfenced),
 }
-RECIPES = pytest.mark.parametrize("program", PLANTED_BUGS, ids=lambda program: program.__name__)
 
 
-@RECIPES
+@pytest.mark.parametrize("program", spread(PLANTED_BUGS, 4))
 def test_the_promise_holds(program: Program) -> None:
     simulate(seeds=scaled(4), duration=FAULTS_S)(program)()
 
 
 @pytest.mark.deep
-@RECIPES
+@pytest.mark.parametrize("program", PLANTED_BUGS)
 def test_a_planted_bug_is_found(program: Program, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(*PLANTED_BUGS[program])
     with pytest.raises(SimulationFailed):

@@ -270,6 +270,7 @@ async def test_a_poll_from_now_sees_a_change_between_two_of_its_requests(sim: Si
 # -- the fault -----------------------------------------------------------------------------------------------
 
 
+@pytest.mark.deep
 def test_seeds_have_proxies_that_end_idle_connections() -> None:
     @simulate(seeds=30, duration=1)
     async def test(sim: Sim) -> None:

@@ -1,0 +1,82 @@
+"""Simulated code can't use real files, sockets, threads or processes, and other threads still can."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+import socket
+import sqlite3
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from datetime import datetime
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftkv
+from raftkv.testing import Sim, SimulationFailed, simulate
+
+once = simulate(seeds=1)
+
+
+async def test_a_notebook_with_its_event_loop_and_threads_is_not_affected() -> None:
+    def state() -> tuple[object, ...]:
+        loop = asyncio.get_running_loop()
+        return loop, time.time, datetime, random.getstate(), dict(os.environ), raftkv.AsyncClient.put
+
+    before = state()
+    with ThreadPoolExecutor(1) as pool:
+        real_s = pool.submit(time.time).result()
+
+        @once
+        async def run(sim: Sim) -> None:
+            await raftkv.AsyncClient().put("k", "v")
+            assert (await sim.client().get("k")).text == "v"
+            assert 0 <= pool.submit(time.time).result() - real_s < 3600
+            assert pool.submit(Path(__file__).read_bytes).result()
+
+        run()
+    assert state() == before
+
+
+def spin() -> None:
+    while time.monotonic() < 100:
+        pass
+
+
+@pytest.mark.parametrize(
+    ("act", "told"),
+    [
+        (lambda: time.sleep(1), r"time.sleep\(\).*asyncio.sleep"),
+        (spin, "waits for the clock"),
+        (Path(os.devnull).read_bytes, r"open\(.*sim.service"),
+        (lambda: sqlite3.connect(os.devnull), "sqlite3.connect"),
+        (lambda: socket.create_connection(("127.0.0.1", 1)), "getaddrinfo.*127.0.0.1"),
+        (lambda: subprocess.run(["true"], check=True), "subprocess.Popen"),
+        (lambda: threading.Thread().start(), "Thread.*create_task"),
+        (lambda: asyncio.to_thread(int), "to_thread"),
+        (lambda: asyncio.open_connection("127.0.0.1", 1), "connection to 127.0.0.1:1"),
+        (lambda: asyncio.create_subprocess_exec("true"), "create_subprocess_exec"),
+        (lambda: raftkv.Client().get("k"), "AsyncClient"),
+    ],
+)
+def test_real_things_fail_the_test_even_if_the_error_is_caught(
+    monkeypatch: pytest.MonkeyPatch, act: Any, told: str
+) -> None:
+    monkeypatch.setattr("raftkv.sim.programs.run.MAX_CLOCK_READS", 1000)
+
+    async def worker(client: raftkv.AsyncClient) -> None:
+        with suppress(Exception):
+            await act()
+
+    @once
+    async def run(sim: Sim) -> None:
+        sim.process("a", worker)
+
+    with pytest.raises(SimulationFailed, match=f"NotSimulated: .*{told}"):
+        run()
