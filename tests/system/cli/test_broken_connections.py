@@ -16,7 +16,7 @@ def test_a_read_goes_on_and_a_write_is_unknown(thread: LoopThread, fault: Fault)
         endpoints = f"{DEAD_URL},{one.url},{two.url}"
         assert run_at(endpoints, "get", "k").stdout == "v"
         assert run_at(endpoints, "put", "k", "w").exit_code == 3
-        assert (len(one.requests), len(two.requests)) == (2, 1)
+        assert [sum(each.startswith("PUT") for each in node.requests) for node in (one, two)] == [1, 0]
 
 
 def test_a_large_body_refused_while_it_is_sent_is_no_unknown(thread: LoopThread) -> None:
