@@ -222,8 +222,7 @@ class Both:
 
 @contextmanager
 def both_servers(directory: Path) -> Iterator[Both]:
-    # Only the timeout isn't the default: the machine may be busy.
-    cluster = LocalCluster(1, directory=directory / "raftkv", options=["--request-timeout-ms=60000"])
+    cluster = LocalCluster(1, directory=directory / "raftkv")
     with cluster, ExitStack() as running:
         yield Both(cluster, directory / "etcd", running)
         assert "Traceback" not in cluster.nodes[0].log_path.read_text(), cluster.logs()

@@ -8,17 +8,19 @@ import shutil
 import subprocess
 from base64 import b64encode
 from collections.abc import Iterator
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from http.client import HTTPConnection, HTTPResponse
 from importlib.util import find_spec
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
 from raftkv.launcher import PEER_PORT_OFFSET, free_ports
 from raftkv.testing import LocalCluster
+from tests.support.virtual_time import MemoryLoop
 from tests.support.waiting import DEADLINE_S, block_until
 
 VERSIONS = ("3.4", "3.5")
@@ -45,8 +47,11 @@ def without_ids(text: str) -> str:
 
 @dataclass
 class Server:
+    """A client of the JSON gateway at ``port``. With ``loop``, it connects in memory."""
+
     port: int
     token: str = ""
+    loop: MemoryLoop | None = None
 
     @property
     def url(self) -> str:
@@ -54,7 +59,14 @@ class Server:
 
     @contextmanager
     def open(self, path: str, body: Any = "", method: str = "POST") -> Iterator[HTTPResponse]:
-        with closing(HTTPConnection("127.0.0.1", self.port, timeout=DEADLINE_S)) as connection:
+        with ExitStack() as stack:
+            connection = stack.enter_context(closing(HTTPConnection("127.0.0.1", self.port, DEADLINE_S)))
+            if self.loop is not None:
+                # http.client may close its socket before it reads the body, which only real sockets allow.
+                made = stack.enter_context(self.loop.connect(self.port))
+                connection.sock = SimpleNamespace(
+                    sendall=made.sendall, makefile=made.makefile, close=lambda: None
+                )
             headers = {"Authorization": self.token} if self.token else {}
             connection.request(method, path if path[0] == "/" else f"/v3/{path}", encoded(body), headers)
             with connection.getresponse() as response:
@@ -73,8 +85,8 @@ class Server:
         command = [
             program("etcdctl"),
             f"--endpoints={self.url}",
-            "--command-timeout=60s",
-            "--dial-timeout=60s",
+            f"--command-timeout={DEADLINE_S:g}s",
+            f"--dial-timeout={DEADLINE_S:g}s",
             *arguments,
         ]
         done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)

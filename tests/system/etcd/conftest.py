@@ -3,31 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import replace
+from contextlib import closing
 
 import pytest
 
-from tests.support.api.node import LIMITS, RestNode
-from tests.support.api.statuses import FOLLOWER_STATUS
+from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc
+from tests.support.etcd.node import etcd_node
 from tests.support.etcd.servers import Server
-from tests.support.logs import capture_logs
 from tests.support.loop_thread import LoopThread
+from tests.support.patience import patient_nodes  # noqa: F401
+from tests.support.waiting import DEADLINE_S
+
+
+@pytest.fixture(autouse=True)
+def _patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTKV_TIMEOUT", f"{DEADLINE_S:g}s")
 
 
 @pytest.fixture
 def node(request: pytest.FixtureRequest) -> Iterator[RestNode]:
-    """Its parameter: other limits. Afterwards, all memory and watches must be free again."""
-    thread = LoopThread()
-    node = RestNode(thread, replace(LIMITS, max_request_bytes=3 << 19, **getattr(request, "param", {})))
-    node.service.status_report = FOLLOWER_STATUS | {"learners": []}
-    node.service.members = lambda: {"members": [{"id": "n1", "address": "n1:1", "role": "leader"}]}
-    with capture_logs() as lines:
+    """Its parameter: other limits."""
+    timeouts = ("request_timeout_ms", "max_request_timeout_ms", "max_stall_ms", "max_watch_stall_ms")
+    limits = dict.fromkeys(timeouts, 1000 * DEADLINE_S) | getattr(request, "param", {})
+    with closing(LoopThread()) as thread, etcd_node(thread, **limits) as node:
         yield node
-        node.wait(lambda: not (node.budget.used_bytes or len(node.service.hub)))
-        node.close()
-    thread.close()
-    assert not [line for line in lines if line["log_level"] == "error"]
 
 
 @pytest.fixture

@@ -2,7 +2,7 @@
 # ETCDCTL: the program. URL, MIRROR: two empty clusters.
 exec 2>&1
 trap 'kill $(jobs -p) 2>/dev/null' EXIT
-ctl=("$ETCDCTL" "--endpoints=$URL" --command-timeout=30s --dial-timeout=30s)
+ctl=("$ETCDCTL" "--endpoints=$URL" --command-timeout=120s --dial-timeout=120s)
 e() { echo "\$ $*"; "${ctl[@]}" "$@" || echo "exit $?"; }
 lines() { until [ "$(cat "$1" 2>/dev/null | wc -l)" -ge "$2" ]; do sleep 0.02; done; }
 keys() { until [ "$("$ETCDCTL" "--endpoints=$1" get --prefix --keys-only "$2" | grep -c .)" = "$3" ]; do sleep 0.02; done; }

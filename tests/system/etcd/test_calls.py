@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import json
-import socket
 
 import grpc
-import ngh2
 import pytest
 
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShuttingDown, TimedOut
-from raftkv.etcd.api.calls import PART_BYTES
 from raftkv.etcd.formats.messages import POOL
 from raftkv.kv.commands import steps
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, Grpc, fails
 from tests.support.etcd.servers import Server
-from tests.support.kv.encoded import encode_step
+from tests.support.kv.encoded import encode_put, encode_step
 from tests.support.waiting import DEADLINE_S
 
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -180,35 +177,6 @@ def test_requests_are_limited(rpc: Grpc) -> None:
         rpc("Put", key=b"k", value=bytes(3 << 20))
 
 
-@pytest.mark.parametrize("node", [{"max_stall_ms": 1}], indirect=True)
-@pytest.mark.parametrize("size_bytes", [PART_BYTES // 2, 2 * PART_BYTES])
-def test_a_client_that_opens_no_window_loses_its_response(node: RestNode, size_bytes: int) -> None:
-    node.store.put(b"k", bytes(size_bytes), None)
-    client = ngh2.Connection(ngh2.Role.CLIENT)
-    client.initiate_connection()
-    head = {
-        ":method": "POST",
-        ":scheme": "http",
-        ":authority": "x",
-        ":path": METHODS["Range"].grpc_path,
-        "content-type": "application/grpc",
-    }
-    stream = client.send_request([(name.encode(), value.encode()) for name, value in head.items()])
-    client.send_data(stream, b"\0\0\0\0\3\x0a\1k", end_stream=True)
-    with socket.create_connection(("127.0.0.1", node.port), DEADLINE_S) as connection:
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-        for byte in client.data_to_send(40):
-            connection.send(bytes([byte]))
-            node.wait(lambda: True)
-        connection.sendall(client.data_to_send())
-        if size_bytes > PART_BYTES:  # the call is still running, so only its stream is reset
-            while not any(type(each) is ngh2.StreamClosed for each in client.events()):
-                client.receive_data(connection.recv(1 << 16))
-        else:
-            with pytest.raises(ConnectionResetError), connection.makefile("rb") as file:
-                file.read()
-
-
 def test_the_quota_raises_an_alarm(node: RestNode, rpc: Grpc) -> None:
     node.service.database.quota.limit_bytes = 100
     for size_bytes in (200, 1):
@@ -261,11 +229,10 @@ def test_a_header_is_not_ahead_of_a_short_message(node: RestNode, rpc: Grpc) -> 
 
 @pytest.mark.parametrize("node", [{"max_watch_stall_ms": 50}], indirect=True)
 def test_an_unread_watch_ends_alone(node: RestNode, rpc: Grpc) -> None:
-    fill(node, 40, bytes(1 << 20))
-    other, unread = (
-        rpc.stream("Watch", {"create_request": ALL | {"start_revision": first}}) for first in (0, 1)
-    )
+    other, unread = (rpc.stream("Watch", {"create_request": keys}) for keys in ({"key": b"k"}, ALL))
     assert next(other).created == next(unread).created
+    for number in range(40):
+        node.run(node.service.propose(encode_put(b"%d" % number, bytes(1 << 20))))
     node.wait(lambda: len(node.service.hub) == 1)
     with fails("INTERNAL", ""):
         list(unread)

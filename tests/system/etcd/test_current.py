@@ -2,21 +2,17 @@
 
 from __future__ import annotations
 
-import gzip
 import json
-import socket
-import tracemalloc
 from typing import Any
 
 import grpc
-import ngh2
 import pytest
 
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import steps
 from raftkv.kv.machine.sharding.moves import execute
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import Grpc, fails, message_types
+from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server
 from tests.support.waiting import DEADLINE_S
 
@@ -77,8 +73,6 @@ def test_health_watches_are_limited_and_end_with_the_node(node: RestNode, rpc: G
 
 # -- gzip --------------------------------------------------------------------------------------------------
 
-PUT = gzip.compress(b"\x0a\x01k")
-
 
 def test_compressed_calls_and_streams(node: RestNode, rpc: Grpc) -> None:
     key, value = b"k" * 60, bytes(1 << 20)
@@ -90,40 +84,3 @@ def test_compressed_calls_and_streams(node: RestNode, rpc: Grpc) -> None:
         assert rpc("Range", key=b"x").count == 0  # grpcio doesn't compress so short a message
         with fails("INVALID_ARGUMENT", "request is too large"):
             rpc("Put", key=key, value=bytes(1_600_000))
-
-
-def code_of(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -> int:
-    """The status of a call whose message is marked as compressed."""
-    client = ngh2.Connection(ngh2.Role.CLIENT)
-    client.initiate_connection()
-    head = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": message_types(name)[0]}
-    head |= {"content-type": "application/grpc", "grpc-encoding": encoding}
-    stream = client.send_request([(name.encode(), value.encode()) for name, value in head.items()])
-    client.send_data(stream, b"\1" + len(message).to_bytes(4) + message, end_stream=True)
-    with socket.create_connection(("127.0.0.1", node.port), DEADLINE_S) as connection:
-        connection.sendall(client.data_to_send())
-        while data := connection.recv(1 << 16):
-            client.receive_data(data)
-            for event in client.events():
-                if status := dict(getattr(event, "headers", ())).get(b"grpc-status"):
-                    return int(status)
-    raise AssertionError("the call has no status")
-
-
-def test_invalid_compression(node: RestNode) -> None:
-    assert [code_of(node, "Put", each) for each in (PUT, PUT[:-1], PUT + b"x", b"plain")] == [0, 13, 13, 13]
-    assert [code_of(node, "Put", PUT, encoding) for encoding in ("snappy", "identity")] == [12, 12]
-
-
-def test_decompression_is_bounded(node: RestNode) -> None:
-    assert code_of(node, "Authenticate", gzip.compress(bytes(100_000))) == 8  # it needs no credentials
-    large = gzip.compress(bytes(32 << 20))
-    tracemalloc.start()
-    try:
-        assert code_of(node, "Put", large) == 8
-        assert tracemalloc.get_traced_memory()[1] < 16 << 20
-    finally:
-        tracemalloc.stop()
-    node.budget.add(1 << 40)
-    assert [code_of(node, "Put", each) for each in (PUT, gzip.compress(bytes(1 << 20)))] == [0, 14]
-    node.budget.add(-1 << 40)

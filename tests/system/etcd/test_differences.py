@@ -1,4 +1,4 @@
-"""Each row of "Differences from etcd" in docs/guide/etcd.md has a reason and a test."""
+"""Differences from etcd. tests/unit/etcd/test_differences.py has the tests of each row in the guide."""
 
 from __future__ import annotations
 
@@ -18,73 +18,7 @@ from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server
 from tests.support.loop_thread import LoopThread
 
-TESTS = Path(__file__).parents[1]
 ALL = {"key": b"\0", "range_end": b"\0"}
-# By the first cell of a row: its tests, as FILE::NAME, or as NAME in this file.
-ROWS = {
-    "history": [
-        "history/test_archive.py::test_changes_expire_by_cluster_time_and_not_by_the_clock",
-        "kv/test_etcd.py::test_an_imported_history_may_be_longer_for_a_while",
-        "history/test_archive.py::test_a_watch_does_not_load_all_values_of_a_large_deletion",
-    ],
-    "old revisions in a transaction that writes, HashKV and snapshots": [
-        "test_what_needs_the_history_in_memory"
-    ],
-    "large responses with old values": [
-        "etcd/test_large_responses.py::test_a_slow_client_cannot_keep_replaced_values_in_memory"
-    ],
-    "deleting a range": ["kv/test_etcd.py::test_the_documented_numbers_of_keys_are_deleted_at_once"],
-    "transactions": ["etcd/test_limits.py::test_the_documented_limits_of_a_transaction"],
-    "keys of one lease": ["kv/test_work.py::test_a_lease_has_no_more_keys_than_can_go_at_once"],
-    "a transaction that puts and deletes the same key": ["test_a_revision_changes_a_key_once"],
-    "keys that are written or watched": [
-        "etcd/test_limits.py::test_keys_are_limited",
-        "etcd/test_calls.py::test_the_key_of_a_watch_is_limited",
-        "etcd/test_import.py::test_a_key_that_is_too_long_is_named",
-        "test_the_longest_key_fits_into_a_url",
-    ],
-    "numbers of leases, watches, connections and permissions": [
-        "etcd/test_access.py::test_a_user_has_a_share_of_streams_and_leases",
-        "etcd/test_limits.py::test_idle_connections_are_only_closed_to_make_room",
-        "api/test_permission_limits.py::test_no_change_gives_a_user_too_many_permissions",
-    ],
-    "names of users and roles": ["etcd/test_accounts.py::test_names_that_are_rejected"],
-    "permissions": [
-        "etcd/test_limits.py::test_a_user_without_a_role_may_do_nothing",
-        "etcd/test_access.py::test_watches_end_with_their_permission",
-    ],
-    "a permission that is granted again, or for a range of one key": ["test_a_role_has_each_range_once"],
-    "requests that change nothing": ["test_requests_that_change_nothing"],
-    "invalid requests for locks and elections": ["test_an_invalid_unlock"],
-    "progress notifications": ["test_a_quiet_watch_reports_progress_with_each_heartbeat"],
-    "a node without a leader": ["etcd/test_calls.py::test_streams_end_so_that_clients_resume"],
-    "a write with an unknown outcome, over JSON": [
-        "etcd/test_calls.py::test_only_unapplied_writes_are_repeated"
-    ],
-    "`member add`": ["test_the_cluster_names_a_new_member"],
-    "web pages and public host names, over JSON": ["test_web_pages_cannot_write"],
-    "API v2, Downgrade, etcd's other metrics": [
-        "test_what_is_not_served",
-        "etcd/test_monitoring.py::test_the_metrics_of_etcds_alert_rules",
-    ],
-    "alarms": ["test_an_alarm_stops_only_etcds_api"],
-    "locks, elections and services of the REST API": ["test_locks_of_rest_are_separate_and_take_revisions"],
-    "leases of the REST API": ["etcd/test_calls.py::test_one_store"],
-    "several groups": ["etcd/test_calls.py::test_sharded_stores_are_rejected"],
-}
-
-
-def test_each_row_has_a_reason_and_a_test() -> None:
-    page = (TESTS.parent / "docs/guide/etcd.md").read_text()
-    section = page.partition("\n## Differences from etcd\n")[2].partition("\n## ")[0]
-    lines = [re.sub(r"\[(.*?)]\(.*?\)", r"\1", line) for line in section.splitlines() if line.startswith("|")]
-    rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
-    assert [row[0] for row in rows] == list(ROWS)
-    for title, _, _, reason in rows:
-        assert reason, title
-        assert ROWS[title], title
-        for file, _, name in (each.rpartition("::") for each in ROWS[title]):
-            assert f"def {name}(" in (TESTS / (file or __file__)).read_text(), title
 
 
 def test_what_needs_the_history_in_memory(tmp_path: Path) -> None:

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.etcd.servers import Server, encoded, etcd, raftkv, without_ids
 from tests.support.etcd.workload import Workload
+from tests.support.waiting import DEADLINE_S
 
 Pair = tuple[Server, Server]
 ALL = {"key": b"\0", "range_end": b"\0"}
@@ -139,7 +140,7 @@ async def test_watch_over_websocket(both: Pair) -> None:
             for (path, body), count in steps:
                 server.call(path, **body) if path else await socket.send_str(encoded(body).decode())
                 found.append(
-                    sorted([without_ids(await socket.receive_str(timeout=30)) for _ in range(count)])
+                    sorted([without_ids(await socket.receive_str(timeout=DEADLINE_S)) for _ in range(count)])
                 )
         return found
 

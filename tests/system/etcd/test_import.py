@@ -2,20 +2,28 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AsyncExitStack, contextmanager
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from raftkv import Node
+from raftkv.cli import main
 from raftkv.launcher import PROGRAM, free_ports
 from raftkv.testing import LocalCluster
 from tests.support.certificates import node_files, user_files
 from tests.support.etcd.imports import content, revision_of, run_import
 from tests.support.etcd.servers import VERSIONS, Server, etcd, program, raftkv
 from tests.support.etcd.workload import LEASES, Workload
+from tests.support.scale import spread_rows
+from tests.support.server.embedded import requiring
 from tests.support.waiting import DEADLINE_S, block_until
 
 
@@ -185,3 +193,38 @@ def test_from_an_etcd_with_certificate_users(tmp_path: Path) -> None:
                 assert new.etcdctl("--user=root:secret", "user", "list").split() == ["ada", "root"]
         finally:
             process.kill()
+
+
+@pytest.mark.parametrize(
+    ("source_requires", "all_require", "warns"),
+    spread_rows([(True, False, True), (True, True, False), (False, False, False)], 3),
+)
+async def test_one_node_that_requires_no_certificate_is_enough(
+    tmp_path: Path, source_requires: bool, all_require: bool, warns: bool
+) -> None:
+    """The source is a raftkv, whose API is etcd's."""
+    source = replace(*requiring(tmp_path / "source"), client_cert_auth=source_requires)
+    first, second = requiring(tmp_path / "copy", 2)
+    _, cert, key = user_files()
+    files = {"ca": node_files().ca, "cert": cert}
+    options = [f"--{prefix}{name}={path}" for prefix in ("", "etcd-") for name, path in files.items()]
+    async with AsyncExitStack() as stack:
+        configs = (source, first, replace(second, client_cert_auth=all_require))
+        nodes = [await stack.enter_async_context(Node(each)) for each in configs]
+        for node in nodes:
+            async with node.client(timeout=DEADLINE_S) as client:
+                await client.ready(timeout=DEADLINE_S)
+        command = [
+            "import",
+            "etcd",
+            nodes[0].url,
+            f"--endpoints={nodes[1].url}",
+            "--no-follow",
+            "--output=json",
+        ]
+        result = await asyncio.to_thread(
+            CliRunner().invoke, main, [*command, *options, f"--cert-key={key}", f"--etcd-key={key}"]
+        )
+    assert result.exit_code == 0, result.output
+    assert ("etcd requires client certificates" in result.stderr) is warns
+    assert len(json.loads(result.stdout)["warnings"]) == warns

@@ -6,7 +6,6 @@ import asyncio
 import json
 import socket
 import struct
-import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
@@ -15,38 +14,20 @@ from itertools import pairwise
 from typing import Any
 
 import aiohttp
-import ngh2
 import pytest
 
 from raftkv.api.http import logins
-from raftkv.database.large_requests import next_slice
 from raftkv.etcd.api import watch
-from raftkv.etcd.formats.messages import Protobuf, class_of
-from tests.support.api.client import Connection, request_bytes
+from tests.support.api.client import request_bytes
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, Grpc, fails
+from tests.support.etcd.http2 import open_streams
 from tests.support.etcd.servers import Server
 from tests.support.kv.encoded import encode_put
 from tests.support.waiting import DEADLINE_S
 
 WATCH = {"create_request": {"key": b"k"}}
 MIB = 1 << 20
-
-
-@contextmanager
-def open_streams(node: RestNode, name: str, count: int, data: bytes) -> Iterator[socket.socket]:
-    """A connection with ``count`` calls, each of which has sent ``data`` and nothing else."""
-    client = ngh2.Connection(ngh2.Role.CLIENT)
-    client.initiate_connection()
-    head = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": METHODS[name].grpc_path}
-    for _ in range(count):
-        fields = (head | {"content-type": "application/grpc"}).items()
-        client.send_data(
-            client.send_request([(name.encode(), value.encode()) for name, value in fields]), data
-        )
-    with socket.create_connection(("127.0.0.1", node.port), DEADLINE_S) as connection:
-        connection.sendall(client.data_to_send())
-        yield connection
 
 
 @contextmanager
@@ -83,34 +64,6 @@ def log_in_with_limits(gateway: Server, rpc: Grpc, roles: list[str], **limits: i
 # -- work --------------------------------------------------------------------------------------------------
 
 
-async def test_long_computations_take_turns() -> None:
-    loop, passes, served = asyncio.get_running_loop(), [0], []
-
-    def count_passes() -> None:
-        passes[0] += 1
-        if len(served) < 5:
-            loop.call_soon(count_passes)
-
-    async def work(number: int) -> None:
-        await next_slice()
-        served.append((number, passes[0]))
-
-    count_passes()
-    next_slice().cancel()
-    await asyncio.gather(*map(work, range(5)))
-    numbers, in_passes = zip(*served, strict=True)
-    assert (numbers, len(set(in_passes))) == ((0, 1, 2, 3, 4), 5)
-
-
-def test_nested_responses_are_encoded_in_few_steps() -> None:
-    kind, response = METHODS["Txn"].response, {"succeeded": True}
-    for _ in range(6):
-        response = {"responses": [{"response_txn": response}]}
-    pieces = list(Protobuf().pieces(kind, response, lambda encode: encode()))
-    assert class_of(kind).FromString(b"".join(pieces)) == class_of(kind)(**response)
-    assert len(pieces) < 200
-
-
 def test_an_event_is_encoded_once(gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
     encoded, encode = [], watch._encoded
     monkeypatch.setattr(watch, "_encoded", lambda *given: encoded.append(given) or encode(*given))
@@ -143,14 +96,6 @@ def test_keys_are_limited(rpc: Grpc, name: str, request_: dict[str, Any]) -> Non
 # -- memory ------------------------------------------------------------------------------------------------
 
 
-def test_silent_streams_use_no_byte_budget(node: RestNode, gateway: Server) -> None:
-    begun = node._server.traffic.begun
-    with open_streams(node, "LeaseKeepAlive", 10, b"\0" + (4200).to_bytes(4) + bytes(4100)):
-        node.wait(lambda: node._server.traffic.begun == begun + 10)
-        assert gateway.send("/livez", method="GET")[0] == 200
-        assert node.budget.used_bytes == 0
-
-
 @pytest.mark.parametrize("node", [{"max_watches": 2}], indirect=True)
 def test_streams_are_limited(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     with open_streams(node, "LeaseKeepAlive", 2, b"\0"):
@@ -158,24 +103,6 @@ def test_streams_are_limited(node: RestNode, gateway: Server, rpc: Grpc) -> None
         with fails("UNAVAILABLE", "--max-watches"):
             rpc("LeaseKeepAlive", ID=1)
         assert next(rpc.stream("Watch", WATCH)).created, "watches have their own limit"
-
-
-def test_streams_end_in_batches(node: RestNode, gateway: Server) -> None:
-    server, loop = node._server.extension.gateway.server, node.loop.loop
-    passes, done = [], threading.Event()
-    with open_streams(node, "LeaseKeepAlive", 100, b"\0"):
-        node.wait(lambda: len(server._waiting) == 100)
-
-        def note_pass() -> None:
-            passes.append(len(server._waiting))
-            if server._waiting:
-                loop.call_soon(note_pass)
-            else:
-                done.set()
-
-        loop.call_soon_threadsafe(note_pass)
-    assert done.wait(DEADLINE_S)
-    assert max(before - after for before, after in pairwise([100, *passes])) <= 32
 
 
 @pytest.mark.parametrize("ending", ["closed", "reset"])
@@ -233,32 +160,6 @@ def test_a_large_response_to_a_write_needs_memory(node: RestNode, rpc: Grpc) -> 
         assert rpc("Put", key=b"k", prev_kv=True).prev_kv.value == b"new", "a small one doesn't"
 
 
-@pytest.mark.parametrize("node", [{"max_buffer_bytes": 3 * MIB}], indirect=True)
-def test_states_count_while_they_are_read(node: RestNode, gateway: Server) -> None:
-    assert gateway.send("/v1/terraform/prod", "1" * 2 * MIB)[0] == 200
-    counted, item = [], node.service.database.item
-    node.service.database.item = lambda *given: counted.append(node.budget.used_bytes) or item(*given)
-    with Connection(node) as client:
-        client.send(request_bytes("GET", "/v1/terraform/prod"))
-        assert len(client.reply().body) == 2 * MIB
-    assert counted[-4:] == [2 * MIB] * 4
-
-
-@pytest.mark.parametrize("node", [{"max_connections": 2}], indirect=True)
-def test_idle_connections_are_only_closed_to_make_room(node: RestNode, gateway: Server, rpc: Grpc) -> None:
-    events = rpc.stream("Watch", WATCH)
-    assert next(events).created
-    node.wait(lambda: len(node.connections) == 1)
-    with open_streams(node, "Range", 0, b"") as idle, idle.makefile("rb") as file:
-        assert file.read(1)
-        node.loop.skip(3600)
-        rpc("Range", key=b"k")
-        assert len(node.connections) == 2
-        gateway.call("kv/put", key=b"k")
-        file.read()
-    assert next(events).events, "a connection with a call isn't idle"
-
-
 @pytest.mark.parametrize("is_json", [False, True])
 def test_a_campaign_waits_without_its_value(
     node: RestNode, gateway: Server, rpc: Grpc, is_json: bool
@@ -278,11 +179,6 @@ def test_a_campaign_waits_without_its_value(
         assert "leader" in str(second.result())
     assert len(repr(kept)) < MIB
     assert rpc("Leader", name=b"job").kv.value == request["value"]
-
-
-def test_a_campaign_counts_while_it_arrives(node: RestNode, gateway: Server) -> None:
-    with open_streams(node, "Campaign", 1, b"\0" + MIB.to_bytes(4) + bytes(50_000)):
-        node.wait(lambda: node.budget.used_bytes >= 50_000)
 
 
 # -- users -------------------------------------------------------------------------------------------------
@@ -308,7 +204,7 @@ def test_the_streams_of_a_user_are_limited(gateway: Server, rpc: Grpc) -> None:
 
 def test_events_arrive_while_requests_wait(node: RestNode, gateway: Server, rpc: Grpc) -> None:
     log_in_with_limits(gateway, rpc, ["all"], requests_per_s=2)
-    stream = rpc.stream("Watch", WATCH, *[{"progress_request": {}}] * 200)
+    stream = rpc.stream("Watch", WATCH, *[{"progress_request": {}}] * 1_000)
     assert next(stream).created
     node.run(node.service.propose(encode_put(b"k", b"v")))
     assert any(message.events for message in stream)  # the requests take longer than the deadline

@@ -16,8 +16,6 @@ from raftkv.cli import main
 from raftkv.config import Address
 from raftkv.errors import NoQuorum, StartError
 from raftkv.etcd.api.calls import JSON_METHODS
-from raftkv.kv.commands import steps
-from raftkv.kv.machine.sharding.moves import execute
 from raftkv.launcher import free_ports
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -35,7 +33,7 @@ def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
     with raftkv(tmp_path, "--quota-bytes=100000", f"--metrics-listen=127.0.0.1:{monitoring.port}") as server:
 
         def shown() -> tuple[bool, bool]:
-            status = CliRunner().invoke(main, ["status", f"--endpoints={server.url}", "--timeout=60s"])
+            status = CliRunner().invoke(main, ["status", f"--endpoints={server.url}"])
             _, metrics = monitoring.send("/metrics", method="GET")
             return REMEDY in status.stderr, 'raftkv_etcd_alarm{alarm="NOSPACE"} 1' in metrics
 
@@ -48,14 +46,6 @@ def test_an_alarm_is_shown_until_it_is_disarmed(tmp_path: Path) -> None:
         assert "Alarm disarmed" in log.read_text()
         assert shown() == (False, False)
         assert log.read_text().count(REMEDY) == 1
-
-
-def test_sharding_ends_alarms(node: RestNode, gateway: Server) -> None:
-    """They couldn't be disarmed without etcd's API."""
-    gateway.call("maintenance/alarm", action="ACTIVATE", alarm="CORRUPT")
-    assert not gateway.is_healthy()
-    execute(node.service.machine, "its id", steps.Begin("g1", []))
-    assert gateway.is_healthy()
 
 
 def test_the_metrics_of_etcds_alert_rules(node: RestNode, rpc: Grpc) -> None:

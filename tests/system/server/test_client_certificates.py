@@ -16,13 +16,21 @@ import pytest
 
 from raftkv import AsyncClient, Node, PermissionDenied, Unauthenticated
 from raftkv.api.app import ROUTES
-from raftkv.client.requests import Request, json_request
 from raftkv.errors import StartError
 from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
 from raftkv.etcd.api.server import SERVICES
 from raftkv.server.bootstrap.discovery import http_discovery
 from tests.support.certificates import node_files, user_files
-from tests.support.server.embedded import ADVICE, configs, create_token, put, requiring, role, status_of
+from tests.support.server.embedded import (
+    ADVICE,
+    configs,
+    create_token,
+    put,
+    requiring,
+    role,
+    shard,
+    status_of,
+)
 from tests.support.waiting import DEADLINE_S
 
 assert SERVICES  # importing them fills the tables of methods
@@ -138,13 +146,7 @@ async def test_groups_reach_each_other(tmp_path: Path) -> None:
         ]
         for client in clients:
             await (await stack.enter_async_context(client)).ready(timeout=DEADLINE_S)
-        call = clients[0]._caller.call
-        await call(json_request("POST", "/v1/groups", {"name": "g2", "urls": [other.url]}), DEADLINE_S)
-        await call(Request("POST", "/v1/moves"), DEADLINE_S)
-        while not other._started.database.sharding.shards or not any(
-            other._started.database.sharding.shards.serving
-        ):
-            await call(Request("GET", "/v1/shards"), DEADLINE_S)
+        await shard(other, clients[0])
         for number in range(20):
             await clients[0].put(f"k{number}", "v", timeout=DEADLINE_S)
             assert await clients[1].get(f"k{number}", timeout=DEADLINE_S) is not None

@@ -7,7 +7,6 @@ is freed (``conftest.node`` checks both), and the node keeps serving.
 from __future__ import annotations
 
 import json
-import socket
 from contextlib import suppress
 from typing import Any
 
@@ -21,11 +20,10 @@ from raftkv.etcd.formats.json_format import Json, Splitter
 from raftkv.etcd.formats.messages import Protobuf, class_of
 from tests.support.api.client import request_bytes
 from tests.support.api.node import RestNode
-from tests.support.etcd.grpc_client import METHODS, Grpc
+from tests.support.etcd.grpc_client import METHODS
 from tests.support.etcd.servers import Server, encoded
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
-from tests.support.waiting import DEADLINE_S
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 DATA, HEADERS, SETTINGS, CONTINUATION = 0, 1, 4, 9
@@ -106,13 +104,13 @@ def test_headers_are_repaired_the_same_however_they_arrive(data: bytes, size: in
 
 
 @pytest.fixture
-def secured(rpc: Grpc, gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
+def secured(gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Server:
     monkeypatch.setattr(
         "raftkv.database.auth.passwords._scrypt", lambda password, *_: password.encode("utf-8", "replace")
     )
-    rpc("UserAdd", name="root", password="the right one")
-    rpc("UserGrantRole", user="root", role="root")
-    rpc("AuthEnable")
+    gateway.call("auth/user/add", name="root", password="the right one")
+    gateway.call("auth/user/grant", user="root", role="root")
+    assert "header" in gateway.call("auth/enable")
     return gateway
 
 
@@ -121,7 +119,7 @@ def secured(rpc: Grpc, gateway: Server, monkeypatch: pytest.MonkeyPatch) -> Serv
 @examples(150)
 def test_strangers_do_no_harm(node: RestNode, secured: Server, data: bytes) -> None:
     revision = node.store.revision
-    with socket.create_connection(("127.0.0.1", node.port), DEADLINE_S) as connection:
+    with node.loop.connect(node.port) as connection:
         connection.sendall(data)
         assert json.loads(secured.send("/health", method="GET")[1])["health"] == "true"
     assert node.store.revision == revision

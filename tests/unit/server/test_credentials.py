@@ -60,7 +60,7 @@ async def changed_under_load(admin: AsyncClient, client: AsyncClient) -> None:
             number += 1
             await client.put("app/k", str(number))
             assert await client.get("app/k") is not None
-            await advance(10)
+            await advance(50)
         return number
 
     working = [asyncio.create_task(load()) for _ in range(4)]

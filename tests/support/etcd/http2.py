@@ -1,0 +1,36 @@
+"""gRPC calls as raw HTTP/2, for what a client library wouldn't do."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import ngh2
+
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import METHODS
+
+
+def new_client() -> ngh2.Connection:
+    client = ngh2.Connection(ngh2.Role.CLIENT)
+    client.initiate_connection()
+    return client
+
+
+def begin_call(client: ngh2.Connection, name: str, **headers: str) -> int:
+    """Send the headers for a method such as "Put". Returns the id of the stream."""
+    head = {":method": "POST", ":scheme": "http", ":authority": "x", ":path": METHODS[name].grpc_path}
+    head |= {"content-type": "application/grpc", **headers}
+    return client.send_request([(field.encode(), value.encode()) for field, value in head.items()])
+
+
+@contextmanager
+def open_streams(node: RestNode, name: str, count: int, data: bytes) -> Iterator[Any]:
+    """A socket with ``count`` calls, each of which has sent ``data`` and nothing else."""
+    client = new_client()
+    for _ in range(count):
+        client.send_data(begin_call(client, name), data)
+    with node.loop.connect(node.port) as connection:
+        connection.sendall(client.data_to_send())
+        yield connection

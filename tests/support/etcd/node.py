@@ -1,0 +1,27 @@
+"""A node for tests of etcd's API, whose service answers at once."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.api.statuses import FOLLOWER_STATUS
+from tests.support.logs import capture_logs
+from tests.support.loop_thread import LoopThread
+from tests.support.virtual_time import MemoryLoop
+
+
+@contextmanager
+def etcd_node(loop: MemoryLoop | LoopThread, **limits: Any) -> Iterator[RestNode]:
+    """Afterwards, all memory and watches must be free again, and no error may have been logged."""
+    node = RestNode(loop, replace(LIMITS, max_request_bytes=3 << 19, **limits))
+    node.service.status_report = FOLLOWER_STATUS | {"learners": []}
+    node.service.members = lambda: {"members": [{"id": "n1", "address": "n1:1", "role": "leader"}]}
+    with capture_logs() as lines:
+        yield node
+        node.wait(lambda: not (node.budget.used_bytes or len(node.service.hub)))
+        node.close()
+    assert not [line for line in lines if line["log_level"] == "error"]

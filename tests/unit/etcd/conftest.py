@@ -1,0 +1,26 @@
+"""A node in memory, with a client for JSON. Tests with grpcio or with etcd itself are system tests."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+import pytest
+
+from tests.support.api.node import RestNode
+from tests.support.etcd.node import etcd_node
+from tests.support.etcd.servers import Server
+from tests.support.virtual_time import MemoryLoop
+
+
+@pytest.fixture
+def node(loop: MemoryLoop, request: pytest.FixtureRequest) -> Iterator[RestNode]:
+    """Its parameter: other limits."""
+    with etcd_node(loop, **getattr(request, "param", {})) as node:
+        yield node
+
+
+@pytest.fixture
+def gateway(loop: MemoryLoop, node: RestNode) -> Server:
+    server = Server(node.port, loop=loop)
+    server.call("kv/range", key=b"k")
+    return server

@@ -1,0 +1,45 @@
+"""Compressed gRPC messages that are invalid, or too large."""
+
+from __future__ import annotations
+
+import gzip
+import tracemalloc
+
+from tests.support.api.node import RestNode
+from tests.support.etcd.http2 import begin_call, new_client
+
+PUT = gzip.compress(b"\x0a\x01k")
+
+
+def code_of(node: RestNode, name: str, message: bytes, encoding: str = "gzip") -> int:
+    """The status of a call whose message is marked as compressed."""
+    client = new_client()
+    stream = begin_call(client, name, **{"grpc-encoding": encoding})
+    client.send_data(stream, b"\1" + len(message).to_bytes(4) + message, end_stream=True)
+    with node.loop.connect(node.port) as connection:
+        connection.sendall(client.data_to_send())
+        while data := connection.recv(1 << 16):
+            client.receive_data(data)
+            for event in client.events():
+                if status := dict(getattr(event, "headers", ())).get(b"grpc-status"):
+                    return int(status)
+    raise AssertionError("the call has no status")
+
+
+def test_invalid_compression(node: RestNode) -> None:
+    assert [code_of(node, "Put", each) for each in (PUT, PUT[:-1], PUT + b"x", b"plain")] == [0, 13, 13, 13]
+    assert [code_of(node, "Put", PUT, encoding) for encoding in ("snappy", "identity")] == [12, 12]
+
+
+def test_decompression_is_bounded(node: RestNode) -> None:
+    assert code_of(node, "Authenticate", gzip.compress(bytes(100_000))) == 8  # it needs no credentials
+    large = gzip.compress(bytes(32 << 20))
+    tracemalloc.start()
+    try:
+        assert code_of(node, "Put", large) == 8
+        assert tracemalloc.get_traced_memory()[1] < 16 << 20
+    finally:
+        tracemalloc.stop()
+    node.budget.add(1 << 40)
+    assert [code_of(node, "Put", each) for each in (PUT, gzip.compress(bytes(1 << 20)))] == [0, 14]
+    node.budget.add(-1 << 40)

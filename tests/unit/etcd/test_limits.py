@@ -1,0 +1,125 @@
+"""The limits of the REST API hold for etcd's API and Terraform, too: work, memory and connections."""
+
+from __future__ import annotations
+
+import asyncio
+from itertools import pairwise
+
+import ngh2
+import pytest
+
+from raftkv.database.large_requests import next_slice
+from raftkv.etcd.api.calls import PART_BYTES
+from raftkv.etcd.formats.messages import Protobuf, class_of
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.node import RestNode
+from tests.support.etcd.grpc_client import METHODS
+from tests.support.etcd.http2 import begin_call, new_client, open_streams
+from tests.support.etcd.servers import Server
+from tests.support.virtual_time import MemoryLoop
+
+MIB = 1 << 20
+
+
+async def test_long_computations_take_turns() -> None:
+    loop, passes, served = asyncio.get_running_loop(), [0], []
+
+    def count_passes() -> None:
+        passes[0] += 1
+        if len(served) < 5:
+            loop.call_soon(count_passes)
+
+    async def work(number: int) -> None:
+        await next_slice()
+        served.append((number, passes[0]))
+
+    count_passes()
+    next_slice().cancel()
+    await asyncio.gather(*map(work, range(5)))
+    numbers, in_passes = zip(*served, strict=True)
+    assert (numbers, len(set(in_passes))) == ((0, 1, 2, 3, 4), 5)
+
+
+def test_nested_responses_are_encoded_in_few_steps() -> None:
+    kind, response = METHODS["Txn"].response, {"succeeded": True}
+    for _ in range(6):
+        response = {"responses": [{"response_txn": response}]}
+    pieces = list(Protobuf().pieces(kind, response, lambda encode: encode()))
+    assert class_of(kind).FromString(b"".join(pieces)) == class_of(kind)(**response)
+    assert len(pieces) < 200
+
+
+def test_silent_streams_use_no_byte_budget(node: RestNode, gateway: Server) -> None:
+    begun = node._server.traffic.begun
+    with open_streams(node, "LeaseKeepAlive", 10, b"\0" + (4200).to_bytes(4) + bytes(4100)):
+        node.wait(lambda: node._server.traffic.begun == begun + 10)
+        assert gateway.send("/livez", method="GET")[0] == 200
+        assert node.budget.used_bytes == 0
+
+
+def test_streams_end_in_batches(loop: MemoryLoop, node: RestNode, gateway: Server) -> None:
+    waiting = node._server.extension.gateway.server._waiting
+
+    async def streams_in_each_pass() -> list[int]:
+        passes = [100]
+        while passes[-1]:
+            passes.append(len(waiting))
+            await asyncio.sleep(0)
+        return passes
+
+    with open_streams(node, "LeaseKeepAlive", 100, b"\0"):
+        node.wait(lambda: len(waiting) == 100)
+    assert max(before - after for before, after in pairwise(loop.run(streams_in_each_pass()))) <= 32
+
+
+@pytest.mark.parametrize("node", [{"max_buffer_bytes": 3 * MIB}], indirect=True)
+def test_states_count_while_they_are_read(node: RestNode, gateway: Server) -> None:
+    assert gateway.send("/v1/terraform/prod", "1" * 2 * MIB)[0] == 200
+    counted, item = [], node.service.database.item
+    node.service.database.item = lambda *given: counted.append(node.budget.used_bytes) or item(*given)
+    with Connection(node) as client:
+        client.send(request_bytes("GET", "/v1/terraform/prod"))
+        assert len(client.reply().body) == 2 * MIB
+    assert counted[-4:] == [2 * MIB] * 4
+
+
+@pytest.mark.parametrize("node", [{"max_connections": 2}], indirect=True)
+def test_idle_connections_are_only_closed_to_make_room(
+    loop: MemoryLoop, node: RestNode, gateway: Server
+) -> None:
+    watch = class_of(METHODS["Watch"].request)(create_request={"key": b"k"}).SerializeToString()
+    node.wait_for_no_connections()
+    with (
+        open_streams(node, "Watch", 1, b"\0" + len(watch).to_bytes(4) + watch) as busy,
+        open_streams(node, "Range", 0, b"") as idle,
+    ):
+        loop.skip(3600)
+        assert len(node.connections) == 2
+        gateway.call("kv/put", key=b"k", value=b"the value")
+        idle.readall()
+        assert any(b"the value" in each for each in iter(lambda: busy.recv(1 << 16), b"")), (
+            "a connection with a call isn't idle"
+        )
+
+
+def test_a_campaign_counts_while_it_arrives(node: RestNode, gateway: Server) -> None:
+    with open_streams(node, "Campaign", 1, b"\0" + MIB.to_bytes(4) + bytes(50_000)):
+        node.wait(lambda: node.budget.used_bytes >= 50_000)
+
+
+@pytest.mark.parametrize("node", [{"max_stall_ms": 1}], indirect=True)
+@pytest.mark.parametrize("size_bytes", [PART_BYTES // 2, 2 * PART_BYTES])
+def test_a_client_that_opens_no_window_loses_its_response(node: RestNode, size_bytes: int) -> None:
+    node.store.put(b"k", bytes(size_bytes), None)
+    client = new_client()
+    stream = begin_call(client, "Range")
+    client.send_data(stream, b"\0\0\0\0\3\x0a\1k", end_stream=True)
+    with node.loop.connect(node.port) as connection:
+        for byte in client.data_to_send(40):
+            connection.sendall(bytes([byte]))
+        connection.sendall(client.data_to_send())
+        if size_bytes > PART_BYTES:  # the call is still running, so only its stream is reset
+            while not any(type(each) is ngh2.StreamClosed for each in client.events()):
+                client.receive_data(connection.recv(1 << 16))
+        else:
+            assert len(connection.readall()) < size_bytes
