@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import tarfile
 from pathlib import Path
 
@@ -14,6 +13,7 @@ from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER
+from tests.support.virtual_time import MemoryLoop
 
 CLUSTER = "n1=127.0.0.1:9001,n2=127.0.0.1:9002,n3=127.0.0.1:9003"
 KEYS = 3_000
@@ -48,7 +48,11 @@ def started(directory: Path, node: str = "n1") -> start.Start:
     """What a server would start with, if this were its cluster's only initial member; the log is closed."""
     nowhere, files = Address("127.0.0.1", 1), OsFiles()
     config = Config(NodeId(node), directory, nowhere, nowhere, {NodeId(node): nowhere})
-    identity = asyncio.run(joining.enter(config, files, http_discovery(config)))
+    loop = MemoryLoop()
+    try:
+        identity = loop.run(joining.enter(config, files, http_discovery(config)))
+    finally:
+        loop.finish()
     begin = start.read(config, files, identity)
     begin.wal.close()
     return begin
