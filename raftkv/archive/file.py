@@ -93,8 +93,7 @@ class ArchiveFile:
     @property
     def _sql(self) -> sqlite3.Connection:
         if self._connection is None:
-            self.path.touch(mode=0o600)
-            self._connection = sqlite3.connect(self.path)
+            self._connection = self._connect()
             self._connection.executescript(_SCHEMA)
             for (stored,) in self._connection.execute("SELECT json FROM state").fetchall():
                 try:
@@ -105,6 +104,15 @@ class ArchiveFile:
                 raise sqlite3.DatabaseError("it is of another cluster or release")
         return self._connection
 
+    def _connect(self) -> sqlite3.Connection:
+        """NB: only this method and ``_delete`` use the file system. The simulator replaces both."""
+        self.path.touch(mode=0o600)
+        return sqlite3.connect(self.path)
+
+    def _delete(self) -> None:
+        for suffix in ("-wal", ""):
+            self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
+
     def close(self) -> None:
         connection, self._connection = self._connection, None
         if connection is not None:
@@ -114,8 +122,7 @@ class ArchiveFile:
         """Begin anew, without any file. Only the revision of the last compaction is kept."""
         self.close()
         self.state, self.size_bytes = self._empty._replace(compacted=self.state.compacted), 0
-        for suffix in ("-wal", ""):
-            self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
+        self._delete()
 
     @contextmanager
     def _changing(self) -> Iterator[None]:

@@ -6,9 +6,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from random import Random
 from typing import Any, Protocol, TypeVar
 
+from raftkv.archive.file import ArchiveFile
 from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
 from raftkv.consensus.types import Index, NodeId, Run
@@ -69,6 +71,10 @@ class Peers(Transport, Protocol):
     async def send_snapshot(
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]
     ) -> str: ...
+
+    async def ask_archive(self, peer: NodeId, question: bytes) -> bytes:
+        """The answer of the peer's archive. Raises ``OSError``."""
+        ...
 
 
 class Worker(Protocol):
@@ -137,6 +143,8 @@ class Environment(Protocol):
         ...
 
     def worker(self, name: str) -> Worker: ...
+
+    def archive_file(self, path: Path, cluster_id: str) -> ArchiveFile: ...
 
     def front_end(self, database: Database) -> FrontEnd: ...
 

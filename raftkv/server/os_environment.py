@@ -8,9 +8,11 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from pathlib import Path
 from random import Random
 
 from raftkv.api import ApiLimits, AuditLog, RestServer
+from raftkv.archive.file import ArchiveFile
 from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
 from raftkv.database import Database
@@ -76,6 +78,9 @@ class RealEnvironment:
 
     def worker(self, name: str) -> ThreadWorker:
         return ThreadWorker(name)
+
+    def archive_file(self, path: Path, cluster_id: str) -> ArchiveFile:
+        return ArchiveFile(path, cluster_id)
 
     def other_groups(self) -> HttpGroups:
         config, certificates = self._config, self.secrets.certificates

@@ -145,7 +145,7 @@ class NodeRuntime:
         self._revisions = RevisionWaiters(lambda: store.revision)
         self._members = MemberTracker(core, self._begin_to_stop)
         self._hub = Hub(store, asyncio.get_running_loop().call_soon)
-        self._history = HistoryMonitor(core, self._environment.wall_clock, self._environment.worker)
+        self._history = HistoryMonitor(core, self._environment)
         self._snapshots = SnapshotJobs(core, begin, self._environment)
         self._snapshots.own.before_finish = self._history.flush
         self._space_worker = self._environment.worker("raftkv-disk-space")

@@ -21,6 +21,7 @@ from raftkv.transport.limits import LinkLimits
 from raftkv.transport.link import OutgoingLink
 from raftkv.transport.listener import Listener
 from raftkv.transport.peers import PeerRegister
+from raftkv.transport.port import ask_archive
 from raftkv.transport.snapshot_transfer import SnapshotClient
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.wire.reports import Hello, decode_hello, encode_hello, encode_status
@@ -104,6 +105,13 @@ class PeerNetwork:
             link = self._links.get(envelope.receiver)
             if link is not None:
                 (link.bulk_queue if envelope.bulk else link.queue).push(envelope)
+
+    async def ask_archive(self, peer: NodeId, question: bytes) -> bytes:
+        """The answer of the peer's archive. Raises ``OSError``."""
+        for view in self.views():
+            if view.node == peer and view.connected:
+                return await ask_archive(view.address, question, self._certificates)
+        raise OSError("it isn't connected")
 
     def publish(self, status: Mapping[str, Any]) -> None:
         """Send ``status`` (JSON types) to all peers. Raises ``WireError``, also if it exceeds 64 KiB."""

@@ -9,11 +9,9 @@ from typing import Any
 from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.clock import WallClock
-from raftkv.archive.file import ArchiveFile
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
-from raftkv.server.environment import NodeCore, Worker
-from raftkv.transport.port import ask_archive
+from raftkv.server.environment import Environment, NodeCore, Worker
 
 logger = get_logger(__name__)
 
@@ -24,20 +22,17 @@ _WARNED_MS = 10_000  # less may be the delay of reports
 class HistoryMonitor:
     """Gives the node's changes their times, and runs its archive. ``archive`` is None if it is turned off."""
 
-    def __init__(
-        self, core: NodeCore, own_clock: Callable[[], float] | None, worker: Callable[[str], Worker]
-    ) -> None:
-        """``own_clock``: None in a simulation, which has neither times nor an archive."""
+    def __init__(self, core: NodeCore, environment: Environment) -> None:
         self._core, self._node = core, core.replica.node
         self.archive: Archive | None = None
         self._clock: WallClock | None = None
         self._worker: Worker | None = None
-        if own_clock is None:
+        if environment.wall_clock is None:
             return
         config, machine = core.config, core.machine
         self._clock = WallClock(
             config.node_id,
-            own=own_clock,
+            own=environment.wall_clock,
             monotonic=core.clock,
             voters=lambda: self._node.membership.voters,
             peers=core.network.views,
@@ -47,10 +42,10 @@ class HistoryMonitor:
         )
         machine.wall_clock = self._clock.now_ms
         if config.archive_bytes:
-            self._worker = worker("raftkv-archive")
+            self._worker = environment.worker("raftkv-archive")
             self.archive = Archive(
                 machine,
-                ArchiveFile(config.data_dir / ARCHIVE_NAME, core.identity.cluster_id),
+                environment.archive_file(config.data_dir / ARCHIVE_NAME, core.identity.cluster_id),
                 self._worker,
                 max_bytes=config.archive_bytes,
                 max_age_ms=config.archive_ms,
@@ -66,7 +61,9 @@ class HistoryMonitor:
         work: dict[str, Callable[[], Awaitable[object]]] = {
             "write_archive": self.archive.write_for_ever,
             "shrink_archive": self.archive.remove_for_ever,
-            "fetch_archive": partial(backfill.backfill, self.archive, self._others, self._ask),
+            "fetch_archive": partial(
+                backfill.backfill, self.archive, self._others, self._core.network.ask_archive
+            ),
         }
         if interval_s := self._core.config.scrub_interval_s:
             work["scrub_archive"] = partial(self.archive.scrub_for_ever, interval_s)
@@ -77,12 +74,6 @@ class HistoryMonitor:
         connected = {peer.node for peer in self._core.network.views() if peer.connected}
         others = [each for each in self._node.membership.members if each != self._node.node_id]
         return sorted(others, key=lambda each: each not in connected)
-
-    async def _ask(self, node: NodeId, question: bytes) -> bytes:
-        for peer in self._core.network.views():
-            if peer.node == node and peer.connected:
-                return await ask_archive(peer.address, question, self._core.certificates)
-        raise OSError("it isn't connected")
 
     def check_clock(self) -> None:
         if self._clock is not None:

@@ -43,6 +43,8 @@ def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: boo
         snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
         history_changes=plan.features.keep,
+        archive_bytes=plan.archives[plan.names.index(name)] if plan.archives else 0,
+        archive_ms=plan.archive_ms,
         repair=plan.repairs,
         scrub_interval_s=plan.scrub_ms / 1000,
         consensus=consensus,

@@ -35,6 +35,7 @@ from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 LAST_TIMEOUTS = 4  # the last piece has a longer timeout, because the snapshot must become durable
 RECEIVER_TIMEOUTS = 4
+ARCHIVE_TIMEOUT_S = 1.0
 
 Piece = SnapshotOffer | bytes | None
 """None marks the end."""
@@ -198,6 +199,27 @@ class SimPeers:
         if other is None or other._links.get(me) != (self.server.process, links[me, peer].connection):
             self.register.link_down(peer, Direction.OUT, "lost")
         self.events.on_peer_lost(peer)
+
+    async def ask_archive(self, peer: NodeId, question: bytes) -> bytes:
+        if not any(view.node == peer and view.connected for view in self.views()):
+            raise OSError("it isn't connected")
+        other = self.server.servers[peer]
+
+        def arrive(reply: Reply) -> None:
+            if other.peers is not None:
+                other.loop.spawn(partial(other.peers.answer_archive, question, reply))
+
+        answer: bytes = await request(self.server, peer, arrive, ARCHIVE_TIMEOUT_S)
+        self._context.world.probes["archive asked by a peer"] += 1
+        return answer
+
+    async def answer_archive(self, question: bytes, reply: Reply) -> None:
+        try:
+            answer = await self.events.on_archive_question(question)
+        except Exception as error:
+            self._context.world.fail(error)
+        else:
+            reply(answer, OSError("it can't answer now") if answer is None else None)
 
     async def send_snapshot(
         self, peer: NodeId, offer: SnapshotOffer, chunks: AsyncIterator[Sequence[bytes]]

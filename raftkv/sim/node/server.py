@@ -10,8 +10,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import nullcontext
 from functools import partial
+from pathlib import Path
 from typing import Any, Protocol
 
+from raftkv.archive.file import ArchiveFile
 from raftkv.config import Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
@@ -32,6 +34,7 @@ from raftkv.server.bootstrap.start import Start, read
 from raftkv.server.environment import FrontEnd
 from raftkv.server.secrets import Secrets
 from raftkv.server.service import NodeService
+from raftkv.sim.node.archive import ArchiveDisk, SimArchiveFile
 from raftkv.sim.node.bootstrap import DIRECTORY, config_of
 from raftkv.sim.node.checked_node import BAD_DISK, CheckedMachine, CheckedNode
 from raftkv.sim.node.context import Context
@@ -52,6 +55,7 @@ from raftkv.transport.events import PeerEvents
 from raftkv.transport.wire.reports import Hello
 
 POLL_S = 0.005
+EPOCH_MS = 1_800_000_000_000  # what a right wall clock shows when a run begins
 
 ServiceCall = Callable[[NodeService, float], Awaitable[object]]
 """Called with the deadline."""
@@ -88,6 +92,8 @@ class SimServer:
         self.servers = servers
         self.durable = durable
         self.files = SimFiles(context.world.random, self._directory_synced)
+        self.archive = ArchiveDisk()
+        self.wall_error_ms = 0.0  # by which its wall clock is ahead
         self.process = 0  # the number of processes that were started
         self.is_up = False
         self.is_open = False  # for clients
@@ -241,6 +247,7 @@ class SimServer:
         self.is_up = self.is_open = False
         self.loop.kill()
         self.fsyncs.clear()
+        self.archive.release()
         self.node = self.consensus = self.peers = self.bootstrap = None
         if tear is None:
             self.files.kill()
@@ -294,6 +301,7 @@ class SimServer:
         """``disk``: None: an empty one. The server must be down."""
         disk = disk or DiskCopy({}, DurableState(self.durable.committed))
         self.files.replace(disk.files)
+        self.archive.delete()
         lost = self.durable.entries if is_foreign else ()
         self.durable.replace_by(disk.durable, lost=lost)
         self.is_replaced, self.is_foreign = True, is_foreign
@@ -371,6 +379,10 @@ class SimServer:
     @property
     def clock_ms(self) -> float:
         return self.loop.time() * 1000
+
+    def wall_clock(self) -> float:
+        """The time of its machine in seconds since 1970."""
+        return (EPOCH_MS + self.context.world.now_ms + self.wall_error_ms) / 1000
 
     def world_ms(self, clock_ms: float) -> float:
         """The virtual time at which the clock of this process shows ``clock_ms``."""
@@ -463,7 +475,7 @@ class SimEnvironment:
         self.secrets = Secrets(config)
         self.random = server.context.world.random
         self.clock = server.loop.time
-        self.wall_clock = None
+        self.wall_clock = server.wall_clock if server.context.plan.archives else None
         self.memory_bytes = 0
 
     def disk(
@@ -478,6 +490,9 @@ class SimEnvironment:
 
     def worker(self, name: str) -> SimWorker:
         return SimWorker(self._server, name)
+
+    def archive_file(self, path: Path, cluster_id: str) -> ArchiveFile:
+        return SimArchiveFile(self._server.archive, path, cluster_id)
 
     def other_groups(self) -> OtherGroups | None:
         return self._server.setup.other_groups(self._server)

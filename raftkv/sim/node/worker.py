@@ -26,6 +26,7 @@ class SimWorker:
         self._host = host
         self._loop = host.loop
         self._reads_snapshots = "reader" in name
+        self._uses_archive = "archive" in name
         self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
         self._busy = False
 
@@ -56,8 +57,9 @@ class SimWorker:
             error = raised
         done: Call = partial(self._done, future, result, error)
         took_ms = 0.0
-        if host.files.sync_calls > syncs:
-            took_ms = sum([host.fsync_ms() for _ in range(host.files.sync_calls - syncs)])
+        # The archive isn't among the files, so each of its calls counts as one fsync.
+        if syncs := host.files.sync_calls - syncs + self._uses_archive:
+            took_ms = sum([host.fsync_ms() for _ in range(syncs)])
             done = partial(host.fsyncs.then, done)
         host.in_thread(THREAD_MS + took_ms, done)
         host.context.on_snapshot_step(host.name, self._reads_snapshots)

@@ -115,6 +115,9 @@ class Plan:
     # Not in the trace, because no seed draws them:
     repairs: bool = field(default=False, repr=False)  # nodes repair damage when they start
     scrub_ms: float = field(default=0.0, repr=False)  # pause between checks of the files; 0: none
+    # The size limits of the servers' archives, by name; 0: none. Without any, there are no wall clocks.
+    archives: tuple[int, ...] = field(default=(), repr=False)
+    archive_ms: float = field(default=86_400_000.0, repr=False)  # how long they keep changes
 
     @property
     def cluster_id(self) -> str:
