@@ -147,6 +147,7 @@ class Simulation:
     def close(self) -> None:
         for server in self.servers.values():
             server.loop.kill()
+            server.archive.delete()
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         """The event loop of a node's next process."""

@@ -1,4 +1,4 @@
-"""A server's archive file: the real SQL, on an SQLite database in memory that outlives the node's processes.
+"""A server's archive: a real file in a temporary directory, because SQLite does its own I/O.
 
 The archive syncs each transaction, and a call in a simulated thread is never interrupted. So a crash keeps
 exactly what was committed.
@@ -6,68 +6,45 @@ exactly what was committed.
 
 from __future__ import annotations
 
-import sqlite3
-from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from tempfile import TemporaryDirectory
 
 from raftkv.archive.file import ArchiveFile
+from raftkv.server.monitors.history import ARCHIVE_NAME
 
 
 class ArchiveDisk:
-    """The bytes of the file."""
+    """The directory is created when it is first needed. Call ``delete`` when the run is over."""
 
     def __init__(self) -> None:
-        self._data = b""  # while it isn't open
-        self._connection: _Connection | None = None
+        self._directory: TemporaryDirectory[str] | None = None
+        self._file: ArchiveFile | None = None
+        self.is_damaged = False  # since it was created
 
-    def connect(self) -> sqlite3.Connection:
-        self.release()
-        connection = self._connection = sqlite3.connect(":memory:", factory=_Connection)
-        connection.disk = self
-        if self._data:
-            connection.deserialize(self._data)
-        return connection
-
-    def read(self) -> bytes:
-        if self._connection is not None:
-            # SQLite refuses this if the file is empty, or too damaged to have been written.
-            with suppress(sqlite3.Error):
-                self._data = self._connection.serialize()
-        return self._data
-
-    def write(self, data: bytes) -> None:
-        """Replace the bytes, also under a running node."""
-        self._data = data
-        if self._connection is not None:
-            self._connection.deserialize(data)
+    def open(self, cluster_id: str) -> ArchiveFile:
+        """The file of a new process."""
+        self._directory = self._directory or TemporaryDirectory(prefix="raftkv-simulated-")
+        self._file = ArchiveFile(Path(self._directory.name, ARCHIVE_NAME), cluster_id)
+        return self._file
 
     def release(self) -> None:
-        """Close the file, as the end of a process does."""
-        if self._connection is not None:
-            self.read()
-            sqlite3.Connection.close(self._connection)
-            self._connection = None
+        """Close the file. A node that is still running opens it again, with an empty cache."""
+        if self._file is not None:
+            self._file.close()
+
+    def read(self) -> bytes:
+        """The bytes of the file, including what was in its journal. Empty if there is no file."""
+        self.release()
+        return self._file.path.read_bytes() if self._file is not None and self._file.path.exists() else b""
+
+    def damage(self, data: bytes) -> None:
+        """Replace the bytes that ``read`` has just returned."""
+        assert self._file is not None
+        self._file.path.write_bytes(data)
+        self.is_damaged = True
 
     def delete(self) -> None:
         self.release()
-        self._data = b""
-
-
-class _Connection(sqlite3.Connection):
-    disk: ArchiveDisk
-
-    def close(self) -> None:
-        self.disk.release()
-
-
-class SimArchiveFile(ArchiveFile):
-    def __init__(self, disk: ArchiveDisk, path: Path, *args: Any) -> None:
-        super().__init__(path, *args)
-        self._disk = disk
-
-    def _connect(self) -> sqlite3.Connection:
-        return self._disk.connect()
-
-    def _delete(self) -> None:
-        self._disk.delete()
+        if self._directory is not None:
+            self._directory.cleanup()
+        self._directory, self._file, self.is_damaged = None, None, False

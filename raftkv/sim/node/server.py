@@ -34,7 +34,7 @@ from raftkv.server.bootstrap.start import Start, read
 from raftkv.server.environment import FrontEnd
 from raftkv.server.secrets import Secrets
 from raftkv.server.service import NodeService
-from raftkv.sim.node.archive import ArchiveDisk, SimArchiveFile
+from raftkv.sim.node.archive import ArchiveDisk
 from raftkv.sim.node.bootstrap import DIRECTORY, config_of
 from raftkv.sim.node.checked_node import BAD_DISK, CheckedMachine, CheckedNode
 from raftkv.sim.node.context import Context
@@ -492,7 +492,7 @@ class SimEnvironment:
         return SimWorker(self._server, name)
 
     def archive_file(self, path: Path, cluster_id: str) -> ArchiveFile:
-        return SimArchiveFile(self._server.archive, path, cluster_id)
+        return self._server.archive.open(cluster_id)
 
     def other_groups(self) -> OtherGroups | None:
         return self._server.setup.other_groups(self._server)
