@@ -24,6 +24,7 @@ from raftkv.server.observer import role_name
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.server.snapshots.backup import MachineBackup, backup_of, excerpt_of
 from raftkv.server.snapshots.jobs import SnapshotJobs
+from raftkv.server.warnings import warnings_of
 
 
 class NodeService:
@@ -142,17 +143,29 @@ class NodeService:
             **self._memory.report(),
             **own_report(),
             **committed_members(node),
+            "warnings": warnings_of(self._conditions()),
+        }
+
+    def _conditions(self) -> dict[str, Any]:
+        """The part of the status from which warnings follow."""
+        return {
+            "node": self.node_id,
+            "alarm": self._comparison.alarm,
+            "etcd_alarms": alarms.explained(self._machine),
+            "repairing": self._replica.node.is_repairing,
+            "damage": self._damage.status(),
+            "rejected_by": self._rejection.rejected_by,
+            "archive": None if self._archive is None else self._archive.status(),
+            **self.own_space.report(),
+            **self._memory.status(),
         }
 
     def brief_status(self) -> dict[str, Any]:
         node, fsync_ms = self._replica.node, self._core.disk.statistics().last_fsync_s * 1000
         return {
             **self.summary(),
+            **self._conditions(),
             "consensus": self._config.consensus,
-            "alarm": self._comparison.alarm,
-            "etcd_alarms": alarms.explained(self._machine),
-            "repairing": node.is_repairing,
-            "damage": self._damage.status(),
             "cluster_id": self.cluster_id,
             "members": list(node.membership.members),
             "voters": list(node.membership.voters),
@@ -170,13 +183,11 @@ class NodeService:
             "certificate_expires_s": None if certificates is None else certificates.current.expires_s,
             "client_cert_auth": self._config.client_cert_auth,
             "previous_cluster_ids": list(self.previous_cluster_ids),
-            "rejected_by": self._rejection.rejected_by,
             "url": self._config.client_url,
             "peer_address": node.membership.address(self.node_id) or self._config.peer_address,
             "leader_url": None if leader is None else self.client_url(leader),
             "learners": [each.node for each in node.membership.learners],
             "keys": len(self._machine.store),
-            **self._memory.status(),
             "staleness_ms": None if staleness_ms is None else round(staleness_ms),
             "uptime_s": round(asyncio.get_running_loop().time() - self._started_s, 1),
             "waiting": self._replica.waiting,
@@ -184,7 +195,6 @@ class NodeService:
             "dropped_messages": self._network.dropped_messages(),
             "log": self._snapshots.own.log_status(),
             "snapshot": self._snapshots.status(),
-            "archive": None if self._archive is None else self._archive.status(),
             "disk": dataclasses.asdict(self._core.disk.statistics()),
         }
         if isinstance(node.role, Leader):

@@ -37,6 +37,7 @@ class Status(Struct):
     leader: str | None
     leader_url: str | None
     alarm: str | None
+    warnings: dict[str, str]
     previous_cluster_ids: list[str]
     members: list[str]
     voters: list[str]

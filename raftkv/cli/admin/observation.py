@@ -51,18 +51,10 @@ class NodeView:
         )
 
     @property
-    def obstacles(self) -> tuple[str, ...]:
-        """Why it isn't a working member: initial members that it waits for, members that reject it, and
-        damage.
-        """
-        damaged = self.report is not None and self.report.get("repairing") is True
-        repair = [f"{self.name} has lost entries to damage, and can't lead until it has them again"] * damaged
-        return tuple(repair) + tuple(
-            f"{self.name} {what} {node}: {reason}"
-            for field, what in (("waiting_for", "is waiting for"), ("rejected_by", "is rejected by"))
-            if self.report is not None and isinstance(found := self.report.get(field), Mapping)
-            for node, reason in sorted(found.items())
-        )
+    def warnings(self) -> Mapping[str, str]:
+        """Sentences by the name of their condition: see ``server/warnings.py``."""
+        found = self.report.get("warnings") if self.report is not None else None
+        return found if isinstance(found, Mapping) else {}
 
 
 @dataclass(frozen=True, slots=True)

@@ -84,7 +84,7 @@ def _print(observer: ClusterObserver) -> None:
     now_s = time.monotonic()
     if not on_terminal():
         click.echo(status_table.plain_table(observer.views, now_s))
-        for line in status_table.obstacles(observer.views):
+        for line in status_table.warnings(observer.views):
             click.echo(line, err=True)  # a program that reads the columns isn't disturbed
         return
     screen = console()

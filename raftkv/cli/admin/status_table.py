@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 
 from rich.console import Group, RenderableType
 from rich.table import Table
@@ -35,7 +35,6 @@ EVENT_STYLES = {
     "lost": "red",
     "returned": "cyan",
 }
-NEARLY_FULL = 0.9  # of the quota, as for the alert
 LAG_NOTICED_ENTRIES = 1_000  # nodes are asked at slightly different times, so a smaller lag means nothing
 
 
@@ -73,7 +72,7 @@ def notes(views: Sequence[NodeView], now_s: float) -> list[Text]:
     """The lines below ``rich_table``, whose columns are too narrow for the reason why a node is lost."""
     lost = (view for view in _sorted(views) if view.report is None)
     reasons = [Text(f"{view.name} is unreachable: {_reason(view, now_s)}", style="red") for view in lost]
-    return [summary(views), *reasons, *obstacles(views)]
+    return [summary(views), *reasons, *warnings(views)]
 
 
 def summary(views: Sequence[NodeView]) -> Text:
@@ -98,35 +97,12 @@ def summary(views: Sequence[NodeView]) -> Text:
     return Text(text + tolerated, style="green" if spare else "yellow")
 
 
-def obstacles(views: Sequence[NodeView]) -> list[Text]:
-    """Why nodes don't work, which have found damage, alarms, and whether the store is nearly full."""
-    lines = [line for view in _sorted(views) for line in (*view.obstacles, *_damage(view))]
-    lines += dict.fromkeys(line for view in _sorted(views) for line in _alarms(view))
-    return [Text(line, style="yellow") for line in (*lines, *_fullness(leader_of(views)))]
-
-
-def _alarms(view: NodeView) -> list[str]:
-    alarms = None if view.report is None else view.report.get("etcd_alarms")
-    return list(map(str, alarms.values())) if isinstance(alarms, Mapping) else []
-
-
-def _damage(view: NodeView) -> list[str]:
-    damage = None if view.report is None else view.report.get("damage")
-    if not isinstance(damage, Mapping) or not damage.get("found"):
-        return []
-    pending = ", which it hasn't replaced yet" if damage.get("files") else ""
-    return [f"{view.name} has found damaged files{pending}: check its disk and its log"]
-
-
-def _fullness(leader: NodeView | None) -> list[str]:
-    if leader is None or leader.report is None:
-        return []
-    used, quota = leader.number("store_bytes"), leader.number("quota_bytes")
-    if not used or not quota or used <= NEARLY_FULL * quota:
-        return []
-    member = leader.report.get("quota_member")
-    advice = f"give {member} more memory" if member else "raise --quota-bytes"
-    return [f"The store uses {used / quota:.0%} of its quota of {quota:,} bytes: delete keys, or {advice}"]
+def warnings(views: Sequence[NodeView]) -> list[Text]:
+    """What the nodes warn of. A condition that several report is shown once, in the leader's words."""
+    found = {name: text for view in _sorted(views) for name, text in view.warnings.items()}
+    if (leader := leader_of(views)) is not None:
+        found |= leader.warnings
+    return [Text(str(text), style="yellow") for text in found.values()]
 
 
 def event_text(event: ClusterEvent, now_s: float) -> str:

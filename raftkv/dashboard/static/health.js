@@ -7,15 +7,23 @@ const names = (nodes) => new Intl.ListFormat("en").format(nodes.map((node) => no
 
 export function health() {
   const [tone, title, ...details] = verdict();
+  const warned = warnings();
+  details.push(...warned);
   if (cluster.lost)
     details.push(
       `${cluster.lost.own}, which served this page, doesn't respond. The page continues on ${cluster.lost.instead}.`,
     );
   return notice(
-    tone,
+    tone === "good" && warned.length ? "warn" : tone,
     h("strong", {}, cluster.group && `Group ${cluster.group}: `, title),
     details.filter(Boolean).map((text) => h("p", {}, text)),
   );
+}
+
+/** The same as in `raftkv status`: see server/warnings.py. Of a condition that several report, the leader's. */
+function warnings() {
+  const nodes = [...cluster.nodes, cluster.leader].filter((node) => node?.isUp);
+  return Object.values(Object.assign({}, ...nodes.map((node) => node.warnings))).map((text) => `${text}.`);
 }
 
 function verdict() {
@@ -66,12 +74,9 @@ function verdict() {
     down.length && `Start or reconnect ${names(down)}.`,
     apart.length && `Cut off from the leader: ${names(apart)}. Check the links.`,
     broken.length && `Broken links: ${broken.join(", ")}. Until you repair them, an election may fail.`,
-    full.length && `Disk full on ${names(full)}: free some space. Such a node can't store writes or votes.`,
     ...cluster.silentGroups.map(
       (name) => `Group ${name} has no leader that responds: its keys are unavailable.`,
     ),
-    ...new Set(nodes.map((node) => node.isUp && node.alarm)),
-    ...new Set(nodes.flatMap((node) => (node.isUp ? Object.values(node.etcd_alarms ?? {}) : []))),
   ].filter(Boolean);
   if (spare < 0) return ["bad", "No leader.", "Writes wait for an election.", ...problems];
   if (leader.log_stuck) {

@@ -26,6 +26,7 @@ from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
 from raftkv.server.bootstrap.initial_members import Bootstrap
 from raftkv.server.os_environment import client_acceptor, listen
 from raftkv.server.secrets import Secrets
+from raftkv.server.warnings import warnings_of
 from raftkv.transport.port import PeerPort, ask
 from raftkv.transport.socket import failure_of, new_session
 
@@ -177,7 +178,7 @@ class _WaitingApi:
 
 def waiting_status(config: Config, bootstrap: Bootstrap) -> dict[str, Any]:
     """The response to ``GET /v1/status``, with the fields that are known."""
-    return {
+    status = {
         "node": config.node_id,
         "role": "bootstrapping",
         "term": 0,
@@ -188,6 +189,7 @@ def waiting_status(config: Config, bootstrap: Bootstrap) -> dict[str, Any]:
         "url": config.client_url,
         "waiting_for": dict(bootstrap.waiting_for),
     }
+    return {**status, "warnings": warnings_of(status)}
 
 
 def _json(document: dict[str, Any], status: int = 200) -> web.Response:

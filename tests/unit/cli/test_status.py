@@ -14,6 +14,7 @@ from raftkv import Client
 from raftkv.consensus.types import NodeId
 from raftkv.errors import BadRequest
 from raftkv.replica.interfaces import PeerView
+from raftkv.server.warnings import warnings_of
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import CUT, DEAD_URL, HANG, FaultyNode, StartNode
@@ -34,6 +35,8 @@ def reporting(start_node: StartNode) -> Reporting:
 
     def start(status: dict[str, Any] | Exception) -> str:
         node = start_node()
+        if isinstance(status, dict):
+            status = {"warnings": warnings_of(status)} | status
         node.service.status = Mock(return_value=status, side_effect=None if type(status) is dict else status)
         return node.url
 
@@ -72,6 +75,12 @@ def test_damage_is_shown(reporting: Reporting, found: int, files: list[str]) -> 
     assert ("n1 has found damaged files" in said, "hasn't replaced" in said) == (bool(found), bool(files))
 
 
+def test_a_condition_of_the_cluster_is_shown_once_whichever_nodes_are_asked(reporting: Reporting) -> None:
+    leader, follower = LEADER | {"warnings": {"new": "Now"}}, FOLLOWER | {"warnings": {"new": "Earlier"}}
+    assert run_at(reporting(leader, follower), "status").stderr == "Now\n"
+    assert run_at(reporting(follower), "status").stderr == "Earlier\n"
+
+
 def test_initial_members_that_wait_are_not_taken_for_a_lost_majority(reporting: Reporting) -> None:
     waits = WAITS | {"node": "n1"}
     result = run_at(f"{reporting(waits)},{DEAD_URL}", "status")
@@ -83,7 +92,7 @@ def test_initial_members_that_wait_are_not_taken_for_a_lost_majority(reporting: 
 def test_json_has_what_the_nodes_said(reporting: Reporting) -> None:
     leader = reporting(LEADER)
     assert json.loads(run_at(f"{leader},{DEAD_URL}", "status", "--output", "json").stdout) == [
-        {"endpoint": leader, "reachable": True, **LEADER},
+        {"endpoint": leader, "reachable": True, **LEADER, "warnings": {}},
         {"endpoint": DEAD_URL, "reachable": False, "node": None, "error": "connection refused"},
     ]
 

@@ -1,0 +1,69 @@
+"""What a node warns of. ``raftkv status`` and the dashboard show these sentences, and have none of their own.
+
+To add a warning, add a function to ``_SOURCES``. Pure.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any
+
+_NEARLY_FULL = 0.9  # of the quota, as for the alert
+
+_Status = Mapping[str, Any]
+_Warnings = Iterator[tuple[str, str]]
+
+
+def warnings_of(status: _Status) -> dict[str, str]:
+    """Sentences by the name of their condition. ``status``: fields of ``/v1/status``; any but ``node`` may be
+    missing.
+
+    A condition of one node begins with its id. One of the whole cluster has the same name on all nodes, so
+    that it is shown once.
+    """
+    return {name: text for source in _SOURCES for name, text in source(status["node"], status)}
+
+
+def _repair(node: str, status: _Status) -> _Warnings:
+    if status.get("repairing"):
+        yield (
+            f"{node}/repairing",
+            f"{node} has lost entries to damage, and can't lead until it has them again",
+        )
+
+
+def _peers(node: str, status: _Status) -> _Warnings:
+    for field, what in (("waiting_for", "is waiting for"), ("rejected_by", "is rejected by")):
+        for peer, reason in sorted(status.get(field, {}).items()):
+            yield f"{node}/{field}/{peer}", f"{node} {what} {peer}: {reason}"
+
+
+def _damage(node: str, status: _Status) -> _Warnings:
+    if (damage := status.get("damage")) and damage["found"]:
+        pending = ", which it hasn't replaced yet" if damage["files"] else ""
+        yield f"{node}/damage", f"{node} has found damaged files{pending}: check its disk and its log"
+
+
+def _disk(node: str, status: _Status) -> _Warnings:
+    if status.get("disk_full"):
+        yield f"{node}/disk_full", f"Disk full on {node}: free some space. It can't store writes or votes"
+
+
+def _alarms(node: str, status: _Status) -> _Warnings:
+    if alarm := status.get("alarm"):
+        yield f"{node}/alarm", f"Alarm on {node}: {alarm}"
+    for name, text in status.get("etcd_alarms", {}).items():
+        yield f"etcd_alarms/{name}", text
+
+
+def _quota(_: str, status: _Status) -> _Warnings:
+    used, quota = status.get("store_bytes"), status.get("quota_bytes")
+    if used and quota and used > _NEARLY_FULL * quota:
+        member = status.get("quota_member")
+        advice = (
+            f"delete keys, or give {member} more memory" if member else "delete keys, or raise --quota-bytes"
+        )
+        yield "quota", f"The store uses {used / quota:.0%} of its quota of {quota:,} bytes: {advice}"
+
+
+_SOURCES = (_repair, _peers, _damage, _disk, _alarms, _quota)
