@@ -155,6 +155,8 @@ def needs_of(command: UserCommand) -> Iterator[Need]:
 
 def selection_of(start: bytes, end: bytes | None) -> dict[str, bytes]:
     """A range of stored keys as a client selects it: by ``key``, ``prefix``, or ``start`` and ``end``."""
+    if end is not None and end < FIRST_KEY:  # the range is empty, and no client can name its end
+        end = start
     if end == start + b"\0":
         return {"key": client_key(start)}
     if end == prefix_end(start):

@@ -1,0 +1,42 @@
+"""Errors and audit records can name any range, also one that begins or ends at a reserved key."""
+
+from __future__ import annotations
+
+from itertools import product
+from pathlib import Path
+
+import msgspec
+import pytest
+
+from raftkv.database.auth.permissions import Action, permission_text
+from raftkv.database.history.moments import NOW, Moment
+from raftkv.database.history.reading import PageQuestion
+from raftkv.kv.store.locks import ELECTION, LOCK, SERVICE
+from raftkv.kv.store.row import ACCOUNTS, FIRST_KEY
+from tests.support.api.accounts import create_accounts
+from tests.support.api.history import Store
+from tests.support.virtual_time import MemoryLoop
+
+RESERVED = [b"", b"\0", ACCOUNTS, LOCK, LOCK + b"a\0", LOCK + b"a\1", ELECTION + b"\0", SERVICE + b"\xff\0x"]
+BOUNDS = [*RESERVED, FIRST_KEY, FIRST_KEY + b"\0", b"a", b"\xff"]
+
+
+def test_the_permission_for_any_range_has_a_text_without_reserved_keys() -> None:
+    for start, end in product(BOUNDS, [*BOUNDS, None]):
+        text = permission_text([Action.READ], start, end)
+        assert not any(each.decode() in text for each in (ACCOUNTS, LOCK, ELECTION, SERVICE))
+
+
+@pytest.mark.parametrize("is_sharded", [False, True])
+def test_a_range_that_ends_at_a_reserved_key_is_denied(
+    loop: MemoryLoop, tmp_path: Path, is_sharded: bool
+) -> None:
+    store = Store(loop, tmp_path, is_sharded=is_sharded)
+    reader = create_accounts(store.nodes[0]).headers["reader"]
+    del store.nodes[1:]
+    for end, moment in product(RESERVED, (NOW, Moment(revision=1))):
+        body = msgspec.msgpack.encode(PageQuestion(b"a", end, (moment,), 5, False, False))
+        denied = store.ask("POST /v1/history/part", body, reader)
+        assert (denied.status, denied.json["permission"]) == (403, "read:a..a")
+        assert store.ask("POST /v1/history/part", body).status in (200, 400, 410)
+    store.close()
