@@ -20,8 +20,9 @@ from raftkv.database.consistency import (
     compacted,
     wait_until_fresh,
 )
-from raftkv.database.deletions import check_deletion, deleted_ranges, freed_bytes
+from raftkv.database.deletions import check_deletion, deleted_ranges
 from raftkv.database.etcd.operations import EtcdOperations
+from raftkv.database.exemptions import Exemptions
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.history.reading import HistoryPage, HistoryReader, KeyChanges, KeyQuestion, PageQuestion
 from raftkv.database.listing import RangeView, item_at, oldest_revision
@@ -110,6 +111,7 @@ class NodeDatabase:
         self.etcd = EtcdOperations(self, self, machine)
         self.etcd_logins = EtcdLogins(self, self._accounts, machine)
         self.quota = quota or Quota()
+        self._exemptions = Exemptions(machine.store, self.quota)
 
     @property
     def user(self) -> str:
@@ -307,9 +309,14 @@ class NodeDatabase:
             adds_bytes = len(command.key) + len(command.value)
         elif ranges := deleted_ranges(command):
             await check_deletion(self, self._machine, ranges, deadline, idempotency_key, user=user)
-        if adds_bytes and self._used_bytes + adds_bytes > self.quota.limit_bytes:
-            # What a transaction deletes is subtracted, so that a full store can still move a value.
-            adds_bytes = max(0, adds_bytes - freed_bytes(self._store, command))
+        if (exempt := self._exemptions.find(command, adds_bytes)) and not self._exemptions.admits(exempt):
+            await self.service.barrier(deadline)  # keys may have been deleted that this node still has
+            exempt = self._exemptions.find(command, adds_bytes)
+            if exempt and not (self._exemptions.admits(exempt) or self.has_applied(idempotency_key, user)):
+                raise self._exemptions.refusal(exempt)
+        if exempt:
+            with self._exemptions.in_progress(exempt):
+                return await self.service.propose(encoded, deadline)
         if adds_bytes:
             await self.require_room(adds_bytes, deadline, idempotency_key, user)
         try:

@@ -17,9 +17,8 @@ from raftkv.kv.commands.cost import (
     VISITED,
     deletion_limits,
 )
-from raftkv.kv.commands.operations import Delete, DeleteRange, Txn
+from raftkv.kv.commands.operations import DeleteRange, Txn
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.store import Store
 
 Range = tuple[bytes, bytes | None]
 """The keys from a first one to before a second one; None: to the last."""
@@ -62,11 +61,3 @@ def _can_delete(machine: KvMachine, ranges: Sequence[Range]) -> bool:
     """Only counts the keys. With leases, they may still cost too much."""
     keys = sum(machine.store.count(*each) for each in KeySet(ranges))
     return OPERATION + RANGE + (VISITED + TAKEN + REMOVED) * keys <= machine.work_limit
-
-
-def freed_bytes(store: Store, command: UserCommand) -> int:
-    """The size of the single keys that a transaction deletes whenever it writes anything."""
-    if not isinstance(command, Txn) or command.otherwise:
-        return 0
-    keys = {each.key for each in command.then if isinstance(each, Delete)}
-    return sum(len(key) + len(row) for key in keys if (row := store.row(key)) is not None)

@@ -6,6 +6,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any, NamedTuple, Protocol
 
+KEY_BYTES = 150  # the memory of a key, in addition to its name and its row
+LEASE_BYTES = 600  # with the set of its keys
+
 
 class LeaseState(NamedTuple):
     lease: int

@@ -241,7 +241,7 @@ class Parser:
         return GetRange(*keys, limit, reverse=fields.reverse is True, keys_only=fields.keys_only is True)
 
     def _claim(self, fields: ClaimFields) -> Claim:
-        """NB: it adds no bytes, so workers can empty a queue that has filled the store."""
+        """Its bytes aren't counted here: claims have a reserve beyond the quota (``exemptions.py``)."""
         if isinstance(keys := fields.selection, bytes):
             raise BadRequest("a claim needs a prefix, or start and end")
         if fields.lease == 0:

@@ -14,7 +14,7 @@ from typing import Any
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import Membership, NodeId
-from raftkv.database.types import Quota
+from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
 from raftkv.server.environment import NodeCore
 from raftkv.server.memory import Budget
 from raftkv.server.monitors.housekeeping import Housekeeping
@@ -22,8 +22,6 @@ from raftkv.server.snapshots.snapshots import Snapshots
 
 logger = get_logger(__name__)
 
-KEY_BYTES = 150  # the memory of a key, in addition to its name and its row
-LEASE_BYTES = 600  # with the set of its keys
 
 _LOG_FULL = "log_full"  # in a node's status report
 _RECENT_MS = 2_000.0  # an older report is from a member that hangs

@@ -1,0 +1,190 @@
+"""The writes that a full store still accepts, although they may add to it. See docs/operations/memory.md.
+
+Rules:
+
+- Each exemption has a limit: how much the store may have grown since it became full. An exemption that makes
+  room has a higher limit than one that doesn't, so the latter can't block it.
+- Growth is measured from the size at which this node found the store full, and not from the quota. So workers
+  can also empty a store whose quota was lowered.
+- A transaction is credited for the keys that it deletes or replaces. While it is in progress, no other
+  transaction of this node is credited for them. Other nodes can't know that, so credits have a limit, too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from enum import IntEnum
+from typing import NamedTuple
+
+from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
+from raftkv.errors import QuotaExceeded
+from raftkv.kv.commands.commands import Batch, Etcd, Grant, UserCommand
+from raftkv.kv.commands.etcd import EtcdGrant
+from raftkv.kv.commands.operations import CLAIM, Claim, Delete, Increment, Put, Txn
+from raftkv.kv.machine.etcd_state import ACCOUNTS_CHANGED
+from raftkv.kv.store.row import pack_row
+from raftkv.kv.store.store import Store
+
+_MIN_QUOTA_BYTES = 16 << 20  # a smaller quota has the limits of this one
+_LONGEST_NUMBER = b"%d" % -(1 << 63)
+
+
+class Exemption(IntEnum):
+    """The value is its limit, in percent of the quota."""
+
+    LEASES_AND_WAITERS = 2
+    CLAIMS_AND_MOVED_VALUES = 4
+    ACCOUNTS = 5
+    CREDITED_TRANSACTIONS = 8
+
+
+class ExemptWrite(NamedTuple):
+    """``growth_bytes``: about what it adds to the store, at least 0. ``credited``: keys that it frees."""
+
+    exemption: Exemption
+    growth_bytes: int
+    credited: frozenset[bytes] = frozenset()
+
+
+class Exemptions:
+    """The exempt writes of one node."""
+
+    def __init__(self, store: Store, quota: Quota) -> None:
+        self._store, self._quota = store, quota
+        self._full_bytes: int | None = None  # the smallest size that was seen since the store became full
+        self._pending_bytes = 0  # the growth of the writes in progress
+        self._credited: set[bytes] = set()
+
+    @property
+    def _used_bytes(self) -> int:
+        """The size of the store, as the quota counts it."""
+        return self._store.size_bytes + self._quota.overhead_bytes
+
+    def find(self, command: UserCommand, adds_bytes: int) -> ExemptWrite | None:
+        """The exemption that ``command`` needs. None: it fits into the quota, adds nothing, or isn't exempt.
+
+        ``adds_bytes``: of the keys and values that it may store, without what is exempt.
+        """
+        if self._store.size_bytes + self._quota.overhead_bytes + adds_bytes <= self._quota.limit_bytes:
+            self._full_bytes = None
+            return None
+        if adds_bytes:
+            return self._credited_write(command, adds_bytes) if isinstance(command, Txn) else None
+        if isinstance(command, Txn) and ACCOUNTS_CHANGED in command.then:
+            return self._change_of_accounts(command)
+        if (exemption := min(map(_exemption_of, _recipe_parts(command)), default=None)) is None:
+            return None
+        return ExemptWrite(exemption, self._stored_bytes(command))
+
+    def admits(self, write: ExemptWrite) -> bool:
+        """Whether ``write`` is within the limit of its exemption."""
+        used_bytes, quota_bytes = self._used_bytes, self._quota.limit_bytes
+        self._full_bytes = min(used_bytes, self._full_bytes or used_bytes)
+        size_bytes = used_bytes + self._pending_bytes + write.growth_bytes
+        return size_bytes <= max(self._full_bytes, quota_bytes) + self._limit_bytes(write)
+
+    def refusal(self, write: ExemptWrite) -> QuotaExceeded:
+        """The error for a write that isn't admitted."""
+        quota, what = self._quota, write.exemption.name.lower().replace("_", " ")
+        return QuotaExceeded(
+            f"the store holds {self._used_bytes} bytes of at most {quota.limit_bytes}, and its reserve of "
+            f"{self._limit_bytes(write)} bytes for {what} is used up: delete keys, revoke leases, or "
+            f"{quota.advice}",
+            extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
+        )
+
+    @contextmanager
+    def in_progress(self, write: ExemptWrite) -> Iterator[None]:
+        """Within the block, the growth of ``write`` counts, and its credit is taken."""
+        self._pending_bytes += write.growth_bytes
+        self._credited |= write.credited
+        try:
+            yield
+        finally:
+            self._pending_bytes -= write.growth_bytes
+            self._credited -= write.credited
+
+    def _limit_bytes(self, write: ExemptWrite) -> int:
+        return int(max(self._quota.limit_bytes, _MIN_QUOTA_BYTES)) * write.exemption // 100
+
+    def _credited_write(self, txn: Txn, adds_bytes: int) -> ExemptWrite | None:
+        """Only single keys count, which ``txn`` frees whenever it writes anything."""
+        if txn.otherwise:
+            return None
+        sizes = {
+            each.key: size_bytes
+            for each in txn.then
+            if isinstance(each, Put | Delete)
+            and each.key not in self._credited
+            and (size_bytes := self._size_of(each.key))
+        }
+        growth_bytes = self._stored_bytes(txn) - sum(sizes.values()) - self._overhead(KEY_BYTES) * len(sizes)
+        if growth_bytes <= 0:
+            return ExemptWrite(Exemption.CREDITED_TRANSACTIONS, 0, frozenset(sizes))
+
+        # A value that moves may need a little more, for a longer key or for a lease.
+        deleted = {each.key for each in txn.then if isinstance(each, Delete)}
+        if adds_bytes > sum(sizes.get(key, 0) for key in deleted):
+            return None
+        exemption = min([Exemption.CLAIMS_AND_MOVED_VALUES, *map(_exemption_of, _recipe_parts(txn))])
+        return ExemptWrite(exemption, growth_bytes, frozenset(sizes))
+
+    def _change_of_accounts(self, txn: Txn) -> ExemptWrite | None:
+        """A change that enlarges no user, role or token needs no exemption: access can always be revoked."""
+        puts = [each for each in txn.then if isinstance(each, Put) and each != ACCOUNTS_CHANGED]
+        growth_bytes = sum(
+            _row_bytes(put.key, put.value) - self._size_of(put.key) for put in puts if put.value
+        )
+        return ExemptWrite(Exemption.ACCOUNTS, growth_bytes) if growth_bytes > 0 else None
+
+    def _stored_bytes(self, command: UserCommand) -> int:
+        """What all branches of ``command`` store, regardless of what that replaces."""
+        key_bytes = self._overhead(KEY_BYTES)
+        match command:
+            case Put(key, value, content_type, _, lease, ttl_ms):
+                lease_bytes = self._overhead(LEASE_BYTES) if ttl_ms else 0
+                return _row_bytes(key, value, content_type, lease or ttl_ms) + key_bytes + lease_bytes
+            case Increment():
+                return _row_bytes(command.key, _LONGEST_NUMBER) + key_bytes
+            case Claim():
+                # The key that it will claim isn't known. The first one of its range stands for that key.
+                first = next((key for key, _ in self._store.rows(command.start, command.end)), b"")
+                return _row_bytes(max(first + CLAIM, command.waiters + command.waiter, key=len)) + key_bytes
+            case Txn():
+                return sum(map(self._stored_bytes, (*command.then, *command.otherwise)))
+            case Batch():
+                return sum(map(self._stored_bytes, command.commands))
+            case Grant() | Etcd(EtcdGrant()):
+                return self._overhead(LEASE_BYTES)
+            case _:
+                return 0
+
+    def _size_of(self, key: bytes) -> int:
+        return 0 if (row := self._store.row(key)) is None else len(key) + len(row)
+
+    def _overhead(self, size_bytes: int) -> int:
+        """Only the quota that follows from memory counts what Python needs."""
+        return 0 if self._quota.member is None else size_bytes
+
+
+def _row_bytes(key: bytes, value: bytes = b"", content_type: str | None = None, lease: int = 0) -> int:
+    return len(key) + len(value) + len(pack_row(b"", 1, 1, 1, content_type, lease))
+
+
+def _recipe_parts(command: UserCommand) -> Iterator[UserCommand]:
+    """The claims and the grants of leases in ``command``."""
+    match command:
+        case Claim() | Grant() | Etcd(EtcdGrant()):
+            yield command
+        case Txn():
+            for each in (*command.then, *command.otherwise):
+                yield from _recipe_parts(each)
+        case Batch():
+            for single in command.commands:
+                yield from _recipe_parts(single)
+
+
+def _exemption_of(part: UserCommand) -> Exemption:
+    is_plain_claim = isinstance(part, Claim) and not part.waiter
+    return Exemption.CLAIMS_AND_MOVED_VALUES if is_plain_claim else Exemption.LEASES_AND_WAITERS

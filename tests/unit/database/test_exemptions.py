@@ -1,0 +1,142 @@
+"""What a full store still accepts has a limit."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+from typing import Any
+
+import pytest
+
+from raftkv.database.auth.permissions import Action, Permission
+from raftkv.database.exemptions import Exemption
+from raftkv.database.types import KEY_BYTES, LEASE_BYTES
+from raftkv.errors import QuotaExceeded
+from raftkv.kv.commands.commands import Batch, Etcd, Grant, UserCommand
+from raftkv.kv.commands.etcd import EtcdGrant
+from raftkv.kv.commands.operations import Claim, Delete, Operation, Put, Txn
+from tests.support.api.node import FakeService
+
+PERCENT = (16 << 20) // 100
+LEASE = 7
+LONG = b"w" * 4000
+
+
+class FullService(FakeService):
+    """Its quota follows from memory, and is far below its size. Its writes take some time."""
+
+    async def fill(self) -> FullService:
+        await self.database.execute(Grant(LEASE, 60_000), deadline=inf)
+        for key in (b"a", b"b"):
+            await self.database.execute(Put(key, b"v" * 500_000), deadline=inf)
+        self.database.quota.limit_bytes, self.database.quota.member = 1000, "n1"
+        self.full_bytes = self.database.statistics().size_bytes
+        return self
+
+    async def propose(self, command: bytes, deadline: float = inf) -> Any:
+        await asyncio.sleep(0.01)
+        result = await super().propose(command, deadline)
+        machine = self.machine
+        self.database.quota.overhead_bytes = KEY_BYTES * len(machine.store) + LEASE_BYTES * len(
+            machine.leases
+        )
+        return result
+
+    @property
+    def growth_bytes(self) -> int:
+        return self.database.statistics().size_bytes - self.full_bytes
+
+    async def accepts(self, command: UserCommand, key: str | None = None) -> bool:
+        puts = [each for each in getattr(command, "then", ()) if isinstance(each, Put)]
+        adds_bytes = sum(len(each.key) + len(each.value) for each in puts)
+        try:
+            await self.database.execute(command, deadline=inf, adds_bytes=adds_bytes, idempotency_key=key)
+        except QuotaExceeded:
+            return False
+        return True
+
+
+def waiting(number: int) -> Claim:
+    return Claim(b"q%d/" % number, b"q%d0" % number, LEASE, LONG)
+
+
+def txn(*operations: Operation) -> Txn:
+    return Txn([], operations, [])
+
+
+GROWING: dict[str, Callable[[int], UserCommand]] = {
+    "waiter": waiting,
+    "in a batch": lambda number: Batch([waiting(number)]),
+    "nested": lambda number: txn(txn(waiting(number))),
+    "lease": lambda _: Grant(0, 60_000),
+    "lease of etcd": lambda number: Etcd(EtcdGrant(100 + number, 60_000)),
+}
+
+
+@pytest.mark.parametrize("kind", GROWING)
+async def test_leases_and_waiters_have_a_reserve_also_if_they_come_at_once(kind: str) -> None:
+    service = await FullService().fill()
+    count = 600 if "lease" in kind else 100
+    accepted = await asyncio.gather(*(service.accepts(GROWING[kind](number)) for number in range(count)))
+    assert not all(accepted)
+    assert 1.9 * PERCENT < service.growth_bytes < 2.01 * PERCENT
+    assert await service.accepts(Claim(b"a", b"c", LEASE)), "workers can go on"
+    assert await service.accepts(txn(Delete(b"b"), Put(b"c", b"v")))
+    assert await service.accepts(GROWING[kind](count)) is (service.growth_bytes < 0)
+
+
+async def test_claims_have_a_reserve() -> None:
+    service = await FullService().fill()
+    for number in range(200):
+        service.machine.store.put(b"q/%d%b" % (number, LONG), b"", None)
+    await service.accepts(Delete(b"none"))
+    service.full_bytes = service.database.statistics().size_bytes
+    accepted = [await service.accepts(Claim(b"q/", b"q0", LEASE), f"key {each}") for each in range(170)]
+    assert not all(accepted)
+    assert 3.9 * PERCENT < service.growth_bytes < 4.01 * PERCENT
+    assert await service.accepts(Claim(b"q/", b"q0", LEASE), "key 0"), "a retry gets its result"
+
+
+async def test_only_one_transaction_is_credited_for_a_key() -> None:
+    service = await FullService().fill()
+    moves = [txn(Delete(b"a"), Put(b"%d" % number, b"v" * 500_000)) for number in range(5)]
+    assert sum(await asyncio.gather(*map(service.accepts, moves))) == 1
+    assert service.growth_bytes == 0
+    assert await service.accepts(txn(Delete(b"0"), Put(b"a", b"v" * 500_000))), "the credit was returned"
+
+
+async def test_a_transaction_may_replace_a_value_with_one_that_is_no_larger() -> None:
+    service = await FullService().fill()
+    assert not await service.accepts(txn(Put(b"a", b"v" * 500_001)))
+    assert await service.accepts(txn(Put(b"a", b"w" * 500_000)))
+    assert not await service.accepts(txn(Delete(b"none"), Put(b"c", b"v")))
+
+
+async def test_a_credit_does_not_pay_for_any_number_of_small_keys() -> None:
+    service = await FullService().fill()
+    small = [Put(b"%d" % number, b"", "x" * 250, ttl_ms=60_000) for number in range(1500)]
+    assert not await service.accepts(txn(Delete(b"a"), *small))
+    assert await service.accepts(txn(Delete(b"a"), Put(b"dead/a", b"v" * 500_000, ttl_ms=60_000)))
+
+
+async def test_credits_end_if_other_nodes_have_taken_them_too() -> None:
+    service = await FullService().fill()
+    assert await service.accepts(txn(Put(b"a", b"w" * 500_000)))
+    service.machine.store.put(
+        b"moved by others", b"v" * (Exemption.CREDITED_TRANSACTIONS * PERCENT + 100), None
+    )
+    assert not await service.accepts(txn(Delete(b"a"), Put(b"c", b"v" * 500_000)))
+
+
+async def test_accounts_have_a_reserve_and_can_always_be_reduced() -> None:
+    service = await FullService().fill()
+    accounts = service.database.accounts
+    permissions = [Permission(frozenset({Action.READ}), b"%d%b" % (each, LONG * 5)) for each in range(10)]
+    for number in range(4):
+        await accounts.put_role(f"r{number}", permissions, deadline=inf)
+    with pytest.raises(QuotaExceeded, match="reserve of 838860 bytes for accounts"):
+        await accounts.put_role("more", permissions, deadline=inf)
+    service.machine.store.put(b"c", b"v" * 10 * PERCENT, None)
+    await accounts.put_role("r0", permissions[:1], deadline=inf)
+    assert await accounts.delete_role("r1", deadline=inf)
