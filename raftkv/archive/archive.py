@@ -7,7 +7,6 @@ If its file fails, it is erased and fetched from the other members again. The no
 from __future__ import annotations
 
 import asyncio
-import sqlite3
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -30,7 +29,7 @@ from raftkv.archive.records import (
 )
 from raftkv.base.logs import get_logger
 from raftkv.base.moments import as_text
-from raftkv.errors import RevisionCompacted, TimedOut
+from raftkv.errors import RaftkvError, RevisionCompacted, TimedOut
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.row import MAX_REVISION, key_text, mod_revision_of
@@ -167,16 +166,18 @@ class Archive:
                     self._file.write([Skipped(revision, wall_ms)], revision)
                     self._has_failed = False
                 return call()
-            except (sqlite3.Error, OSError) as error:
+            except (RaftkvError, OverflowError):
+                raise  # The request is at fault, such as with a number that is too large for SQLite.
+            except Exception as error:  # Damage may also show as an error of decoding, or of memory.
                 if not self._has_failed:
                     path = str(self._file.path)
                     logger.warning(
                         "Can't use the archive: erasing it, and fetching it from the other members",
                         file=path,
-                        reason=str(error),
+                        reason=repr(error),
                     )
                 self._has_failed, self.failures = True, self.failures + 1
-                with suppress(sqlite3.Error, OSError):
+                with suppress(OSError):
                     self._file.erase()
                 raise RevisionCompacted(f"this node's archive has failed ({error}): ask another") from None
 
@@ -203,11 +204,9 @@ class Archive:
             await self.scrub()
 
     async def scrub(self) -> None:
-        after: tuple[int, int] | None = (0, 0)
-        end = self.state.span.until
+        before = None
         with suppress(RevisionCompacted):
-            while after is not None and after[0] <= end:
-                after = await self._do(partial(self._file.scrub, after))
+            while before := await self._do(partial(self._file.scrub, before)):  # noqa: ASYNC110 - a pause
                 await asyncio.sleep(_SCRUB_PAUSE_S)
 
     @property

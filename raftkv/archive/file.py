@@ -1,20 +1,22 @@
 """The archive's file: an SQLite database with one row for each change. All calls block, and raise
-``sqlite3.Error`` or ``OSError``. Use it in one thread. Others may read ``state`` and ``size_bytes``.
+``apsw.Error``, ``DamagedArchive`` or ``OSError``. After any exception, call ``erase``. Use it in one thread.
+Others may read ``state`` and ``size_bytes``.
 """
 
 # ruff: noqa: S608 - queries are put together from constants
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple, assert_never
 from zlib import crc32
 
+import apsw
 import msgspec
 
+from raftkv.archive import sqlite
 from raftkv.archive.records import (
     Changed,
     CompactedTo,
@@ -28,10 +30,11 @@ from raftkv.archive.records import (
     Skipped,
     Span,
 )
+from raftkv.archive.sqlite import DamagedArchive
 from raftkv.kv.store.row import FIRST_KEY
 
 KEPT_VERSIONS = 10  # of each key, while other keys have more
-_VERSION = 2
+_VERSION = 3
 _STEP_ROWS = 5_000  # that one call visits or removes, so that writes needn't wait long
 _PAGE_BYTES = 1 << 20  # of keys and rows in one answer; a watch also gets the rest of the last revision
 _MAX_WATCHED_BYTES = 64 << 20  # of previous values in one revision: each watch would load its own copy
@@ -42,26 +45,24 @@ _LAST_POSITION = 1 << 62  # after any change of a revision
 _COLUMNS = ", ".join([*Record._fields, "checksum"])
 
 _SCHEMA = """
-PRAGMA auto_vacuum = INCREMENTAL;
-PRAGMA locking_mode = EXCLUSIVE;
-PRAGMA journal_mode = WAL;
-PRAGMA synchronous = FULL;
-PRAGMA secure_delete = ON;
-PRAGMA journal_size_limit = 8388608;
-PRAGMA cache_size = -8192;
-CREATE TABLE IF NOT EXISTS state (json BLOB NOT NULL);
-CREATE TABLE IF NOT EXISTS changes (
+CREATE TABLE state (json BLOB NOT NULL);
+CREATE TABLE changes (
     revision INTEGER NOT NULL, key BLOB NOT NULL, is_deletion INTEGER NOT NULL, wall_ms INTEGER NOT NULL,
     cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, position INTEGER NOT NULL, checksum INTEGER NOT NULL,
     old BLOB
 );
-CREATE UNIQUE INDEX IF NOT EXISTS by_key ON changes (key, revision);
-CREATE INDEX IF NOT EXISTS by_revision ON changes (revision, position);
-CREATE INDEX IF NOT EXISTS by_time ON changes (wall_ms, revision);
-CREATE TABLE IF NOT EXISTS gaps (
+CREATE UNIQUE INDEX by_key ON changes (key, revision);
+CREATE INDEX by_revision ON changes (revision, position);
+CREATE INDEX by_time ON changes (wall_ms, revision);
+CREATE TABLE gaps (
     key BLOB PRIMARY KEY, revision INTEGER NOT NULL, is_purged INTEGER NOT NULL
 ) WITHOUT ROWID;
 """
+_INDEXES = {  # how scrubbing finds the change ``c`` in each
+    "by_key": "key = c.key AND revision = c.revision",
+    "by_revision": "revision = c.revision AND position = c.position",
+    "by_time": "wall_ms = c.wall_ms AND revision = c.revision",
+}
 
 
 class State(NamedTuple):
@@ -84,45 +85,43 @@ class State(NamedTuple):
 class ArchiveFile:
     """The file is opened when it is first used."""
 
-    def __init__(self, path: Path, cluster_id: str) -> None:
-        self.path = path
+    def __init__(self, path: Path, cluster_id: str, *, syncs: bool = True) -> None:
+        """``syncs``: see ``sqlite.connect``."""
+        self.path, self._syncs = path, syncs
         self.state = self._empty = State(_VERSION, cluster_id)
         self.size_bytes = 0
-        self._connection: sqlite3.Connection | None = None
+        self._connection: apsw.Connection | None = None
 
     @property
-    def _sql(self) -> sqlite3.Connection:
+    def _sql(self) -> apsw.Connection:
         if self._connection is None:
-            self._connection = self._connect()
-            self._connection.executescript(_SCHEMA)
-            for (stored,) in self._connection.execute("SELECT json FROM state").fetchall():
-                try:
-                    self.state = msgspec.json.decode(stored, type=State)
-                except (msgspec.DecodeError, TypeError):
-                    raise sqlite3.DatabaseError("its state can't be read") from None
-            if self.state[:2] != self._empty[:2]:
-                raise sqlite3.DatabaseError("it is of another cluster or release")
+            self._connection = sqlite.connect(self.path, syncs=self._syncs)
+            if self._one("SELECT count(*) FROM sqlite_schema"):
+                self.state = self._stored_state()
+            elif self.state.span.until:
+                raise DamagedArchive("it has become empty")
+            else:
+                with self._changing():
+                    self._connection.execute(_SCHEMA)
         return self._connection
 
-    def _connect(self) -> sqlite3.Connection:
-        """NB: only this method and ``_delete`` use the file system. The simulator replaces both."""
-        self.path.touch(mode=0o600)
-        return sqlite3.connect(self.path)
-
-    def _delete(self) -> None:
-        for suffix in ("-wal", ""):
-            self.path.with_name(self.path.name + suffix).unlink(missing_ok=True)
+    def _stored_state(self) -> State:
+        state = msgspec.json.decode(self._one("SELECT json FROM state") or b"", type=State)
+        if state[:2] != self._empty[:2]:
+            raise DamagedArchive("it is of another cluster or release")
+        return state
 
     def close(self) -> None:
+        """It raises nothing. The next call opens the file again."""
         connection, self._connection = self._connection, None
         if connection is not None:
-            connection.close()
+            connection.close(force=True)
 
     def erase(self) -> None:
         """Begin anew, without any file. Only the revision of the last compaction is kept."""
         self.close()
         self.state, self.size_bytes = self._empty._replace(compacted=self.state.compacted), 0
-        self._delete()
+        sqlite.delete(self.path)
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
@@ -131,13 +130,20 @@ class ArchiveFile:
             yield
             sql.execute("DELETE FROM state")
             sql.execute("INSERT INTO state VALUES (?)", (msgspec.json.encode(self.state),))
-        if self._one("PRAGMA freelist_count"):
-            sql.executescript("PRAGMA incremental_vacuum")  # NB: ``execute`` would free only one page
-        self.size_bytes = self._one("PRAGMA page_count") * self._one("PRAGMA page_size")
+            sql.execute("PRAGMA incremental_vacuum").fetchall()
+        sqlite.checkpoint(sql)
+        self.size_bytes = self._one("PRAGMA page_count") * sqlite.PAGE_BYTES
 
-    def _one(self, query: str, *values: object) -> Any:
+    def _all(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
+        return self._sql.execute(query, values).fetchall()
+
+    def _each(self, query: str, *values: Any) -> closing[Any]:
+        """For ``with``: the rows, which are read one at a time."""
+        return closing(self._sql.execute(query, values))
+
+    def _one(self, query: str, *values: Any) -> Any:
         """The first value of the first row; None if there is none."""
-        rows = self._sql.execute(query, values).fetchall()
+        rows = self._all(query, *values)
         return rows[0][0] if rows else None
 
     # -- adding ----------------------------------------------------------------------------------------------
@@ -159,20 +165,18 @@ class ArchiveFile:
                 rows = []
                 self._take(note)
             self._insert(rows, revision)
-        if any(isinstance(note, Purged) for note in notes):
-            self._empty_journal()
 
     def _insert(self, rows: Sequence[tuple[Any, ...]], until: int) -> None:
         """NB: not ``executemany``, which waits for the interpreter's lock after each row."""
-        most = min(_INSERTED_ROWS, self._sql.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) // 9)
         start = 0
-        while some := rows[start : start + most]:
+        while some := rows[start : start + _INSERTED_ROWS]:
             while len(some) > 1 and sum([len(row[2] or b"") for row in some]) > _INSERTED_BYTES:
                 some = some[: len(some) // 2]
             start += len(some)
             places = ",".join(["(?,?,?,?,?,?,?,?,?)"] * len(some))
             query = f"INSERT OR IGNORE INTO changes ({_COLUMNS}) VALUES {places}"
-            self._sql.execute(query, [value for row in some for value in (*row, _checksum(row[1], row[2]))])
+            values = [value for row in some for value in (*row, _checksum(row[1], row[2]))]
+            self._sql.execute(query, values, can_cache=False)
         self.state = self.state.with_span(until=max(until, self.state.span.until))
 
     def _take(self, note: Skipped | Founded | CompactedTo | Purged) -> None:
@@ -211,10 +215,6 @@ class ArchiveFile:
             gap,
         )
 
-    def _empty_journal(self) -> None:
-        """So that no file has what was purged."""
-        self._one("PRAGMA wal_checkpoint(TRUNCATE)")
-
     # -- for and from other members --------------------------------------------------------------------------
 
     def older(self, after: int, until: int, missing: int) -> Older | None:
@@ -240,9 +240,7 @@ class ArchiveFile:
                 break
             records.append(record)
             size_bytes += len(record.key) + len(record.old or b"")
-        found = self._sql.execute(
-            "SELECT * FROM gaps WHERE is_purged OR revision > ?", (begins[0] - bool(left),)
-        )
+        found = self._all("SELECT * FROM gaps WHERE is_purged OR revision > ?", begins[0] - bool(left))
         gaps = [
             Gap(key, at if is_purged else min(at, until), bool(is_purged)) for key, at, is_purged in found
         ]
@@ -255,7 +253,7 @@ class ArchiveFile:
             return
         with self._changing():
             self._insert(older.records, 0)
-            own = self._sql.execute("SELECT * FROM gaps WHERE revision >= ?", (older.after,)).fetchall()
+            own = self._all("SELECT * FROM gaps WHERE revision >= ?", older.after)
             for gap in (*older.gaps, *own):
                 self._add_gap(Gap(*gap))
             span = span._replace(after=older.after, after_wall_ms=older.after_wall_ms, missing=older.missing)
@@ -266,8 +264,6 @@ class ArchiveFile:
             self.state = self.state._replace(
                 spans=(*earlier, span), compacted=max(older.compacted, self.state.compacted)
             )
-        if any(gap.is_purged for gap in older.gaps):
-            self._empty_journal()
 
     def end_backfill(self, until: int) -> None:
         """No member has the changes up to ``until``. Earlier ones can't be read without them, and may have
@@ -277,7 +273,6 @@ class ArchiveFile:
             with self._changing():
                 self._sql.execute("DELETE FROM changes WHERE revision <= ?", (until,))
                 self.state = self.state._replace(spans=(self.state.span._replace(is_final=True),))
-            self._empty_journal()
 
     # -- removing: each call does a limited part -------------------------------------------------------------
 
@@ -288,7 +283,7 @@ class ArchiveFile:
             "ORDER BY revision, position LIMIT ?"
         )
         last, size_bytes = None, 0
-        with closing(self._sql.execute(query, (_STEP_ROWS,))) as rows:
+        with self._each(query, _STEP_ROWS) as rows:
             for revision, position, wall_ms, cluster_ms, length in rows:
                 if cluster_ms >= before_cluster_ms or size_bytes >= step_bytes:
                     break
@@ -313,7 +308,7 @@ class ArchiveFile:
     def busiest(self) -> dict[bytes, int]:
         """The numbers of changes of the keys that have the most, if those are more than ``KEPT_VERSIONS``."""
         query = "SELECT key, count(*) AS n FROM changes GROUP BY key HAVING n > ? ORDER BY n DESC LIMIT ?"
-        return dict(self._sql.execute(query, (KEPT_VERSIONS, _BUSY_KEYS)))
+        return dict(self._all(query, KEPT_VERSIONS, _BUSY_KEYS))
 
     def thin(self, most: Iterable[tuple[bytes, int]], step_bytes: float) -> dict[bytes, int]:
         """Remove up to so many of the oldest changes of these keys. Returns how many of each were removed."""
@@ -323,7 +318,7 @@ class ArchiveFile:
         with self._changing():
             for key, count in most:
                 last = 0
-                for revision, length in self._sql.execute(query, (key, min(count, _STEP_ROWS))).fetchall():
+                for revision, length in self._all(query, key, min(count, _STEP_ROWS)):
                     if rows >= _STEP_ROWS or size_bytes >= step_bytes:
                         break
                     last, rows, size_bytes = revision, rows + 1, size_bytes + (length or 0) + 100
@@ -336,17 +331,42 @@ class ArchiveFile:
     # -- reading ---------------------------------------------------------------------------------------------
 
     def _records(self, query: str, *values: object) -> Iterator[Record]:
-        with closing(self._sql.execute(query, values)) as rows:
+        with self._each(query, *values) as rows:
             yield from map(_checked, rows)
 
-    def scrub(self, after: tuple[int, int]) -> tuple[int, int] | None:
-        """Check the next changes after a revision and position. Returns where to continue, if anywhere."""
-        query = (
-            f"SELECT {_COLUMNS} FROM changes WHERE (revision, position) > (?, ?) "
-            "ORDER BY revision, position LIMIT ?"
+    def _record(self, key: bytes, revision: int) -> Record:
+        """A change that an index has named."""
+        for columns in self._all(
+            f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ?", key, revision
+        ):
+            return _checked(columns)
+        raise DamagedArchive(f"a change near revision {revision} is missing")
+
+    def scrub(self, before: int | None) -> int | None:
+        """Check some changes. Returns ``before`` for the next call, which is None at the start and the end.
+
+        Each change is also looked up in each index. That reads all their pages, and finds entries that are
+        missing although the checksums are valid, because the disk has lost a write.
+        """
+        if before is None:
+            # Pages in SQLite's cache would hide the damage until the next start.
+            self._sql.release_memory()
+            self._stored_state()
+            self._all("SELECT count(*) FROM gaps")
+        is_indexed = " AND ".join(
+            f"EXISTS (SELECT 1 FROM changes INDEXED BY {index} WHERE {match} AND rowid = c.rowid)"
+            for index, match in _INDEXES.items()
         )
-        checked = _within_a_page(self._records(query, *after, _STEP_ROWS))
-        return (checked[-1].revision, checked[-1].position) if checked else None
+        query = (
+            f"SELECT rowid, {is_indexed}, {_COLUMNS} FROM changes AS c WHERE rowid < ? ORDER BY rowid DESC"
+        )
+        size_bytes = 0
+        with self._each(query, before or _LAST_POSITION) as rows:
+            for count, row in enumerate(rows, 1):
+                size_bytes += _size_of([_checked(row[2:], is_indexed=row[1])])
+                if count >= _STEP_ROWS or size_bytes >= _PAGE_BYTES:
+                    return int(row[0])
+        return None
 
     def revision_at(self, wall_ms: int) -> int | None:
         """The revision of the last change up to that time. None: it is before the span."""
@@ -362,19 +382,21 @@ class ArchiveFile:
         return _within_a_page(self._records(query, key, before, limit))
 
     def gap_of(self, key: bytes) -> Gap | None:
-        found = self._sql.execute("SELECT revision, is_purged FROM gaps WHERE key = ?", (key,)).fetchall()
+        found = self._all("SELECT revision, is_purged FROM gaps WHERE key = ?", key)
         return next((Gap(key, revision, bool(is_purged)) for revision, is_purged in found), None)
 
     def former(self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool) -> Former:
         """For up to ``limit`` keys of a range. ``revision`` must be within the span."""
         bounds, order = (start, _bound(end), revision), "DESC" if reverse else "ASC"
-        within = "key >= ? AND key < ? AND revision > ?"
+        # NB: a revision is 0 if the entry of a long key ends on a page of zeros. ``_record`` then fails.
+        within = "key >= ? AND key < ? AND (revision > ? OR NOT revision)"
         firsts = f"SELECT key, min(revision) FROM changes INDEXED BY by_key WHERE {within} GROUP BY key"
-        one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ?"
-        changed = self._sql.execute(f"{firsts} ORDER BY key {order} LIMIT ?", (*bounds, limit)).fetchall()
-        records = _within_a_page(record for first in changed for record in self._records(one, *first))
-        gaps = f"SELECT key FROM gaps WHERE {within} ORDER BY key {order} LIMIT ?"
-        gone = [key for (key,) in self._sql.execute(gaps, (*bounds, limit))]
+        changed = self._all(f"{firsts} ORDER BY key {order} LIMIT ?", *bounds, limit)
+        records = _within_a_page(self._record(*first) for first in changed)
+        gaps = (
+            f"SELECT key FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY key {order} LIMIT ?"
+        )
+        gone = [key for (key,) in self._all(gaps, *bounds, limit)]
         ends = [records[-1].key] if len(records) == limit or _size_of(records) >= _PAGE_BYTES else []
         ends += gone[limit - 1 :]
         rest = None if not ends else max(ends) if reverse else min(ends) + b"\0"
@@ -393,7 +415,7 @@ class ArchiveFile:
             "WHERE key >= ? AND key < ? AND revision > ? GROUP BY key ORDER BY key LIMIT ?"
         )
         one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ? AND is_deletion"
-        changed = self._sql.execute(lasts, (start, _bound(end), self.state.span.after, limit)).fetchall()
+        changed = self._all(lasts, start, _bound(end), self.state.span.after, limit)
         records = _within_a_page(record for last in changed for record in self._records(one, *last))
         if _size_of(records) >= _PAGE_BYTES:
             return Former(records, [], records[-1].key + b"\0")
@@ -410,7 +432,7 @@ class ArchiveFile:
         query = (
             "SELECT * FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY revision DESC LIMIT 1"
         )
-        for gap in self._sql.execute(query, bounds).fetchall():
+        for gap in self._all(query, *bounds):
             return Gap(*gap)
         query = "SELECT revision FROM changes WHERE revision > ? ORDER BY revision LIMIT 1 OFFSET ?"
         until = self._one(query, after, _STEP_ROWS) or self.state.span.until
@@ -422,7 +444,7 @@ class ArchiveFile:
         )
         found: list[tuple[Record, bytes | None]] = []
         size_bytes = previous_bytes = 0
-        with closing(self._sql.execute(query, (*bounds, until))) as rows:
+        with self._each(query, *bounds, until) as rows:
             for *columns, new, checksum in rows:
                 record = _checked(columns)
                 if checksum is not None:
@@ -443,11 +465,11 @@ def _checksum(key: bytes, old: bytes | None) -> int:
     return crc32(old or b"", crc32(key))
 
 
-def _checked(columns: Sequence[Any]) -> Record:
-    """NB: SQLite doesn't notice damage within a value."""
+def _checked(columns: Sequence[Any], *, is_indexed: bool = True) -> Record:
+    """NB: a page of zeros has a valid checksum, and SQLite accepts one as the end of a long key or value."""
     revision, key, old, is_deletion, wall_ms, cluster_ms, user, position, checksum = columns
-    if type(key) is not bytes or not isinstance(old, bytes | None) or _checksum(key, old) != checksum:
-        raise sqlite3.DatabaseError(f"a change near revision {revision} is damaged")
+    if _checksum(key, old) != checksum or not is_indexed:
+        raise DamagedArchive(f"a change near revision {revision} is damaged")
     return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user, position)
 
 

@@ -24,7 +24,7 @@ class ArchiveDisk:
     def open(self, cluster_id: str) -> ArchiveFile:
         """The file of a new process."""
         self._directory = self._directory or TemporaryDirectory(prefix="raftkv-simulated-")
-        self._file = ArchiveFile(Path(self._directory.name, ARCHIVE_NAME), cluster_id)
+        self._file = ArchiveFile(Path(self._directory.name, ARCHIVE_NAME), cluster_id, syncs=False)
         return self._file
 
     def release(self) -> None:

@@ -101,7 +101,7 @@ class FakeService:
         tokens = [self.root_token] if self.root_token else []
         self.archive = None
         if self.archive_path is not None:
-            file = ArchiveFile(self.archive_path, self.cluster_id)
+            file = ArchiveFile(self.archive_path, self.cluster_id, syncs=False)
             self.archive = Archive(
                 self.machine,
                 file,

@@ -37,7 +37,7 @@ class Archived(Driven):
         self.store, self.wall_ms = self.machine.store, START_MS
         self.machine.wall_clock = lambda: self.wall_ms
         self.hub = Hub(self.store, lambda call: None)
-        self.file = ArchiveFile(path, "cluster")
+        self.file = ArchiveFile(path, "cluster", syncs=False)
         self.archive = Archive(
             self.machine,
             self.file,

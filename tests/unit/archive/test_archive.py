@@ -379,7 +379,7 @@ async def test_a_flipped_bit_is_never_served(node: Archived, is_scrubbed: bool) 
     if is_scrubbed:
         await node.archive.scrub()
     else:
-        with pytest.raises(RevisionCompacted, match="damaged"):
+        with pytest.raises(RevisionCompacted, match="archive has failed"):
             await node.values(1)
     assert node.archive.failures == 1
 

@@ -1,0 +1,88 @@
+"""Opens an SQLite file in which every page has a checksum (decision 86).
+
+SQLite's own extension ``cksumvfs`` verifies each page that is read, before SQLite interprets it. So the
+checksums cover tables, indexes, sizes and the schema alike. This module checks what the extension leaves out.
+"""
+
+from __future__ import annotations
+
+import ctypes
+from contextlib import closing
+from functools import cache
+from pathlib import Path
+
+import apsw
+import apsw.sqlite_extra
+
+PAGE_BYTES = 4096
+_CHECKSUM_BYTES = 8  # at the end of each page
+_VFS = "cksmvfs"
+
+# With ``synchronous = NORMAL``, a commit is durable once ``checkpoint`` has returned.
+_SETTINGS = f"""
+PRAGMA locking_mode = EXCLUSIVE;
+PRAGMA page_size = {PAGE_BYTES};
+PRAGMA auto_vacuum = INCREMENTAL;
+PRAGMA journal_mode = WAL;
+PRAGMA secure_delete = ON;
+PRAGMA cache_size = -8192;
+"""
+
+
+class DamagedArchive(Exception):
+    """The file can't be used, although SQLite has reported no error."""
+
+
+def connect(path: Path, *, syncs: bool = True) -> apsw.Connection:
+    """Open or create the file. Raises ``apsw.Error``, ``DamagedArchive`` and ``OSError``.
+
+    ``syncs``: False only where power failures don't matter, as in a simulation.
+    """
+    _load_extension()
+    path.touch(mode=0o600)
+    size_bytes = path.stat().st_size
+    connection = apsw.Connection(str(path), vfs=_VFS)
+    try:
+        if size_bytes:
+            require_checksums(connection)
+        else:
+            reserved = ctypes.c_int(_CHECKSUM_BYTES)
+            connection.file_control("main", apsw.SQLITE_FCNTL_RESERVE_BYTES, ctypes.addressof(reserved))
+        connection.execute(f"PRAGMA synchronous = {'NORMAL' if syncs else 'OFF'}; {_SETTINGS}").fetchall()
+        checkpoint(connection)
+        # SQLite fills up a page that was cut short with zeros, and the extension doesn't verify that page.
+        if path.stat().st_size % PAGE_BYTES:
+            raise DamagedArchive("it ends within a page")
+    except BaseException:
+        connection.close(force=True)
+        raise
+    return connection
+
+
+def require_checksums(connection: apsw.Connection) -> None:
+    """One byte of the file's header turns the checksums on, and that byte may be damaged, too."""
+    if connection.execute("PRAGMA checksum_verification").fetchall() != [("1",)]:
+        raise DamagedArchive("its header is damaged, or it is of another release")
+
+
+def checkpoint(connection: apsw.Connection) -> None:
+    """Move all commits from SQLite's journal to the file, and empty the journal.
+
+    Call it after each commit: pages in the journal aren't verified, and may have values that were purged.
+    """
+    connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
+
+
+def delete(path: Path) -> None:
+    """Delete the file and its journals."""
+    for suffix in ("-wal", "-journal", ""):
+        path.with_name(path.name + suffix).unlink(missing_ok=True)
+
+
+@cache
+def _load_extension() -> None:
+    """The extension makes itself the default. Other databases of this process must not be affected."""
+    default = apsw.vfs_names()[0]
+    with closing(apsw.Connection(":memory:")) as connection:
+        apsw.sqlite_extra.load(connection, "cksumvfs")
+    apsw.set_default_vfs(default)

@@ -1,0 +1,212 @@
+"""Whatever happens to the archive's file, a node gives the right answer or none, and keeps running."""
+
+from __future__ import annotations
+
+import random
+import shutil
+from collections.abc import Awaitable, Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import apsw
+import pytest
+
+from raftkv.archive import sqlite
+from raftkv.archive.file import ArchiveFile
+from raftkv.archive.sqlite import PAGE_BYTES
+from raftkv.errors import RevisionCompacted, TimedOut
+from raftkv.kv.commands.commands import AsUser, Batch, Compact, Purge
+from raftkv.kv.commands.operations import Delete, Put
+from tests.support.archive.archived import START_MS, Archived
+from tests.support.scale import SCALE
+
+LONG_KEY = b"long" * 1500  # It continues on further pages, also in the index.
+
+
+class Sample:
+    """A closed archive in which each table and index has several pages, and what it answers."""
+
+    def __init__(self, path: Path) -> None:
+        self.node = Archived(path)
+        self.data = b""
+        self.answers: list[Any] = []
+
+    async def fill(self) -> None:
+        node = self.node
+        for turn in range(4):
+            puts = [Put(b"app/%03d" % number, b"value %d" % turn) for number in range(turn, 120)]
+            node.run(AsUser("ada", Batch(puts)), Put(b"large", bytes([turn + 1]) * 9000), Put(LONG_KEY, b"v"))
+            node.run(Delete(b"app/%03d" % turn))
+        node.run(Put(b"secret", b"1"), Put(b"secret", b"2"), Purge(b"secret"), Compact(2))
+        await node.archive.close()
+        self.data = node.file.path.read_bytes()
+        self.answers = await self.ask(self.start(self.data))
+        assert None not in self.answers
+
+    def start(self, data: bytes) -> Archived:
+        """Restart the node with this file."""
+        self.node.file.close()
+        self.node.file.path.write_bytes(data)
+        wall_ms, self.node = self.node.wall_ms, Archived(self.node.file.path, self.node.machine)
+        self.node.wall_ms = wall_ms
+        return self.node
+
+    async def ask(self, node: Archived) -> list[Any]:
+        """Each kind of lookup. None stands for an answer that says that the node doesn't know."""
+        archive, last = node.archive, node.store.revision
+        lookups: list[Callable[[], Awaitable[Any]]] = [
+            *(partial(archive.former, b"a", None, at, 1000) for at in (1, last // 2)),
+            *(partial(archive.of_key, key, last + 1, 9, 0) for key in (b"app/050", b"secret", LONG_KEY)),
+            *(partial(archive.revision_at, START_MS + 1000 * second, 0) for second in (2, 7, 14)),
+            partial(archive.deletions, b"a", None, 1000, 0),
+            partial(archive.changes, b"app/1", b"m", last // 2),
+            partial(archive.older, 0, last, 0),
+        ]
+        answers = []
+        for lookup in lookups:
+            try:
+                answers.append(await lookup())
+            except (RevisionCompacted, TimedOut):
+                answers.append(None)
+        return answers
+
+    async def is_noticed(self, data: bytes) -> bool:
+        """Start with a damaged file, check all answers, and scrub. Returns whether the node has noticed."""
+        node = self.start(data)
+        for answer, right in zip(await self.ask(node), self.answers, strict=True):
+            assert answer in (right, None)
+        await node.archive.scrub()
+        node.file.close()
+        return node.archive.failures > 0
+
+
+async def sample_in(directory: Path) -> Sample:
+    await (sample := Sample(directory / "archive")).fill()
+    return sample
+
+
+def flipped(data: bytes, bit: int) -> bytes:
+    changed = bytearray(data)
+    changed[bit // 8] ^= 1 << bit % 8
+    return bytes(changed)
+
+
+def pages_of(data: bytes) -> list[bytes]:
+    return [data[at : at + PAGE_BYTES] for at in range(0, len(data), PAGE_BYTES)]
+
+
+@pytest.mark.parametrize("flips", [20, pytest.param(1500, marks=pytest.mark.deep)])
+async def test_no_flipped_bit_gives_a_wrong_answer(tmp_path: Path, flips: int) -> None:
+    """Each scale has its own bits."""
+    sample, rng = await sample_in(tmp_path), random.Random(SCALE)
+    for bit in rng.sample(range(8 * len(sample.data)), flips):
+        # Page 2 tells SQLite how to move pages. Only writes use it.
+        assert await sample.is_noticed(flipped(sample.data, bit)) or bit // 8 // PAGE_BYTES == 1, bit
+
+
+@pytest.mark.parametrize("offsets", [(16, 20, 28), pytest.param(range(100), marks=pytest.mark.deep)])
+async def test_the_header_is_checked(tmp_path: Path, offsets: list[int]) -> None:
+    """It has the size of a page at 16, the byte that turns checksums on at 20, and the file's size at 28."""
+    sample = await sample_in(tmp_path)
+    for bit in (8 * offset + bit for offset in offsets for bit in range(8)):
+        assert await sample.is_noticed(flipped(sample.data, bit)), bit
+
+
+@pytest.mark.parametrize("lost_bytes", [1, 100, PAGE_BYTES, 10 * PAGE_BYTES + 7])
+async def test_a_shortened_file_is_noticed(tmp_path: Path, lost_bytes: int) -> None:
+    sample = await sample_in(tmp_path)
+    assert await sample.is_noticed(sample.data[:-lost_bytes])
+
+
+@pytest.mark.parametrize("step", [9, pytest.param(1, marks=pytest.mark.deep)])
+async def test_a_page_of_zeros_is_noticed(tmp_path: Path, step: int) -> None:
+    """Its checksum is valid."""
+    sample = await sample_in(tmp_path)
+    pages = pages_of(sample.data)
+    for at in range(2, len(pages), step):
+        assert await sample.is_noticed(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]])), at
+
+
+async def test_a_file_that_has_become_empty_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
+    node = Archived(tmp_path / "archive")
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    await node.archive.close()
+    node.file.path.write_bytes(b"")
+    with pytest.raises(RevisionCompacted, match="empty"):
+        await node.archive.former(b"k", None, 1, 9)
+
+
+async def test_scrubbing_finds_a_lost_write_to_an_index(tmp_path: Path) -> None:
+    node = Archived(tmp_path / "archive")
+    node.run(Put(b"a", b"1"))
+    await node.archive.flush()
+    before = pages_of(node.file.path.read_bytes())
+    node.run(Put(b"b", b"1"))
+    await node.archive.flush()
+    roots = node.file._all("SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index'")
+    pages = pages_of(node.file.path.read_bytes())
+    for (at,) in roots:
+        node.file.close()
+        node.file.path.write_bytes(b"".join([*pages[:at], before[at], *pages[at + 1 :]]))
+        node = Archived(node.file.path, node.machine)
+        await node.archive.scrub()
+        assert node.archive.failures == 1
+
+
+async def test_scrubbing_finds_damage_behind_the_cache_of_a_new_file(tmp_path: Path) -> None:
+    node = Archived(tmp_path / "archive")
+    node.run(Put(b"k", b"1"))
+    await node.archive.flush()
+    data = node.file.path.read_bytes()
+    node.file.path.write_bytes(flipped(data, 8 * (len(data) - 100)))
+    await node.archive.scrub()
+    assert node.archive.failures == 1
+
+
+async def test_a_commit_that_only_the_journal_has_survives_a_crash(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (running := tmp_path / "running").mkdir()
+    node = Archived(running / "archive")
+    await node.archive.flush()
+    with monkeypatch.context() as patch:
+        patch.setattr(sqlite, "checkpoint", lambda _: None)
+        node.run(*(Put(b"k", bytes([number]) * 5000) for number in range(1, 4)))
+        await node.archive.flush()
+    shutil.copytree(running, tmp_path / "crashed")
+    node.file.close()
+    node.trim()
+    again = Archived(tmp_path / "crashed" / "archive", node.machine)
+    await again.archive.scrub()
+    assert (await again.values(1), again.archive.failures) == ({b"k": b"\1" * 5000}, 0)
+    again.file.close()
+
+
+@pytest.mark.parametrize(
+    "error", [UnicodeDecodeError("utf-8", b"", 0, 1, ""), MemoryError(), TypeError(), apsw.CorruptError()]
+)
+async def test_no_exception_of_the_file_stops_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception
+) -> None:
+    def fail(*_: object) -> None:
+        raise error
+
+    node = Archived(tmp_path / "archive")
+    node.run(Put(b"k", b"1"))
+    with monkeypatch.context() as patch:
+        patch.setattr(ArchiveFile, "_insert", fail)
+        await node.archive.flush()
+    await node.archive.flush()
+    node.run(Put(b"k", b"2"))
+    node.trim()
+    assert (await node.values(1), node.archive.failures) == ({b"k": b"1"}, 1)
+    node.file.close()
+
+
+async def test_a_number_that_is_too_large_does_not_erase_the_archive(tmp_path: Path) -> None:
+    node = Archived(tmp_path / "archive")
+    with pytest.raises(OverflowError):
+        await node.archive.of_key(b"k", 1 << 63, 1, 0)
+    assert node.archive.failures == 0
+    node.file.close()
