@@ -45,7 +45,7 @@ _OWN_SHARE = 64  # only if this node has accepted 1/64 of it: a change is far la
 _STALLED_S = 10.0
 _MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
 _CHANGE_BYTES = 200  # in memory, besides its rows
-_KEPT_SHARE = 0.9  # of the size limit, after making room
+KEPT_SHARE = 0.9  # of the size limit, after making room
 _STEP_CHANGES = 2_000  # of a large revision, in one pass of the event loop
 _ATTEMPTS = 5
 _SCRUB_PAUSE_S = 0.25  # after each MiB
@@ -223,7 +223,7 @@ class Archive:
             pass
         if file.size_bytes <= self.limit_bytes:
             return
-        target_bytes, counts = self.limit_bytes * _KEPT_SHARE, await self._do(file.busiest)
+        target_bytes, counts = self.limit_bytes * KEPT_SHARE, await self._do(file.busiest)
         while (excess := file.size_bytes - target_bytes) > 0 and counts:
             kept = max(KEPT_VERSIONS, max(counts.values()) // 2)
             most = [(key, count - kept) for key, count in counts.items() if count > kept]
@@ -245,6 +245,18 @@ class Archive:
     def state(self) -> State:
         """As of the last write."""
         return self._file.state
+
+    @property
+    def size_bytes(self) -> int:
+        return self._file.size_bytes
+
+    @property
+    def reach(self) -> tuple[int, bool]:
+        """The revision after which it has all changes, except for gaps, and whether it may fetch more."""
+        span = self.state.span
+        if self._has_failed or self._skipped > span.until:
+            return self._store.revision, True
+        return span.after, not span.is_final
 
     async def older(self, after: int, until: int, missing: int) -> Older | None:
         """See ``ArchiveFile.older``."""

@@ -1556,11 +1556,15 @@ class AsyncClient(BaseClient):
     ) -> Members:
         """Replace a member. Once the new node has caught up, it becomes a voter and the old one is removed.
 
+        While the old member is reachable, it stays until the history that only it has is fetched. See
+        ``waiting`` and ``blocked`` of ``Member``.
+
         Args:
             node: The id of the member that is replaced.
             new: The id of the new node.
             address: The address of the new node's peer port, as ``HOST:PORT``.
-            force: Whether to make the change even if too few voters would be reachable afterwards.
+            force: Whether to make the change even if too few voters would be reachable afterwards, or if
+                history would be lost.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
 
         Returns:
@@ -1581,7 +1585,8 @@ class AsyncClient(BaseClient):
 
         Args:
             node: The id of the learner.
-            force: Whether to make the change even if too few voters would be reachable afterwards.
+            force: Whether to make the change even if too few voters would be reachable afterwards, or if
+                history would be lost.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
 
         Returns:
@@ -1602,7 +1607,8 @@ class AsyncClient(BaseClient):
 
         Args:
             node: The id of the member.
-            force: Whether to make the change even if too few voters would be reachable afterwards.
+            force: Whether to make the change even if too few voters would be reachable afterwards, or if
+                history would be lost.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
 
         Returns:

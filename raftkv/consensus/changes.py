@@ -10,6 +10,7 @@ elected in between. Learners and addresses change with a single entry. The rules
 - A learner becomes a voter only when it has caught up: its last catch-up round took at most an election
   timeout (thesis 4.2.1). Its data directory must be registered by then, so that another directory under the
   same id, which wouldn't know its votes, isn't taken for it.
+- Unless it is forced, no member is removed while the owner of this node names an ``Obstacle``.
 - The leader keeps sending to a removed member until that member knows that its removal is committed, for at
   most an election timeout.
 - A leader that is removed leads until the removal is committed, without counting itself. Then it transfers
@@ -19,6 +20,8 @@ During a leadership transfer nothing is appended, so no change begins.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.election import Election
@@ -37,7 +40,7 @@ from raftkv.consensus.ready import ChangeReply
 from raftkv.consensus.replication import Replication
 from raftkv.consensus.roles import CatchUp, Leader, RemovedPeer
 from raftkv.consensus.transfer import Transfers
-from raftkv.consensus.types import ChangeStatus, EntryKind, Index, Membership, NodeId, Promote
+from raftkv.consensus.types import ChangeStatus, EntryKind, Index, Membership, NodeId, Obstacle, Promote
 
 
 class MembershipChanges:
@@ -48,6 +51,7 @@ class MembershipChanges:
         self._election = election
         self._replication = replication
         self._transfers = transfers
+        self.obstacle_to: Callable[[Membership], Obstacle | None] = lambda _: None
 
     def request(self, leader: Leader, requester: NodeId | None, message: ChangeMembers) -> None:
         """Begin a change if possible, and reply to ``requester`` (None: a client of this node)."""
@@ -81,7 +85,7 @@ class MembershipChanges:
         core, change = self._core, message.change
         if reason := self._reason_to_wait(leader):
             return ChangeStatus.BUSY, Index(0), reason
-        target = apply_change(core.membership, change)
+        target = apply_change(core.membership, change, force=message.force)
         if target == core.membership:
             return ChangeStatus.DONE, core.commit_index, ""
         if not message.force:
@@ -93,6 +97,9 @@ class MembershipChanges:
                 # NB: a new leader may not have heard from healthy members yet.
                 is_new = core.now_ms - leader.since_ms <= core.timing.election_timeout_min_ms
                 return ChangeStatus.BUSY if is_new else ChangeStatus.REJECTED, Index(0), reason
+            if found := self.obstacle_to(target):
+                status = ChangeStatus.REJECTED if found.is_lasting else ChangeStatus.BUSY
+                return status, Index(0), found.reason
         return ChangeStatus.ACCEPTED, self._append(leader, joint_membership(core.membership, target)), ""
 
     def _reason_to_wait(self, leader: Leader) -> str | None:
@@ -164,6 +171,7 @@ class MembershipChanges:
                 and self._has_started(learner.node)
                 and self._has_caught_up(leader, learner.node)
                 and self._missing_quorum(leader, target) is None
+                and (learner.is_forced or self.obstacle_to(target) is None)
             ):
                 self._append(leader, joint_membership(core.membership, target))
                 return

@@ -15,9 +15,9 @@ The encoding is plain text with one fact per line, always in this order::
     cluster 1122334455667788 99aabbccddeeff00
 
 The first line has the version of the format. ``voters`` is always present. After a learner's id comes
-``promote`` or ``stay``, and optionally the member that it replaces. A run has a data directory's id, a
-number, the id of that start (``-`` with number 0), and its memory in bytes if that is limited. The encoding
-is canonical: equal memberships have equal bytes.
+``promote``, ``force`` or ``stay``, and optionally the member that it replaces. A run has a data directory's
+id, a number, the id of that start (``-`` with number 0), and its memory in bytes if that is limited. The
+encoding is canonical: equal memberships have equal bytes.
 """
 
 from __future__ import annotations
@@ -61,7 +61,8 @@ def encode_membership(membership: Membership) -> bytes:
         lines.append(" ".join(("outgoing", *membership.outgoing)))
     for each in membership.learners:
         replaces = () if each.replaces is None else (each.replaces,)
-        lines.append(" ".join(("learner", each.node, "promote" if each.promote else "stay", *replaces)))
+        word = "force" if each.is_forced else "promote" if each.promote else "stay"
+        lines.append(" ".join(("learner", each.node, word, *replaces)))
     lines += [f"address {node} {address}" for node, address in membership.addresses]
     for node, run in membership.runs:
         memory = f" {run.memory_bytes}" if run.memory_bytes else ""
@@ -91,11 +92,10 @@ def decode_membership(data: bytes) -> Membership:
                 voters = _names(names)
             case ["outgoing", *names]:
                 outgoing = _names(names)
-            case ["learner", name, ("promote" | "stay") as word, *replaces] if len(replaces) <= 1:
-                replaced = _names(replaces)
-                learners.append(
-                    Learner(check_name(name), word == "promote", replaced[0] if replaced else None)
-                )
+            case ["learner", name, ("promote" | "stay") as word]:
+                learners.append(Learner(check_name(name), word == "promote"))
+            case ["learner", name, ("promote" | "force" | "stay") as word, old]:
+                learners.append(Learner(check_name(name), word != "stay", check_name(old), word == "force"))
             case ["address", name, address]:
                 addresses.append((check_name(name), check_address(address)))
             case ["run", name, directory, number, run_id, *memory] if _are_numbers(number, *memory):
@@ -227,14 +227,14 @@ class ChangeRejected(Exception):
     """A membership change that isn't possible; the message says why."""
 
 
-def apply_change(current: Membership, change: Change) -> Membership:
+def apply_change(current: Membership, change: Change, *, force: bool = False) -> Membership:
     """The membership after ``change``; equal to ``current``, which must not be joint, if nothing changes.
 
     Raises ChangeRejected.
     """
     match change:
         case AddLearner():
-            return _with_learner(current, change)
+            return _with_learner(current, change, force=force)
         case Promote(node):
             learner = current.learner(node)
             if learner is not None:
@@ -272,7 +272,7 @@ def with_promoted(current: Membership, learner: Learner) -> Membership:
     return _copy(current, voters=voters, learners=learners)
 
 
-def _with_learner(current: Membership, change: AddLearner) -> Membership:
+def _with_learner(current: Membership, change: AddLearner, *, force: bool) -> Membership:
     node, replaces = change.node, change.replaces
     known = current.address(node)
     if node in current.members and known != change.address:
@@ -288,7 +288,7 @@ def _with_learner(current: Membership, change: AddLearner) -> Membership:
     if node not in current.members and len(current.members) >= MAX_MEMBERS:
         raise ChangeRejected(f"a cluster has at most {MAX_MEMBERS} members")
     learners = [each for each in current.learners if each.node != node]
-    learners.append(Learner(node, change.promote, replaces))
+    learners.append(Learner(node, change.promote, replaces, force and change.promote))
     return _copy(current, learners=learners, addresses=dict(current.addresses) | {node: change.address})
 
 
@@ -331,8 +331,7 @@ def _copy(
     old_voters = tuple(current.outgoing if outgoing is None else outgoing)
     chosen = sorted(current.learners if learners is None else learners, key=lambda each: each.node)
     new_learners = tuple(
-        Learner(each.node, each.promote, each.replaces if each.replaces in new_voters else None)
-        for each in chosen
+        each if each.replaces in new_voters else Learner(each.node, each.promote) for each in chosen
     )
     members = {*new_voters, *old_voters, *[each.node for each in new_learners]}
     known = dict(current.addresses) if addresses is None else addresses

@@ -64,6 +64,7 @@ from raftkv.consensus.types import (
     Mark,
     Membership,
     NodeId,
+    Obstacle,
     Term,
     Timing,
 )
@@ -319,6 +320,10 @@ class ConsensusNode:
         disk is nearly full", or None to withdraw it. Each ``source`` has one reason. See ``fitness.py``.
         """
         self._core.fitness.avoid(source, reason)
+
+    def check_removals(self, obstacle_to: Callable[[Membership], Obstacle | None]) -> None:
+        """While ``obstacle_to`` names an obstacle to a membership, only a forced change leads to it."""
+        self._changes.obstacle_to = obstacle_to
 
     def peer_lost(self, peer: NodeId) -> None:
         """The connection to or from ``peer`` broke. Messages may be lost, and the peer may be down."""

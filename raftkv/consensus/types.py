@@ -112,12 +112,22 @@ class Learner:
     """A member that receives the log, but doesn't vote.
 
     With ``promote``, the leader makes it a voter as soon as it has caught up. It then replaces the voter
-    ``replaces``, if that is given and still a voter.
+    ``replaces``, if that is given and still a voter. Unless it ``is_forced``, it waits while there is an
+    ``Obstacle`` to the removal of that voter.
     """
 
     node: NodeId
     promote: bool = False
     replaces: NodeId | None = None
+    is_forced: bool = False  # only with ``promote`` and ``replaces``
+
+
+@dataclass(frozen=True, slots=True)
+class Obstacle:
+    """Why a member shouldn't be removed, as a clause. Unless it ``is_lasting``, it goes away by itself."""
+
+    reason: str
+    is_lasting: bool = False
 
 
 class Run(Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):

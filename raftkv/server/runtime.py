@@ -32,6 +32,7 @@ from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.server.monitors.exposure import warn_if_exposed
+from raftkv.server.monitors.handover import Handover
 from raftkv.server.monitors.history import HistoryMonitor
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.server.monitors.log_monitor import LogMonitor
@@ -146,6 +147,7 @@ class NodeRuntime:
         self._members = MemberTracker(core, self._begin_to_stop)
         self._hub = Hub(store, asyncio.get_running_loop().call_soon)
         self._history = HistoryMonitor(core, self._environment)
+        self._handover = Handover(core, self._history.archive)
         self._snapshots = SnapshotJobs(core, begin, self._environment)
         self._snapshots.own.before_finish = self._history.flush
         self._space_worker = self._environment.worker("raftkv-disk-space")
@@ -160,6 +162,7 @@ class NodeRuntime:
         self.service = NodeService(
             core,
             members=self._members,
+            handover=self._handover,
             rejection=self._rejection,
             snapshots=self._snapshots,
             housekeeping=self._housekeeping,
@@ -253,7 +256,7 @@ class NodeRuntime:
         while True:
             self._log_monitor.check(self._intervals.status_s)
             self._history.check_clock()
-            self._network.publish(self.service.summary() | self._history.report())
+            self._network.publish(self.service.summary() | self._history.report() | self._handover.report())
             self._note_links()
             self._members.check()
             self._memory.check()

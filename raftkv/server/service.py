@@ -15,6 +15,7 @@ from raftkv.server.environment import NodeCore
 from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import OwnSpace
 from raftkv.server.monitors.eviction import RejectionMonitor, committed_members
+from raftkv.server.monitors.handover import Handover
 from raftkv.server.monitors.housekeeping import Housekeeping, own_report
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
@@ -35,6 +36,7 @@ class NodeService:
         core: NodeCore,
         *,
         members: MemberTracker,
+        handover: Handover,
         rejection: RejectionMonitor,
         snapshots: SnapshotJobs,
         housekeeping: Housekeeping,
@@ -55,6 +57,7 @@ class NodeService:
         self._machine = core.machine
         self._network = core.network
         self._members = members
+        self._handover = handover
         self._rejection = rejection
         self._snapshots = snapshots
         self._comparison = comparison
@@ -103,7 +106,10 @@ class NodeService:
         return self._network.client_url(node)
 
     def members(self) -> dict[str, Any]:
-        return self._members.view(self.summary(), self._network.views())
+        view = self._members.view(self.summary(), self._network.views())
+        for row in view["members"]:
+            row.update(self._handover.of_learner(row["id"]))
+        return view
 
     async def backup(self) -> MachineBackup:
         await self._core.driver.until_between_entries()

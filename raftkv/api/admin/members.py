@@ -22,7 +22,7 @@ from raftkv.errors import BadRequest, ChangeRefused, StartError
 
 routes = Routes("members")
 
-_FORCE = flag("force", "Proceed even if too few working voters remain")
+_FORCE = flag("force", "Proceed even if too few working voters remain, or history is lost")
 _Address = Annotated[str, Meta(examples=["10.0.0.4:9001"])]
 
 
@@ -39,6 +39,10 @@ class NewAddress(Document):
 
 
 class Member(Document):
+    """A learner doesn't replace its predecessor while that has history which would be lost. `waiting` has
+    the reason if that ends by itself, and `blocked` if it doesn't.
+    """
+
     id: str
     address: str
     role: Literal["leader", "voter", "learner", "leaving"]
@@ -48,6 +52,8 @@ class Member(Document):
     promote: bool | UnsetType = UNSET
     replaces: str | UnsetType | None = UNSET
     rejected: str | UnsetType = UNSET
+    waiting: str | UnsetType = UNSET
+    blocked: str | UnsetType = UNSET
 
 
 class Members(Document):

@@ -14,9 +14,12 @@ from raftkv.client.calls.cluster import Member, Members
 from raftkv.errors import BadRequest
 
 CONTACT_S = 2.0  # how long the other members may take to connect to a new one
+POLL_S = 0.1
 COLUMNS = ("id", "address", "role", "log index", "lag", "healthy", "note")
 
-force_option = click.option("--force", is_flag=True, help="Proceed even if too few working voters remain.")
+force_option = click.option(
+    "--force", is_flag=True, help="Proceed even if too few working voters remain, or history is lost."
+)
 
 
 @click.command()
@@ -75,7 +78,10 @@ def promote(node: str, force: bool, client: Client, output: str) -> None:
 @force_option
 @write_options
 def remove(node: str, force: bool, client: Client, output: str) -> None:
-    """Remove NODE. Its process exits."""
+    """Remove NODE. Its process exits.
+
+    If it has history that no other member has, it is only removed with --force.
+    """
     _require_member(client, node)  # NB: nodes accept the removal of any other, so that a retry succeeds
     _change(lambda: client.remove_member(node, force=force), f"{node} is no longer a member", client, output)
 
@@ -90,6 +96,9 @@ def replace(node: str, new: str, address: str, *, force: bool, client: Client, o
     """Replace NODE with NEW, with its peer address HOST:PORT.
 
     NODE may be dead. It is removed when NEW has caught up. Start NEW with raftkv serve --join.
+
+    If NODE has history that no other member has, it stays until NEW has fetched that. If NEW is running, this
+    command waits for it, too. --force skips that.
     """
     what = f"{new} is a member; once it has caught up it votes in the place of {node}"
     _change(lambda: client.replace_member(node, new, address, force=force), what, client, output, added=new)
@@ -140,12 +149,34 @@ def _change(
         found = change()
     with reported(client.endpoints):
         rejected = _rejection(added, found, client) if added else ""
-    _show(found, output, "" if rejected else what)
+        found = _after_handover(added, client) if added and _is_held_back(added, found) else found
+    blocked = next((each for each in found.members if each.id == added and each.blocked), None)
+    _show(found, output, "" if rejected or blocked else what)
     if rejected:
         raise Failure(
             f"{added} is a member, but the node at its address is rejected: {rejected}. If that node is new, "
             f"run raftkv member remove {added}, and add it again"
         )
+    if blocked:
+        raise Failure(f"{added} is a learner, but doesn't replace {blocked.replaces} yet: {blocked.blocked}")
+
+
+def _is_held_back(node: str, found: Members) -> bool:
+    return any(each.id == node and (each.waiting or each.blocked) for each in found.members)
+
+
+def _after_handover(node: str, client: Client) -> Members:
+    """The members, once the new member ``node`` has fetched the history, or doesn't respond."""
+    said = ""
+    while True:
+        found = client.members()
+        waiting = next((each.waiting for each in found.members if each.id == node and each.healthy), "")
+        if not waiting:
+            return found
+        if waiting != said:
+            click.echo(f"Waiting: {waiting}. After Ctrl-C, the cluster continues by itself", err=True)
+            said = waiting
+        time.sleep(POLL_S)
 
 
 def _rejection(node: str, found: Members, client: Client) -> str:
@@ -154,7 +185,7 @@ def _rejection(node: str, found: Members, client: Client) -> str:
     while new := next((each for each in found.members if each.id == node), None):
         if new.healthy or new.rejected or time.monotonic() > deadline:
             return new.rejected
-        time.sleep(0.1)
+        time.sleep(POLL_S)
         found = client.members()
     return ""
 
@@ -178,6 +209,8 @@ def _row(each: Member) -> list[str]:
             note = f"replaces {each.replaces} once it has caught up"
         if not each.healthy:
             note += "; not reached yet: is it running, and is this its --peer-listen?"
+        elif reason := each.blocked or each.waiting:
+            note = f"doesn't replace {each.replaces} yet: {reason}"
     if each.rejected:
         note = f"rejected: {each.rejected}"
     numbers = ["" if number is None else str(number) for number in (each.match_index, each.lag)]

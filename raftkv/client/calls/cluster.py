@@ -92,6 +92,8 @@ class Member:
         promote: Whether it is a learner that becomes a voter as soon as it has caught up.
         replaces: The id of the member that is removed at that moment, or None.
         rejected: Why the node at its address isn't accepted as this member. It is empty otherwise.
+        waiting: Which history must be fetched before it replaces that member. It is empty if none must.
+        blocked: Why it can only replace that member by force, and what to do. It is empty otherwise.
     """
 
     id: str
@@ -103,6 +105,8 @@ class Member:
     promote: bool = False
     replaces: str | None = None
     rejected: str = ""
+    waiting: str = ""
+    blocked: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -70,10 +70,13 @@ class HistoryMonitor:
         return work
 
     def _others(self) -> list[NodeId]:
-        """Those that are connected come first."""
+        """Those that are connected come first. The first of them is the member that this node replaces."""
+        node = self._node
         connected = {peer.node for peer in self._core.network.views() if peer.connected}
-        others = [each for each in self._node.membership.members if each != self._node.node_id]
-        return sorted(others, key=lambda each: each not in connected)
+        learner = node.membership.learner(node.node_id)
+        replaced = None if learner is None else learner.replaces
+        others = [each for each in node.membership.members if each != node.node_id]
+        return sorted(others, key=lambda each: (each not in connected, each != replaced))
 
     def check_clock(self) -> None:
         if self._clock is not None:

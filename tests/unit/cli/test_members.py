@@ -62,6 +62,24 @@ def test_json(node: FaultyNode) -> None:
     assert (result.exit_code, json.loads(result.output)["members"]) == (0, LIST)
 
 
+def successor(**fields: Any) -> dict[str, Any]:
+    return members(member("n1", "leader"), member("n4", "learner", promote=True, replaces="n1", **fields))
+
+
+def test_replace_waits_while_the_history_is_fetched(node: FaultyNode) -> None:
+    lists = [*[successor(waiting="n4 is fetching")] * 4, members(member("n4", "leader"))]
+    node.service.members = lambda: lists.pop(0)
+    result = run_at(node.url, "member", "replace", "n1", "n4", "d:4")
+    assert (result.exit_code, lists, result.stderr.count("Waiting: n4 is fetching")) == (0, [], 1)
+
+
+def test_replace_fails_if_the_successor_has_no_room_for_the_history(node: FaultyNode) -> None:
+    node.service.members = lambda: successor(blocked="no room")
+    result = run_at(node.url, "member", "replace", "n1", "n4", "d:4")
+    assert result.exit_code == 1
+    assert result.stderr == "Error: n4 is a learner, but doesn't replace n1 yet: no room\n"
+
+
 CHANGES: list[tuple[tuple[str, ...], str, dict[str, Any] | None, str]] = [
     (
         ("add", "n4", "d:4"),

@@ -1,0 +1,109 @@
+"""Keeps a member in the cluster while it has history that the others lack (decision 87).
+
+Each node reports how far its archive reaches back. The leader asks ``obstacle`` before it removes a member.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import msgspec
+
+from raftkv.archive.archive import KEPT_SHARE, Archive
+from raftkv.consensus.membership import with_promoted
+from raftkv.consensus.types import Membership, NodeId, Obstacle
+from raftkv.replica.interfaces import PeerView
+from raftkv.server.environment import NodeCore
+
+_FIELD = "history"  # in a node's status report
+_SILENT_MS = 5_000.0  # a member without a report for so long is dead, and isn't waited for
+
+
+class Holding(NamedTuple):
+    """What a member's archive has. The defaults are those of a member without an archive."""
+
+    after: int = 0  # it has the changes after this revision
+    is_fetching: bool = False
+    size_bytes: int = 0  # 0 if it has no changes
+    limit_bytes: int = 0
+
+
+def obstacle(leaving: NodeId, held: Holding, staying: Mapping[NodeId, Holding | None]) -> Obstacle | None:
+    """Why a member that has ``held`` must stay. ``staying``: None for a member whose holding isn't known yet.
+
+    NB: a smaller archive may reach back as far, but lack versions of the busiest keys.
+    """
+    needed_bytes = KEPT_SHARE * min(held.size_bytes, held.limit_bytes)
+    roomy = {node: each for node, each in staying.items() if each is None or each.limit_bytes >= needed_bytes}
+    if not needed_bytes or any(each is not None and each.after <= held.after for each in roomy.values()):
+        return None
+    if not roomy:
+        return Obstacle(
+            f"no other working member has room for the history of {leaving} ({held.size_bytes:,} bytes). "
+            "Raise --archive-bytes on one of them, or free its disk, or use --force to give up that history",
+            is_lasting=True,
+        )
+    # Members that have finished with less have a shorter --archive-ms, or could get no more.
+    fetching = [node for node, each in roomy.items() if each is None or each.is_fetching]
+    return Obstacle(f"{fetching[0]} is still fetching history that only {leaving} has") if fetching else None
+
+
+class Handover:
+    """Compares this node's archive and the reports of the others. ``archive`` is None if it is turned off."""
+
+    def __init__(self, core: NodeCore, archive: Archive | None) -> None:
+        self._core, self._node, self._archive = core, core.replica.node, archive
+        self._node.check_removals(self.obstacle_to)
+
+    def report(self) -> dict[str, Any]:
+        """For the other nodes."""
+        return {_FIELD: list(self._own())}
+
+    def of_learner(self, node: NodeId) -> dict[str, str]:
+        """Fields for the list of members: why ``node`` doesn't replace its predecessor yet."""
+        learner = self._node.membership.learner(node)
+        if learner is None or learner.is_forced or learner.replaces is None:
+            return {}
+        found = self.obstacle_to(with_promoted(self._node.membership, learner))
+        return {} if found is None else {"blocked" if found.is_lasting else "waiting": found.reason}
+
+    def obstacle_to(self, target: Membership) -> Obstacle | None:
+        """Why the members can't change to ``target`` without a loss of history."""
+        current = self._node.membership
+        leaving = [node for node in current.members if node not in target.members]
+        if not leaving:
+            return None
+        successors = {each.node for each in current.learners if each.replaces in leaving}
+        held: dict[NodeId, Holding | None] = {self._node.node_id: self._own()}
+        staying = {node: each for node, each in held.items() if node in target.members}
+        for peer in self._core.network.views():
+            if peer.node in leaving and _is_alive(peer):
+                held[peer.node] = _reported(peer)
+            elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
+                staying[peer.node] = _reported(peer) if self._is_current(peer) else None
+        found = (obstacle(node, each, staying) for node in leaving if (each := held.get(node)) is not None)
+        return next(filter(None, found), None)
+
+    def _own(self) -> Holding:
+        if (archive := self._archive) is None:
+            return Holding()
+        after, is_fetching = archive.reach
+        size_bytes = archive.size_bytes if after < self._core.machine.store.revision else 0
+        return Holding(after, is_fetching, size_bytes, int(archive.limit_bytes))
+
+    def _is_current(self, peer: PeerView) -> bool:
+        """A member that was behind this node's log may have got a snapshot since, and lack all before it."""
+        applied = (peer.status or {}).get("last_applied")
+        return type(applied) is int and applied >= self._node.log.boundary.index
+
+
+def _is_alive(peer: PeerView) -> bool:
+    return peer.connected if peer.status_age_ms is None else peer.status_age_ms <= _SILENT_MS
+
+
+def _reported(peer: PeerView) -> Holding | None:
+    with suppress(msgspec.ValidationError):
+        return msgspec.convert((peer.status or {}).get(_FIELD), Holding)
+    return None

@@ -1,0 +1,137 @@
+"""A member that has the only copy of some history stays until another member has fetched it."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.archive import backfill
+from raftkv.consensus.types import NodeId
+from raftkv.server.monitors.handover import Holding, obstacle
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
+
+SHORT_MEMORY = ("--snapshot-margin-bytes", "1", "--history-changes", "1")
+PATIENCE_S = 2
+
+
+@pytest.fixture
+def may_fetch(monkeypatch: pytest.MonkeyPatch) -> asyncio.Event:
+    """Until it is set, members answer that they can't send their history yet."""
+    allowed, answer = asyncio.Event(), backfill.answer
+
+    async def answer_if_allowed(*arguments: Any) -> bytes | None:
+        return await answer(*arguments) if allowed.is_set() else None
+
+    monkeypatch.setattr(backfill, "answer", answer_if_allowed)
+    return allowed
+
+
+@asynccontextmanager
+async def with_history(directory: Path, size: int = 1) -> AsyncIterator[tuple[Cluster, Node]]:
+    """A cluster and its leader. The first versions of ``k`` are only in the archives."""
+    async with running(directory, size=size, options=SHORT_MEMORY) as cluster:
+        leader = await cluster.leader()
+        for number in range(5):
+            await cluster.put(leader, "k", f"version {number}")
+        assert (await cluster.request("POST", leader, "/v1/snapshot")).status == 200
+        await asyncio.sleep(1)
+        yield cluster, leader
+
+
+async def versions(cluster: Cluster, node: Node) -> int:
+    return len((await cluster.request("GET", node, "/v1/history?key=k")).body["versions"])
+
+
+async def row_of(cluster: Cluster, node: Node, by: Node) -> dict[str, Any]:
+    listed = (await cluster.request("GET", by, "/v1/cluster/members")).body["members"]
+    return next(each for each in listed if each["id"] == node.name)
+
+
+async def test_the_successor_fetches_the_history_first(tmp_path: Path, may_fetch: asyncio.Event) -> None:
+    async with with_history(tmp_path) as (cluster, old):
+        new = start_new_node(cluster, "n2", old)
+        await add(cluster, new, old, replaces="n1")
+        await asyncio.sleep(PATIENCE_S)
+        row = await row_of(cluster, new, old)
+        assert (row["lag"], row["waiting"]) == (0, "n2 is still fetching history that only n1 has")
+        promoted = await cluster.request("POST", old, "/v1/cluster/members/n2/promote?timeout=500ms")
+        assert (promoted.status, "still fetching" in promoted.body["detail"]) == (409, True)
+        may_fetch.set()
+        assert await old.exit_code() == 0
+        assert await versions(cluster, new) == 5
+
+
+@pytest.mark.deep
+@pytest.mark.usefixtures("may_fetch")
+async def test_a_successor_without_room_needs_force(tmp_path: Path) -> None:
+    async with with_history(tmp_path) as (cluster, old):
+        new = start_new_node(cluster, "n2", old, "--archive-bytes", "0")
+        await add(cluster, new, old, replaces="n1")
+        await asyncio.sleep(PATIENCE_S)
+        assert "has room for the history of n1" in (await row_of(cluster, new, old))["blocked"]
+        await add(cluster, new, old, replaces="n1", force=True)
+        assert await old.exit_code() == 0
+
+
+@pytest.mark.deep
+async def test_a_removal_waits_too(tmp_path: Path, may_fetch: asyncio.Event) -> None:
+    async with with_history(tmp_path) as (cluster, old):
+        new = start_new_node(cluster, "n2", old)
+        await add(cluster, new, old)
+        await until_voters(cluster, old, "n1", "n2")
+        refused = await cluster.request("DELETE", new, "/v1/cluster/members/n1?timeout=1s")
+        assert (refused.status, refused.body["outcome"]) == (409, "not_applied")
+        may_fetch.set()
+        assert (await remove(cluster, "n1", new)).status == 200
+        assert await old.exit_code() == 0
+        assert await versions(cluster, new) == 5
+
+
+@pytest.mark.deep
+@pytest.mark.usefixtures("may_fetch")
+async def test_history_that_others_have_is_not_waited_for(tmp_path: Path) -> None:
+    async with with_history(tmp_path, size=3) as (cluster, leader):
+        old = cluster.others(leader)[0]
+        await add(cluster, start_new_node(cluster, "n4", leader), leader, replaces=old.name)
+        assert await old.exit_code() == 0
+
+
+@pytest.mark.deep
+@pytest.mark.usefixtures("may_fetch")
+async def test_a_dead_member_is_not_waited_for(tmp_path: Path) -> None:
+    async with with_history(tmp_path) as (cluster, old):
+        new = [start_new_node(cluster, name, old) for name in ("n2", "n3", "n4")]
+        for node in new[:2]:
+            await add(cluster, node, old)
+        await until_voters(cluster, old, "n1", "n2", "n3")
+        await add(cluster, new[2], old, replaces="n1")
+        await asyncio.sleep(PATIENCE_S)
+        assert (await roles(cluster, old))["n4"] == "learner"
+        old.kill()
+        await until_voters(cluster, new[0], "n2", "n3", "n4")
+
+
+@pytest.mark.parametrize(
+    ("others", "expected"),
+    [
+        ([None], "waits"),
+        ([Holding(11, True, 0, 1000)], "waits"),
+        ([Holding(10, True, 0, 1000)], None),
+        ([Holding(11, False, 0, 1000)], None),
+        ([Holding(11, True, 0, 1000), Holding(9, False, 0, 1000)], None),
+        ([Holding(11, True, 0, 1000), Holding(9, False, 0, 100)], "waits"),
+        ([Holding(9, False, 0, 100)], "lasts"),
+        ([Holding()], "lasts"),
+    ],
+)
+def test_what_keeps_a_member(others: list[Holding | None], expected: str | None) -> None:
+    staying = {NodeId(f"s{number}"): each for number, each in enumerate(others)}
+    found = obstacle(NodeId("old"), Holding(10, False, 500, 1000), staying)
+    assert (found and ("lasts" if found.is_lasting else "waits")) == expected
+    assert obstacle(NodeId("old"), Holding(), staying) is None
