@@ -12,11 +12,9 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
-from raftkv.archive.clock import ChangeClock
 from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
 from raftkv.archive.records import (
     Changed,
-    CompactedTo,
     Former,
     Founded,
     Gap,
@@ -31,6 +29,7 @@ from raftkv.base.logs import get_logger
 from raftkv.base.moments import as_text
 from raftkv.errors import RaftkvError, RevisionCompacted, TimedOut
 from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.timeline import Period, Timeline
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.row import MAX_REVISION, key_text, mod_revision_of
 
@@ -77,7 +76,6 @@ class Archive:
         self.free_disk_bytes = float("inf")  # for clients' data
         self.failures = 0
         self._is_stalled = False  # the backfill gets no answers
-        self._change_clock = ChangeClock()
         self._notes: list[Note] = []
         self._waiting_bytes = 0
         self._stored_bytes = self._memory_bytes  # the most since the last write
@@ -85,7 +83,7 @@ class Archive:
         self.accepted_bytes = 0  # of keys and values, from this node's clients since the last write
         self._flushed_s = float("-inf")  # when the last write began
         self._written = -1  # the store's revision at the last write
-        self._compacted = self._skipped = 0  # NB: the file may not know them yet
+        self._skipped = 0  # NB: the file may not know it yet
         self._has_failed = False
         self._is_due = asyncio.Event()
         self._reading = asyncio.Lock()  # so a write waits for at most one read
@@ -97,14 +95,17 @@ class Archive:
     # -- what happens in the state machine -------------------------------------------------------------------
 
     @property
+    def timeline(self) -> Timeline:
+        return self._machine.timeline
+
+    @property
     def _memory_bytes(self) -> int:
         """Of the store, counted like the changes that would delete its keys."""
         return self._store.size_bytes + _CHANGE_BYTES * len(self._store)
 
     def _note_changes(self, changes: list[Change]) -> None:
         machine = self._machine
-        wall_ms = self._change_clock.advance(machine.wall_ms, machine.time_ms)
-        self._notes.append(Changed(changes, wall_ms, machine.time_ms, machine.user))
+        self._notes.append(Changed(changes, machine.timeline.now_ms, machine.time_ms, machine.user))
         self._waiting_bytes += sum([len(key) + len(old or b"") + _CHANGE_BYTES for _, key, old, _ in changes])
         if self._waiting_bytes > _EARLY_BYTES:
             self._is_due.set()
@@ -130,11 +131,12 @@ class Archive:
 
     def note_snapshot(self) -> None:
         self._skipped, self._stored_bytes = self._store.revision, self._memory_bytes
-        self._notes.append(Skipped(self._skipped, self._machine.wall_clock()))
+        self._notes.append(self._skipped_to(self._skipped))
+        self._is_due.set()
 
-    def note_compaction(self, revision: int) -> None:
-        self._compacted = max(self._compacted, revision)
-        self._notes.append(CompactedTo(revision))
+    def _skipped_to(self, revision: int) -> Skipped:
+        timeline = self.timeline
+        return Skipped(revision, timeline.now_ms or self._machine.wall_clock(), timeline.purged)
 
     def note_purge(self, key: bytes) -> None:
         self._notes.append(Purged(key, self._store.revision))
@@ -147,9 +149,8 @@ class Archive:
         notes, self._notes, self._waiting_bytes, self._added_bytes = self._notes, [], 0, 0
         self._stored_bytes, self._flushed_s = self._memory_bytes, asyncio.get_running_loop().time()
         self.accepted_bytes = 0
-        founded = max(self._store.restored_revision, self._machine.etcd.last_import.revision)
-        if founded > self.state.founded:
-            notes.insert(0, Founded(founded, self._machine.wall_clock()))
+        if (founded := self.timeline.begins_after) > self.state.founded:
+            notes.append(Founded(founded))
         revision, written = self._store.revision, self._written
         self._written = revision
         write = partial(self._file.write, notes, revision)
@@ -157,13 +158,13 @@ class Archive:
             await self._do(write if notes or revision != written else lambda: None)  # after earlier writes
 
     async def _do(self, call: Callable[[], T]) -> T:
-        revision, wall_ms = self._written, self._machine.wall_clock()
+        skipped = self._skipped_to(self._written)
 
         def call_or_erase() -> T:
             try:
                 if self._has_failed:
                     self._file.erase()
-                    self._file.write([Skipped(revision, wall_ms)], revision)
+                    self._file.write([skipped], skipped.revision)
                     self._has_failed = False
                 return call()
             except (RaftkvError, OverflowError):
@@ -316,23 +317,42 @@ class Archive:
         skipped = self._skipped if self._skipped > state.span.until else 0
         if self._has_failed:
             return self._store.revision
-        return max(state.span.after, skipped, state.compacted, self._compacted, self._store.restored_revision)
+        return max(state.span.after, skipped, self._oldest_anywhere)
+
+    @property
+    def _oldest_anywhere(self) -> int:
+        return max(self.timeline.compacted, self.timeline.begins_after)
 
     async def can_read(self, revision: int) -> bool:
         """Whether it isn't before ``oldest_revision``. If it is being fetched, this waits for a while."""
-        if max(self._compacted, self._store.restored_revision) <= revision < self.oldest_revision:
+        if self._oldest_anywhere <= revision < self.oldest_revision:
             deadline = asyncio.get_running_loop().time() + _FETCH_WAIT_S
             with suppress(TimedOut, RevisionCompacted):
                 await self._read_when_fetched(lambda: self.state.span.after <= revision or None, deadline)
         return revision >= self.oldest_revision
 
-    async def revision_at(self, wall_ms: int, deadline: float) -> int:
-        """The revision that has the keys as they were at a time. Also raises ``TimedOut``."""
-        revision = await self._read_when_fetched(partial(self._file.revision_at, wall_ms), deadline)
+    @property
+    def since_ms(self) -> int:
+        """The wall time from which on it has the changes, except for gaps. 0: from the beginning."""
+        timeline, span = self.timeline, self.state.span
+        if timeline.is_undated:
+            return self._machine.wall_clock()
+        return timeline.wall_ms(max(timeline.begins_ms, span.after_wall_ms if span.after else 0))
+
+    def period_of(self, wall_ms: int, now_ms: int, *, is_age: bool) -> Period:
+        """See ``Timeline.period_of``."""
+        return self.timeline.period_of(wall_ms, now_ms, self._cluster_ms(), is_age=is_age)
+
+    async def revision_at(self, history_ms: int, deadline: float) -> int:
+        """A revision that has the keys as they were at a history time, except for those with a later gap.
+        So it may be too early for another member. Also raises ``TimedOut``.
+        """
+        revision = None
+        if self.timeline.has(history_ms):
+            revision = await self._read_when_fetched(partial(self._file.revision_at, history_ms), deadline)
         if revision is None:
-            span = self.state.span
-            detail = f"the history of that time is no longer kept: it begins at {as_text(span.after_wall_ms)}"
-            raise RevisionCompacted(detail, extra={"oldest": span.after})
+            detail = f"the history of that time is no longer kept: it begins at {as_text(self.since_ms)}"
+            raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
         return revision
 
     async def require(self, revision: int, deadline: float) -> None:
@@ -403,7 +423,7 @@ class Archive:
         return {
             "bytes": self._file.size_bytes,
             "after_revision": span.after,
-            "since": as_text(span.after_wall_ms) if span.after else None,
+            "since": as_text(since_ms) if (since_ms := self.since_ms) else None,
             "fetching": not span.is_final or self._skipped > span.until,
             "failures": self.failures,
         }

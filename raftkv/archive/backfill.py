@@ -32,6 +32,7 @@ class _Question(NamedTuple):
     after: int
     until: int
     missing: int  # see ``Span``
+    purged: int  # see ``Timeline``
 
 
 _questions: Decoder[_Question] = Decoder(_Question)
@@ -43,18 +44,25 @@ async def answer(archive: Archive | None, question: bytes) -> bytes | None:
     if archive is None:
         return encode(None)
     try:
-        cluster_id, after, until, missing = _questions.decode(question)
+        cluster_id, after, until, missing, purged = _questions.decode(question)
     except DecodeError as error:
         raise ValueError(f"not a question for the archive: {error}") from None
     if cluster_id != archive.state.cluster_id or not (
         0 <= after < until < 1 << 63 and 0 <= missing < 1 << 63
     ):
         raise ValueError("this question isn't for this cluster")
+    if _lacks_purge(archive, purged):
+        return None
     with suppress(RevisionCompacted):
         older = await archive.older(after, until, missing)
         if older is not None or until <= archive.state.span.until:  # else this node is behind
             return encode(older)
     return None
+
+
+def _lacks_purge(archive: Archive, purged: int) -> bool:
+    """Then this member is behind, and would give back what the other has erased."""
+    return archive.timeline.purged < purged
 
 
 async def backfill(archive: Archive, others: Callable[[], Sequence[NodeId]], ask: Ask) -> None:
@@ -75,10 +83,11 @@ async def backfill(archive: Archive, others: Callable[[], Sequence[NodeId]], ask
 async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> bool:
     """Returns False if only members that don't answer may have it."""
     *earlier, span = archive.state.spans
-    after = earlier[-1].until if earlier else 0
-    question = encode(_Question(archive.state.cluster_id, after, span.after, span.missing))
+    after = max(earlier[-1].until if earlier else 0, archive.timeline.begins_after)
+    purged = archive.timeline.purged
+    question = encode(_Question(archive.state.cluster_id, after, span.after, span.missing, purged))
     older, have_all_answered = None, True
-    for node in others:
+    for node in others if after < span.after else ():
         try:
             if (older := _answers.decode(await ask(node, question))) is not None:
                 break

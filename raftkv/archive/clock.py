@@ -1,7 +1,7 @@
 """The wall-clock time of changes, in milliseconds since 1970. Nothing expires by it: see ``consensus/clock``.
 
 A node stamps each batch with the time on which the voters agree (``WallClock``), so one wrong clock changes
-no stamp. Batches of several nodes reach the log slightly out of order, which ``ChangeClock`` evens out.
+no stamp. The state machine turns the stamps into the times of changes (``kv/machine/timeline.py``).
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from raftkv.replica.interfaces import PeerView
 
 REPORTED = "clock_ms"  # in a node's status report
 TOLERANCE_MS = 1_000  # reports arrive late, so a node's own clock is better unless it is further off
-_STEP_BACK_MS = 10_000
 
 
 class WallClock:
@@ -60,23 +59,3 @@ class WallClock:
         error_ms = own_ms - median_low(clocks or [own_ms])
         self.error_ms = error_ms if abs(error_ms) > TOLERANCE_MS else 0.0
         self._base_ms = own_ms - self.error_ms - self._monotonic() * 1000
-
-
-class ChangeClock:
-    """Turns the stamps of consecutive batches into times that don't decrease. The exception: if the clocks
-    of a majority were set back, the times follow them after ten seconds.
-    """
-
-    def __init__(self, wall_ms: int = 0) -> None:
-        self.wall_ms = wall_ms
-        self._behind_since_ms: int | None = None
-
-    def advance(self, stamp_ms: int, cluster_ms: int) -> int:
-        """The time of the next batch. ``stamp_ms``: 0 if it has none. ``cluster_ms``: of its entry."""
-        if stamp_ms >= self.wall_ms - _STEP_BACK_MS:
-            self.wall_ms, self._behind_since_ms = max(self.wall_ms, stamp_ms), None
-        elif stamp_ms and self._behind_since_ms is None:
-            self._behind_since_ms = cluster_ms
-        elif stamp_ms and cluster_ms - (self._behind_since_ms or 0) >= _STEP_BACK_MS:
-            self.wall_ms, self._behind_since_ms = stamp_ms, None
-        return self.wall_ms

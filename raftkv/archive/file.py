@@ -19,7 +19,6 @@ import msgspec
 from raftkv.archive import sqlite
 from raftkv.archive.records import (
     Changed,
-    CompactedTo,
     Former,
     Founded,
     Gap,
@@ -66,12 +65,12 @@ _INDEXES = {  # how scrubbing finds the change ``c`` in each
 
 
 class State(NamedTuple):
-    """``spans``: in order; only the last one is used for reads. ``compacted``: by a client."""
+    """``spans``: in order; only the last one is used for reads. ``purged``: the last purge that it has."""
 
     version: int
     cluster_id: str
     spans: tuple[Span, ...] = (Span(0, 0, 0, is_final=True),)
-    compacted: int = 0
+    purged: int = 0
     founded: int = 0
 
     @property
@@ -118,9 +117,9 @@ class ArchiveFile:
             connection.close(force=True)
 
     def erase(self) -> None:
-        """Begin anew, without any file. Only the revision of the last compaction is kept."""
+        """Begin anew, without any file."""
         self.close()
-        self.state, self.size_bytes = self._empty._replace(compacted=self.state.compacted), 0
+        self.state, self.size_bytes = self._empty, 0
         sqlite.delete(self.path)
 
     @contextmanager
@@ -150,6 +149,7 @@ class ArchiveFile:
 
     def write(self, notes: Sequence[Note], revision: int) -> None:
         """``revision``: of the store after the ``notes``. What was written before a restart is ignored."""
+        notes = self._erase_if_purge_was_skipped(notes)
         with self._changing():
             rows: list[tuple[Any, ...]] = []
             for note in notes:
@@ -166,6 +166,19 @@ class ArchiveFile:
                 self._take(note)
             self._insert(rows, revision)
 
+    def _erase_if_purge_was_skipped(self, notes: Sequence[Note]) -> Sequence[Note]:
+        """The key of such a purge isn't known. Returns the notes that are still to be written."""
+        self._one("SELECT 1")  # opens the file, which reads ``state``
+        purged, start = self.state.purged, None
+        for at, note in enumerate(notes):
+            if isinstance(note, Purged):
+                purged = max(purged, note.revision)
+            elif isinstance(note, Skipped) and note.purged > purged:
+                purged, start = note.purged, at
+        if start is not None:
+            self.erase()
+        return notes[start:]
+
     def _insert(self, rows: Sequence[tuple[Any, ...]], until: int) -> None:
         """NB: not ``executemany``, which waits for the interpreter's lock after each row."""
         start = 0
@@ -179,27 +192,27 @@ class ArchiveFile:
             self._sql.execute(query, values, can_cache=False)
         self.state = self.state.with_span(until=max(until, self.state.span.until))
 
-    def _take(self, note: Skipped | Founded | CompactedTo | Purged) -> None:
+    def _take(self, note: Skipped | Founded | Purged) -> None:
         state = self.state
         match note:
-            case Skipped(revision, wall_ms):
+            case Skipped(revision, wall_ms, purged):
                 if revision > state.span.until:
                     self.state = state._replace(
                         spans=(*state.spans, Span(revision, wall_ms, revision, False))
                     )
-            case Founded(revision, wall_ms):
+                self.state = self.state._replace(purged=max(purged, state.purged))
+            case Founded(revision):
                 if revision > state.founded:
-                    self._remove_until(revision, wall_ms)
+                    self._remove_until(revision, 0)
                     self.state = self.state._replace(founded=revision)
-            case CompactedTo(revision):
-                self.state = state._replace(compacted=max(revision, state.compacted))
             case Purged(key, revision):
                 # NB: while changes are missing, the last one of the key may be among them.
                 last = self._one(
                     "SELECT max(revision) FROM changes WHERE key = ? AND revision <= ?", key, revision
                 )
-                missing = 0 if state.span.is_final else min(revision, state.span.after)
+                missing = 0 if state.span.is_final else min(revision - 1, state.span.after)
                 self._add_gap(Gap(key, max(last or 0, missing), is_purged=True))
+                self.state = self.state._replace(purged=max(revision, state.purged))
             case _:
                 assert_never(note)
 
@@ -226,9 +239,9 @@ class ArchiveFile:
             return None
         records: list[Record] = []
         size_bytes, left, begins = 0, 0, (span.after, span.after_wall_ms)
-        if after > span.after:
-            last = "SELECT wall_ms FROM changes WHERE revision <= ? ORDER BY revision DESC LIMIT 1"
-            begins = after, max(span.after_wall_ms, self._one(last, after) or 0)
+        if after > span.after:  # NB: the last change up to it may have been removed
+            first = "SELECT wall_ms FROM changes WHERE revision > ? ORDER BY revision LIMIT 1"
+            begins = after, self._one(first, after) or _LAST_POSITION
         query = (
             f"SELECT {_COLUMNS} FROM changes WHERE revision > ? AND (revision, position) < (?, ?) "
             "ORDER BY revision DESC, position DESC"
@@ -244,7 +257,7 @@ class ArchiveFile:
         gaps = [
             Gap(key, at if is_purged else min(at, until), bool(is_purged)) for key, at, is_purged in found
         ]
-        return Older(*begins, records[::-1], gaps, self.state.compacted, left)
+        return Older(*begins, records[::-1], gaps, left)
 
     def add_older(self, older: Older, asked: Span) -> None:
         """Add another member's answer, unless the span no longer begins as ``asked`` did."""
@@ -256,18 +269,15 @@ class ArchiveFile:
             own = self._all("SELECT * FROM gaps WHERE revision >= ?", older.after)
             for gap in (*older.gaps, *own):
                 self._add_gap(Gap(*gap))
-            span = span._replace(after=older.after, after_wall_ms=older.after_wall_ms, missing=older.missing)
+            after_ms = min(span.after_wall_ms, older.after_wall_ms)
+            span = span._replace(after=older.after, after_wall_ms=after_ms, missing=older.missing)
             if earlier and earlier[-1].until >= span.after:
                 span = earlier.pop()._replace(until=span.until)
-                if span.after == older.after:  # a new member only knows that this was before it began
-                    span = span._replace(after_wall_ms=min(span.after_wall_ms, older.after_wall_ms))
-            self.state = self.state._replace(
-                spans=(*earlier, span), compacted=max(older.compacted, self.state.compacted)
-            )
+            self.state = self.state._replace(spans=(*earlier, span))
 
     def end_backfill(self, until: int) -> None:
-        """No member has the changes up to ``until``. Earlier ones can't be read without them, and may have
-        been purged meanwhile. So they are erased.
+        """No member has the changes up to ``until``. Earlier ones can't be read without them, so they
+        are erased.
         """
         if self.state.span.after == until:
             with self._changing():

@@ -1,4 +1,6 @@
-"""What the archive stores, what the node tells it, and what it answers."""
+"""What the archive stores, what the node tells it, and what it answers. All times are history times
+(``kv/machine/timeline.py``), except for ``cluster_ms``.
+"""
 
 from __future__ import annotations
 
@@ -60,7 +62,6 @@ class Older(NamedTuple):
     after_wall_ms: int
     records: list[Record]
     gaps: list[Gap]
-    compacted: int
     missing: int
 
 
@@ -75,26 +76,24 @@ class Changed(NamedTuple):
 
 
 class Skipped(NamedTuple):
-    """The state is now that of ``revision``. Changes up to it may not have been told."""
+    """The state is now that of ``revision``. Changes up to it may not have been told, nor the last purge,
+    which has taken the revision ``purged``.
+    """
 
     revision: int
     wall_ms: int
+    purged: int
 
 
 class Founded(NamedTuple):
-    """The state of ``revision`` was restored or imported: it has no earlier history."""
+    """The state of ``revision`` has no past: see ``Timeline.begins_after``."""
 
-    revision: int
-    wall_ms: int
-
-
-class CompactedTo(NamedTuple):
     revision: int
 
 
 class Purged(NamedTuple):
     key: bytes
-    revision: int
+    revision: int  # that the purge has taken
 
 
-Note = Changed | Skipped | Founded | CompactedTo | Purged
+Note = Changed | Skipped | Founded | Purged

@@ -13,6 +13,7 @@ from typing import NamedTuple
 from raftkv.archive.records import Record
 from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import HistoryPage, KeyChanges
+from raftkv.errors import RevisionCompacted
 from raftkv.kv.store.row import Item, item_of, mod_revision_of
 
 _REVISION = attrgetter("revision")
@@ -41,14 +42,19 @@ class Version(NamedTuple):
 
 
 def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
-    """The moments of a question, with the revision of each group."""
-    first = pages[0]
+    """The moments of a question, with the pin of each group. Raises ``RevisionCompacted``."""
+    first, groups = pages[0], {each.cluster_id for each in pages}
+    if not all(groups.issuperset(moment.pins) for moment in first.moments):
+        raise RevisionCompacted(
+            "that moment belongs to another history: it is of another store, or from before a restore or the "
+            "removal of a group"
+        )
     return tuple(
         moment
         if moment.revision is not None
         else Moment(
             first.now_ms if moment.wall_ms is None else moment.wall_ms,
-            {each.cluster_id: each.revisions[at] for each in pages},
+            {each.cluster_id: each.pins[at] for each in pages},
         )
         for at, moment in enumerate(first.moments)
     )

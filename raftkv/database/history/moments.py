@@ -16,21 +16,30 @@ from raftkv.kv.store.row import MAX_REVISION
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
 _Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]
+_HistoryTime = Annotated[int, Meta(ge=0, lt=1 << 62)]
 _REVISION = re.compile(r"[0-9]{1,18}")
 _AHEAD_MS = 60_000  # a client's clock may be so far ahead
 _MS = timedelta(milliseconds=1)
 
 
+class Pin(Struct, frozen=True, array_like=True):
+    """What a moment means in one group: a revision, or else a ``Period`` of its history time."""
+
+    revision: Revision | None
+    earliest_ms: _HistoryTime = 0
+    latest_ms: _HistoryTime = 0
+
+
 class Moment(Struct, frozen=True, array_like=True):
     """A time, an age or a revision; without any of them, now.
 
-    A *pinned* moment is a time with the revision that each group had then. It means the same state whenever
+    A *pinned* moment is a time with a ``Pin`` for each group. It means the same state whenever and wherever
     it is read, whatever the clocks say.
     """
 
     wall_ms: _Milliseconds | None = None
-    revisions: dict[str, Revision] = {}  # by cluster id
-    age_ms: _Milliseconds | None = None
+    pins: dict[str, Pin] = {}  # by cluster id
+    age_ms: _Milliseconds | None = None  # with ``wall_ms``: that time was counted back from now
     revision: Revision | None = None  # only for the keys of one shard
 
     @staticmethod
@@ -41,7 +50,7 @@ class Moment(Struct, frozen=True, array_like=True):
         try:
             if text.startswith(PINNED):
                 data = base64.urlsafe_b64decode(text.removeprefix(PINNED) + "==")
-                return Moment(*msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, Revision]]))
+                return Moment(*msgspec.msgpack.decode(data, type=tuple[_Milliseconds, dict[str, Pin]]))
             if (age := parse_age(text)) is not None:
                 return Moment(age_ms=min(age // _MS, 1 << 46)) if age else NOW
             return Moment(max(0, (parse_moment(text, UTC) - datetime(1970, 1, 1, tzinfo=UTC)) // _MS))
@@ -55,14 +64,14 @@ class Moment(Struct, frozen=True, array_like=True):
         """The text of a revision or a pinned moment. It needs no escaping in a URL, and has no dot."""
         if self.revision is not None:
             return str(self.revision)
-        data = msgspec.msgpack.encode((self.wall_ms, self.revisions))
+        data = msgspec.msgpack.encode((self.wall_ms, self.pins))
         return PINNED + base64.urlsafe_b64encode(data).decode().rstrip("=")
 
-    def without_age(self, now_ms: int) -> Moment:
+    def with_time(self, now_ms: int) -> Moment:
         """Raises ``BadRequest`` for a time in the future, which is usually one of another zone."""
-        if self.age_ms is not None:
-            return Moment(max(0, now_ms - self.age_ms))
-        if self.wall_ms is not None and not self.revisions and self.wall_ms > now_ms + _AHEAD_MS:
+        if self.age_ms is not None and self.wall_ms is None:
+            return Moment(max(0, now_ms - self.age_ms), age_ms=self.age_ms)
+        if self.wall_ms is not None and not self.pins and self.wall_ms > now_ms + _AHEAD_MS:
             raise BadRequest(f"{as_text(self.wall_ms)} is in the future: it is {as_text(now_ms)} now")
         return self
 

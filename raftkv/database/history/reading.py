@@ -1,4 +1,5 @@
-"""One group's part of a read of the history. Questions and parts also travel between groups.
+"""One group's part of a read of the history. Questions and parts also travel between groups. The records of
+versions and deletions have wall times.
 
 The current rows are read before the archive: if a key changes in between, the archive has its former row.
 """
@@ -13,11 +14,12 @@ from raftkv.archive.archive import Archive
 from raftkv.archive.records import Former, Gap, Record
 from raftkv.base.moments import as_text
 from raftkv.database.consistency import check_reached
-from raftkv.database.history.moments import Moment, Revision
+from raftkv.database.history.moments import Moment, Pin, Revision
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.shards import Holding, SeveralShards, shard_of_range
+from raftkv.kv.store.row import key_text
 
 MAX_KEYS = 1_000  # in a page
 _PAGE_BYTES = 1 << 20
@@ -48,11 +50,13 @@ class HistoryPage(Struct):
     epochs: list[int]  # for each shard, of the last move in which this group took part
     cluster_id: str
     now_ms: int
-    moments: list[Moment]  # without ages
-    revisions: list[int]  # of this group, at these moments
+    moments: list[Moment]  # with the times of ages
+    pins: list[Pin]  # of this group, for these moments
+    revisions: list[int]  # see ``Archive.revision_at``
     rows: list[tuple[bytes, bytes]]
     formers: list[Former]
     rest: bytes | None
+    since_ms: int = 0  # for deletions: earlier ones may be missing; 0: none are
 
 
 class KeyQuestion(Struct, frozen=True, tag="key"):
@@ -106,10 +110,11 @@ class HistoryReader:
         """Also raises ``BadRequest``, ``FutureRevision`` and ``CrossShard`` for a moment that isn't valid."""
         archive, store, now_ms = self._archive, self._store, self._machine.wall_clock()
         start, end, reverse = question.start, question.end, question.reverse and bool(question.moments)
-        moments = [each.without_age(now_ms) for each in question.moments]
-        revisions = [await self._revision_of(each, start, end, deadline) for each in moments]
+        moments = [each.with_time(now_ms) for each in question.moments]
+        pins = [self._pin(each, start, end, now_ms) for each in moments]
+        revisions = [await self._revision_of(each, deadline) for each in pins]
         cluster_id, serving = self._sharding.identity.incarnation, self._sharding.layout.serving
-        page = HistoryPage(serving, self._epochs, cluster_id, now_ms, moments, revisions, [], [], None)
+        page = HistoryPage(serving, self._epochs, cluster_id, now_ms, moments, pins, revisions, [], [], None)
         is_sparse = question.changed_only and not serving  # else other groups may have changed any row
         if not is_sparse:
             page.rows, page.rest = self._rows(start, end, question.limit, reverse=reverse)
@@ -119,6 +124,7 @@ class HistoryReader:
             low, high = (page.rest or start, end) if reverse else (start, page.rest or end)
             if not moments:
                 former = await archive.deletions(low, high, question.limit, deadline)
+                former, page.since_ms = former._replace(records=self._dated(former.records)), self._since_ms
             elif revision < store.revision:
                 former = await archive.former(low, high, revision, question.limit, reverse=reverse)
             else:
@@ -129,6 +135,8 @@ class HistoryReader:
             formers[revision] = former if keys is None else _only(former, keys)
             page.rest = former.rest or page.rest
         page.formers = [formers[each] for each in revisions or [-1]]
+        for pin, former in zip(pins, page.formers, strict=False):
+            _check_doubt(pin, former)
         return page
 
     def _rows(
@@ -145,18 +153,33 @@ class HistoryReader:
                 size_bytes += len(key) + len(row)
         return rows, None
 
-    async def _revision_of(self, moment: Moment, start: bytes, end: bytes | None, deadline: float) -> int:
-        """The revision of this group after which the changes of a range are later than ``moment``."""
+    def _pin(self, moment: Moment, start: bytes, end: bytes | None, now_ms: int) -> Pin:
+        """What a moment means for a range in this group. It doesn't depend on what the archive has."""
+        timeline = self._machine.timeline
         if moment.revision is not None:
-            revision = self._own_revision(moment.revision, start, end)
-        elif moment.wall_ms is None:
-            return self._store.revision
-        elif moment.wall_ms < self._lost_ms:
+            return Pin(self._own_revision(moment.revision, start, end))
+        if moment.wall_ms is None:
+            return Pin(self._store.revision)
+        if moment.wall_ms < self._lost_ms:
             raise self._lost()
-        elif (pinned := moment.revisions.get(self._sharding.identity.incarnation)) is None:
-            return await self._archive.revision_at(moment.wall_ms, deadline)
-        else:
-            check_reached(self._store, revision := pinned)
+        if (pin := moment.pins.get(self._sharding.identity.incarnation)) is not None:
+            return pin
+        if moment.pins and timeline.has(0):  # this group has joined since
+            return Pin(timeline.begins_after)
+        earliest_ms, latest_ms = self._archive.period_of(
+            moment.wall_ms, now_ms, is_age=moment.age_ms is not None
+        )
+        if earliest_ms >= timeline.now_ms and timeline.has(earliest_ms):
+            return Pin(self._store.revision)  # NB: a later batch may still get that time
+        return Pin(None, earliest_ms, min(latest_ms, timeline.now_ms))
+
+    async def _revision_of(self, pin: Pin, deadline: float) -> int:
+        """The revision after which the changes are later than ``pin``."""
+        if (revision := pin.revision) is None:
+            return await self._archive.revision_at(pin.earliest_ms, deadline)
+        check_reached(self._store, revision)
+        if (timeline := self._machine.timeline).has(0):  # it may have joined since
+            revision = max(revision, timeline.begins_after)
         await self._archive.require(revision, deadline)
         return revision
 
@@ -193,12 +216,35 @@ class HistoryReader:
         size_bytes = 0
         while found.has_more and len(found.records) < (question.limit if size_bytes < _PAGE_BYTES else 2):
             records, found.gap = await archive.of_key(key, before, question.limit, deadline)
-            found.records += records
+            found.records += self._dated(records)
             size_bytes += sum(len(key) + len(each.old or b"") for each in records)
             found.has_more, before = bool(records), records[-1].revision if records else 0
-        span = archive.state.span
-        found.since_ms = max(self._lost_ms, span.after_wall_ms if span.after else 0)
+        found.since_ms = self._since_ms
         return found
+
+    @property
+    def _since_ms(self) -> int:
+        return max(self._lost_ms, self._archive.since_ms)
+
+    def _dated(self, records: list[Record]) -> list[Record]:
+        """With wall times instead of history times."""
+        timeline = self._machine.timeline
+        if not timeline.setbacks:
+            return records
+        return [each._replace(wall_ms=timeline.wall_ms(each.wall_ms)) for each in records]
+
+
+def _check_doubt(pin: Pin, former: Former) -> None:
+    """Raises ``RevisionCompacted`` if a key has changed within the period that a moment may mean."""
+    if pin.revision is not None:
+        return
+    for record in former.records:
+        if record.wall_ms <= pin.latest_ms:
+            seconds, key = (pin.latest_ms - pin.earliest_ms) / 1000, key_text(record.key[:200])
+            raise RevisionCompacted(
+                f"the cluster's clocks were set back, so that moment is only known to within {seconds:,.0f} "
+                f"s, in which the key {key!r} has changed. Give a revision, which raftkv history shows"
+            )
 
 
 def _only(former: Former, keys: set[bytes]) -> Former:

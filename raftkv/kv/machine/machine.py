@@ -88,8 +88,6 @@ class Recorder(Protocol):
         """A snapshot has replaced the state, so changes may have been skipped."""
         ...
 
-    def note_compaction(self, revision: int) -> None: ...
-
     def note_purge(self, key: bytes) -> None: ...
 
 
@@ -128,6 +126,7 @@ class KvMachine(State):
             del self._former[-_FREED_BUCKETS:]
         self._worked, self.user = 0, NO_USER  # NB: a snapshot may have interrupted the last batch
         is_new = self._admit(batch)
+        self.timeline.advance(logged.wall_ms, time_ms)
         yield from self._pass_time(time_ms)
         if not is_new:
             return Applied(batch, None, self._worked)
@@ -152,7 +151,7 @@ class KvMachine(State):
             other.time_ms,
         )
         other.etcd.logins = self.etcd.logins
-        self.etcd = other.etcd
+        self.etcd, self.timeline = other.etcd, other.timeline
         moves.load(self)
         importing.load(self)
         self._find_gate()
@@ -416,15 +415,15 @@ class KvMachine(State):
         if command.revision > now:
             return self._rejected(Reason.FUTURE_REVISION, f"the store is at revision {now} only")
         history.compact(command.revision)
-        if self.recorder is not None and isinstance(command, Compact):
-            self.recorder.note_compaction(command.revision)
+        if isinstance(command, Compact):
+            self.timeline.compacted = max(self.timeline.compacted, command.revision)
         return CompactResult(history.compacted, now)
 
     def _purge(self, key: bytes) -> Result:
         self.store.history.compact(self.store.revision)
+        self.timeline.purged = self.store.revision = self.store.revision + 1
         if self.recorder is not None:
             self.recorder.note_purge(key)
-        self.store.revision += 1  # so a member whose snapshot skips this notices it, and fetches the gap
         return Done(self.store.revision)
 
     def _rejected(self, reason: Reason, detail: str) -> Rejected:

@@ -5,6 +5,7 @@ nothing that clients remember may have another meaning in the new cluster:
 
 - Revisions continue later (see ``unused_revision``), and all earlier ones count as compacted.
 - Lease ids continue as much later, so that no client renews or revokes another client's lease.
+- The history begins anew, with an empty timeline.
 - There are no alarms of etcd's API, and no import is running.
 - There are no sessions: the new nodes have no batches yet, and the old nodes may have had the same names.
 """

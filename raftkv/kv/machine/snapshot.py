@@ -3,7 +3,7 @@ it.
 
 Every chunk is a flat msgpack array. Version 3 has these, in order:
 
-- ``Head``,
+- ``Head``, followed by ``Timeline.values``,
 - for each node with a session, ordered by name: ``[node, incarnation, low, applied]``, where ``applied`` has
   8 little-endian bytes per number, in order,
 - leases, ordered by id: ``[id, ttl_ms, expires_ms, origin ...]`` (see ``Lease.origin``),
@@ -37,6 +37,7 @@ from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.kv.idempotency.numbers import pack_client, unpack_client
 from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.state import State
+from raftkv.kv.machine.timeline import Timeline
 from raftkv.kv.store.history import History
 from raftkv.kv.store.lease import HELD_WITHOUT_SHARD_MS, MAX_CHOSEN_ID, MAX_ID, MAX_TIME_MS, Lease
 from raftkv.kv.store.row import MAX_REVISION, check_row, has_lease, lease_of
@@ -96,6 +97,7 @@ class Export(Iterator[bytes]):
         sessions, etcd = machine.sessions.rows(), machine.etcd.values()
         more, rest = _beyond_rows(machine, machine.store.history)
         head = list(Head(VERSION if etcd else PLAIN_VERSION, self.revision, self.keys, len(sessions), **more))
+        head += machine.timeline.values()
         self._first = chain([head, etcd] if etcd else [head], sessions, rest)
         self._is_closed = False
 
@@ -243,6 +245,11 @@ class Restore(Generic[Machine]):
         machine.leases.next_id = head.next_lease
         machine.store.history = History(head.compacted, head.checksum)
         machine.store.restored_revision = head.restored_revision
+        machine.timeline = timeline = Timeline.of(unpack(chunk, _MAX_HEAD_VALUES)[len(head) :])
+        if max(timeline.begins_after, timeline.compacted, timeline.purged) > head.revision:
+            raise ValueError("the first chunk has invalid numbers")
+        if timeline.begins_after < head.restored_revision:
+            timeline.begin(head.restored_revision)
         counted = ("sessions", "leases", "idempotency_keys", "clients", "changes", "keys")
         self._wanted = {_ETCD: int(head.version == VERSION)} | {kind: getattr(head, kind) for kind in counted}
         self._left = self._wanted.copy()
@@ -372,11 +379,11 @@ def read_head(chunk: bytes) -> Head:
     version = values[0]
     if version not in (PLAIN_VERSION, VERSION):
         raise UnknownVersion(f"snapshot version {version} (this release reads {VERSION})")
-    if len(values) != len(Head._fields):
+    if len(values) < len(Head._fields):
         raise ValueError(f"the first chunk has {len(values)} numbers instead of {len(Head._fields)}")
     if not all(0 <= value <= MAX_REVISION for value in values):
         raise ValueError("the first chunk has invalid numbers")
-    return Head(*values)
+    return Head(*values[: len(Head._fields)])
 
 
 def _take_nothing(chunk: bytes) -> None:

@@ -8,6 +8,7 @@ from raftkv.kv.idempotency.keys import IdempotencyTable
 from raftkv.kv.idempotency.numbers import NumberedKeyTable, parse_numbered_key
 from raftkv.kv.machine.etcd_state import EtcdState
 from raftkv.kv.machine.shards import Shards
+from raftkv.kv.machine.timeline import Timeline
 from raftkv.kv.store.fair_share import NO_USER
 from raftkv.kv.store.lease import Lease, Leases
 from raftkv.kv.store.store import Store
@@ -24,6 +25,7 @@ class State:
         self.sessions = Sessions()
         self.shards: Shards | None = None  # a view of a row of the store; None: this is the only group
         self.etcd = EtcdState()
+        self.timeline = Timeline()
         self.level = OLDEST_LEVEL
         self.time_ms = 0  # cluster time of the last batch
         self.user = NO_USER  # of the command that is being executed, so it isn't in snapshots

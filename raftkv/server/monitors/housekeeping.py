@@ -1,5 +1,6 @@
 """Periodic commands of the leader: raise the feature level when all members support the next one, advance the
-time so that leases expire, and trim the history in memory. Every node also frees what was trimmed.
+time so that leases expire and the history is dated, and trim the history in memory. Every node also frees
+what was trimmed.
 """
 
 from __future__ import annotations
@@ -99,7 +100,7 @@ class Housekeeping:
             level = common_level(others, self._core.network.views())
             if level > machine.level:
                 return Level(level)
-        if _tick_due_ms(machine) <= now_ms:
+        if _tick_due_ms(machine) <= now_ms or machine.timeline.needs_stamp(machine.wall_clock(), now_ms):
             return Tick()
         history = machine.store.history
         if self._drops_history:

@@ -172,7 +172,7 @@ def _decode_snapshot(chunks: Iterable[bytes]) -> StateParts:
     found = iter([msgpack.unpackb(chunk) for chunk in chunks if chunk])
     version, revision, keys, nodes, *more = next(found)
     sessions = {node: (number, low, _numbers(applied)) for node, number, low, applied in islice(found, nodes)}
-    level, time_ms, compacted, checksum, next_lease, leases, idempotency_keys, changes, _, clients = more
+    level, time_ms, compacted, checksum, next_lease, leases, idempotency_keys, changes, _, clients = more[:10]
     if (version, level) != (PLAIN_VERSION, FEATURE_LEVEL):
         raise InvariantBroken(f"a snapshot of version {version} has feature level {level}")
     rows = {

@@ -209,8 +209,6 @@ async def test_a_member_fetches_what_it_has_missed(
     node.run(Purge(b"secret"), *(random_command(rng) for _ in range(40)), Compact(3))
     node.trim()
     late = Archived(path, restored(node.machine))
-    late.wall_ms = node.wall_ms
-    late.archive._notes[0] = late.archive._notes[0]._replace(wall_ms=node.wall_ms)
     with pytest.raises(TimedOut, match="still fetching"):
         await late.archive.revision_at(START_MS + 2000, 0)
     task = fetching(late, None, node)
@@ -359,6 +357,7 @@ async def test_a_new_member_of_a_restored_cluster_reaches_back_to_the_restore(
     node: Archived, tmp_path: Path
 ) -> None:
     founded = node.store.restored_revision = node.run(Put(b"k", b"1"))
+    node.machine.timeline.begin(founded)
     await node.archive.flush()
     node.run(Tick(), Delete(b"k"))
     late = Archived(tmp_path / "late", restored(node.machine))

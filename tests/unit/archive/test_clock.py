@@ -1,4 +1,4 @@
-"""The wall-clock times of changes: the median of the voters' clocks, which rarely goes back."""
+"""The wall-clock times of changes: the median of the voters' clocks."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from raftkv.archive.clock import REPORTED, ChangeClock, WallClock
+from raftkv.archive.clock import REPORTED, WallClock
 from raftkv.base.moments import as_text, parse_moment
 from raftkv.consensus.types import NodeId
 from raftkv.replica.interfaces import PeerView
@@ -40,20 +40,6 @@ def test_one_wrong_clock_changes_no_stamp(wrong: int) -> None:
 
 def test_a_clock_that_agrees_is_used_as_it_is() -> None:
     assert stamp(NOW, NOW - 300, NOW - 400) == stamp(NOW) == NOW
-
-
-def test_times_go_back_only_if_the_stamps_stay_behind() -> None:
-    change_clock = ChangeClock()
-    steps = [
-        (NOW, 0),
-        (NOW - 50, 1),
-        (0, 2),
-        (PAST, 3),
-        (NOW + 7, 20_000),
-        (PAST, 20_001),
-        (PAST + 9, 30_001),
-    ]
-    assert [change_clock.advance(*each) for each in steps] == [NOW, NOW, NOW, NOW, NOW + 7, NOW + 7, PAST + 9]
 
 
 def test_moments_are_times_or_ages() -> None:

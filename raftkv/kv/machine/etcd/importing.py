@@ -78,6 +78,7 @@ def execute(state: State, command: EtcdImport, work: Work) -> Result:
             assert_never(part)
     current.number, current.time_ms = number, state.time_ms
     current.revision, current.changes, current.size_bytes = store.revision, len(history), history.size_bytes
+    state.timeline.begin(store.revision)
     load(state)
     return EtcdResult(store.revision)
 
@@ -103,6 +104,7 @@ def _begin(state: State, import_id: int, number: int) -> Result:
     store.history = History(store.revision if has_more else 0, store.history.checksum)
     store.history.time_ms = state.time_ms
     state.etcd.last_import = Import(import_id, Phase.LOADING, -1 if has_more else number)
+    state.timeline.begin(store.revision)
     load(state)
     return EtcdResult(store.revision, more=has_more)
 

@@ -76,7 +76,11 @@ def _join(state: State, joined: Affiliation, revision: int) -> str:
         return _unless_repeated(state.shards, joined)
     if next(state.store.rows(FIRST_KEY, None), None) is not None:
         return "this cluster has keys: only an empty one can join"
-    return _become_group(state, joined, Holding()) or _skip_to(state, revision)
+    if why := _become_group(state, joined, Holding()):
+        return why
+    state.timeline.join(state.store.revision)
+    state.store.history.compact(state.store.revision)
+    return _skip_to(state, revision)
 
 
 def _skip_to(state: State, revision: int) -> str:
@@ -167,6 +171,9 @@ def _confirm(state: State, shards: Shards, epochs: Sequence[int], stages: bytes)
 def _leave(state: State, shards: Shards) -> str:
     if shards.is_member and any(held.is_complete for held in shards.held):
         return "the group has shards"
+    if shards.is_member:  # purges no longer reach it, and it may be added again
+        state.timeline.begin(state.store.revision)
+        state.store.history.compact(state.store.revision)
     _change(state, shards.affiliation._replace(status=GroupStatus.REMOVED))
     return ""
 

@@ -1,0 +1,157 @@
+"""What the history means: when each change was, where the history begins, and what was compacted or purged.
+It is replicated state, so all members agree on it, however much of the history each one keeps (decision 82).
+
+Changes are dated in *history time*, in milliseconds: the stamp of their batch (``archive/clock.py``), plus
+all that the clocks were ever set back. It never decreases. A *wall* time is what the clocks showed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from itertools import chain
+from typing import Any, NamedTuple
+
+TOLERANCE_MS = 2_000  # the stamps of two nodes with good clocks may differ by so much
+CONFIRMED_MS = 10_000  # stamps that stay behind for so long aren't just those of late batches
+MAX_SETBACKS = 12  # the oldest ones are joined
+
+
+class Setback(NamedTuple):
+    """From the history time ``at_ms`` on, the clocks showed ``step_ms`` less. Before that, they had run
+    without a leap since ``steady_ms``.
+    """
+
+    at_ms: int
+    step_ms: int
+    steady_ms: int
+
+
+class Period(NamedTuple):
+    """The history times that a moment may mean. They are equal unless clocks were set back."""
+
+    earliest_ms: int
+    latest_ms: int
+
+
+@dataclass(slots=True)
+class Timeline:
+    """Times are history times, unless their names say otherwise."""
+
+    begins_after: int = 0  # changes up to this revision aren't part of the history
+    begins_ms: int = 0  # no earlier moment can be read
+    is_undated: bool = False  # the next stamp will be ``begins_ms``
+    compacted: int = 0  # by a client: no earlier revision can be read by its number
+    purged: int = 0  # the revision that the last purge has taken
+    now_ms: int = 0  # of the last batch; 0: none had a stamp
+    cluster_ms: int = 0  # of that batch
+    steady_ms: int = 0  # of the last leap
+    behind_cluster_ms: int = 0  # since when all stamps are behind; 0: they aren't
+    setbacks: tuple[Setback, ...] = ()
+
+    # -- what the log changes --------------------------------------------------------------------------------
+
+    def advance(self, stamp_ms: int, cluster_ms: int) -> None:
+        """Date the next batch. ``stamp_ms``: 0 if it has none. ``cluster_ms``: of its entry."""
+        if not stamp_ms:
+            return
+        stamped_ms, expected_ms = stamp_ms + self._offset_ms, self._expected_ms(cluster_ms)
+        if stamped_ms >= expected_ms - TOLERANCE_MS:
+            self.now_ms, self.behind_cluster_ms = max(self.now_ms, stamped_ms), 0
+            if stamped_ms > expected_ms + TOLERANCE_MS:
+                self.steady_ms = stamped_ms
+        else:
+            self.now_ms, self.behind_cluster_ms = expected_ms, self.behind_cluster_ms or cluster_ms
+            if cluster_ms - self.behind_cluster_ms >= CONFIRMED_MS:
+                self._set_back(expected_ms - stamped_ms)
+        self.cluster_ms = cluster_ms
+        if self.is_undated:
+            self.begins_ms, self.is_undated = self.now_ms, False
+
+    def _set_back(self, step_ms: int) -> None:
+        setbacks = (*self.setbacks, Setback(self.now_ms, step_ms, self.steady_ms))
+        if len(setbacks) > MAX_SETBACKS:
+            first, second, *rest = setbacks
+            setbacks = (second._replace(step_ms=first.step_ms + second.step_ms), *rest)
+        self.setbacks, self.behind_cluster_ms = setbacks, 0
+
+    def begin(self, revision: int) -> None:
+        """The state of ``revision`` has no past: earlier moments are refused."""
+        self.begins_after, self.begins_ms, self.is_undated = revision, self.now_ms, not self.now_ms
+
+    def join(self, revision: int) -> None:
+        """The cluster joins a store at ``revision``. At all earlier moments, it had none of its keys."""
+        self.begins_after, self.begins_ms, self.is_undated = revision, 0, False
+
+    # -- what moments mean -----------------------------------------------------------------------------------
+
+    @property
+    def _offset_ms(self) -> int:
+        return sum([each.step_ms for each in self.setbacks])
+
+    def _expected_ms(self, cluster_ms: int) -> int:
+        return self.now_ms and self.now_ms + max(0, cluster_ms - self.cluster_ms)
+
+    def has(self, history_ms: int) -> bool:
+        """Whether that time isn't before the beginning."""
+        return not self.is_undated and history_ms >= self.begins_ms
+
+    def wall_ms(self, history_ms: int) -> int:
+        """What the clocks showed at a history time."""
+        return history_ms - sum(each.step_ms for each in self.setbacks if each.at_ms <= history_ms)
+
+    def behind_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
+        """By how much the clocks seem to be set back, which the log doesn't say yet. Usually 0."""
+        behind_ms = self._expected_ms(cluster_ms) - self._offset_ms - wall_now_ms
+        return behind_ms if behind_ms > TOLERANCE_MS else 0
+
+    def needs_stamp(self, wall_now_ms: int, cluster_ms: int) -> bool:
+        """Whether the log needs a batch now, even without writes: to date the beginning, or a setback."""
+        if self.is_undated or not wall_now_ms:
+            return bool(wall_now_ms)
+        is_due = not self.behind_cluster_ms or cluster_ms - self.behind_cluster_ms >= CONFIRMED_MS
+        return is_due and self.behind_ms(wall_now_ms, cluster_ms) > 0
+
+    def period_of(self, wall_ms: int, wall_now_ms: int, cluster_ms: int, *, is_age: bool) -> Period:
+        """What a wall time means. ``is_age``: it was counted back from ``wall_now_ms``, and not read from a
+        clock. ``cluster_ms``: the cluster time now.
+        """
+        setbacks = self.setbacks
+        if behind_ms := self.behind_ms(wall_now_ms, cluster_ms):
+            # NB: until the log has it, the clocks of a single node can only add doubt to a time.
+            setbacks += (Setback(self._expected_ms(cluster_ms), behind_ms, self.steady_ms * is_age),)
+        latest_ms = wall_ms + self._offset_ms + behind_ms
+        return Period(_earliest_ms(latest_ms, setbacks, is_age=is_age), latest_ms)
+
+    # -- snapshots -------------------------------------------------------------------------------------------
+
+    def values(self) -> list[int]:
+        """Empty if there is nothing to keep."""
+        values = [int(getattr(self, each.name)) for each in fields(self)[:-1]]
+        return [*values, *chain(*self.setbacks)] if any(values) else []
+
+    @staticmethod
+    def of(values: Sequence[int]) -> Timeline:
+        """The inverse of ``values``. Raises ValueError."""
+        at, width = len(fields(Timeline)) - 1, len(Setback._fields)
+        if not values:
+            return Timeline()
+        if len(values) not in range(at, at + width * MAX_SETBACKS + 1, width):
+            raise ValueError(f"the first chunk has {len(values)} numbers for the timeline")
+        setbacks = tuple(Setback(*values[each : each + width]) for each in range(at, len(values), width))
+        arguments: list[Any] = [*values[:at], setbacks]
+        return Timeline(*arguments)
+
+
+def _earliest_ms(latest_ms: int, setbacks: Sequence[Setback], *, is_age: bool) -> int:
+    """``latest_ms`` is right if the clocks were ahead until each setback. If they weren't yet, or the user
+    has read them, the moment is earlier by that step.
+    """
+    earliest_ms = latest_ms
+    for at_ms, step_ms, steady_ms in reversed(setbacks):
+        if is_age:
+            is_in_doubt = earliest_ms < steady_ms
+        else:
+            is_in_doubt = earliest_ms < at_ms or steady_ms <= earliest_ms - step_ms < at_ms
+        earliest_ms -= step_ms * is_in_doubt
+    return max(0, earliest_ms)
