@@ -60,6 +60,11 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: The store of {{ $labels.instance }} uses {{ $value | humanize1024 }}B, more than 90 % of its quota.
+      - alert: RaftkvHistoryCutShort
+        expr: raftkv_history_cut_short == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} lacks space for its history, so undo reaches back less far than configured."
       - alert: RaftkvEtcdAlarm
         expr: max by (job, alarm) (raftkv_etcd_alarm) == 1
         labels: {severity: critical}

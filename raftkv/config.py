@@ -30,6 +30,7 @@ __all__ = ["CHOICES", "EXIT_CONFIG", "Address", "Config", "parse_allowed", "pars
 
 PACE_MS = 5.0  # see ``Timing.pace_ms``
 MAX_BODY_BYTES = 16 << 20  # half of what a frame between nodes may hold
+_MAX_BUSY_PREFIXES = 100
 MAX_KEY_BYTES = 8 << 10  # percent-encoded, it must fit into a request line
 MAX_WORK_BUDGET = 10_000_000  # with more, the writes behind a command would time out
 MAX_HISTORY_CHANGES = 100_000  # the state machine keeps no more (``kv/store/history.py``)
@@ -183,6 +184,10 @@ class Config:
     archive_ms: float = 7 * 86_400_000.0
     """Changes that are older than this are removed from the disk, in milliseconds of cluster time."""
 
+    archive_busy_prefix: tuple[str, ...] = ()
+    """If the history on disk has no more room, keys with this prefix lose theirs first, as the keys of
+    recipes and keys with a lease do. May be repeated."""
+
     snapshot_margin_bytes: int = 8 << 20
     """Log that is kept after a snapshot for followers that are slightly behind, in bytes."""
 
@@ -324,6 +329,10 @@ class Config:
             raise BadConfig(f"work_budget must be from {SHORT_WORK} to {MAX_WORK_BUDGET}")
         if self.archive_bytes < 0:
             raise BadConfig("archive_bytes can't be negative")
+        if "" in self.archive_busy_prefix or len(self.archive_busy_prefix) > _MAX_BUSY_PREFIXES:
+            raise BadConfig(
+                f"archive_busy_prefix takes up to {_MAX_BUSY_PREFIXES} prefixes, and no empty one"
+            )
         if self.history_changes > MAX_HISTORY_CHANGES:
             raise BadConfig(f"history_changes must be at most {MAX_HISTORY_CHANGES}")
         if self.request_timeout_ms > self.max_request_timeout_ms:

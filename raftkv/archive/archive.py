@@ -7,12 +7,13 @@ If its file fails, it is erased and fetched from the other members again. The no
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Any, Protocol, TypeVar
 
 from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
+from raftkv.archive.range_gaps import RECIPE_PREFIXES
 from raftkv.archive.records import (
     Changed,
     Former,
@@ -69,11 +70,16 @@ class Archive:
         max_bytes: int,
         max_age_ms: float,
         cluster_ms: Callable[[], int],
+        busy_prefixes: Sequence[bytes] = (),
     ) -> None:
-        """``cluster_ms``: the cluster time now, by which changes expire."""
+        """``cluster_ms``: the cluster time now, by which changes expire. ``busy_prefixes``: stored keys that
+        give way, like those of recipes.
+        """
+        self._busy_prefixes = (*RECIPE_PREFIXES, *busy_prefixes)
         self._machine, self._store, self._file, self._thread = machine, machine.store, file, thread
         self._max_bytes, self._max_age_ms, self._cluster_ms = max_bytes, max_age_ms, cluster_ms
         self.free_disk_bytes = float("inf")  # for clients' data
+        self.lost_ms: Callable[[], int] = lambda: 0  # when another group has taken history with it
         self.failures = 0
         self._is_stalled = False  # the backfill gets no answers
         self._notes: list[Note] = []
@@ -87,6 +93,7 @@ class Archive:
         self._has_failed = False
         self._is_due = asyncio.Event()
         self._reading = asyncio.Lock()  # so a write waits for at most one read
+        self._removing = asyncio.Lock()
         self._progress = asyncio.Event()  # set and replaced when the backfill has got further
         self.is_wanted = asyncio.Event()  # a read waits for the backfill, which shouldn't pause
         machine.recorder, machine.store.on_changes = self, self._note_changes
@@ -216,24 +223,41 @@ class Archive:
         return min(self._max_bytes, (self._file.size_bytes + self.free_disk_bytes) / 2)
 
     async def make_room(self) -> None:
-        """Remove what is too old. If it is too large, remove the older changes of the busiest keys, and only
-        then the oldest changes of all keys.
+        """Remove what is too old. If it is too large, remove the changes of keys that give way. If that isn't
+        enough, remove the older changes of the busiest keys, and only then the oldest changes of all keys.
         """
         file = self._file
-        while await self._do(partial(file.expire, self._cluster_ms() - self._max_age_ms)):
-            pass
-        if file.size_bytes <= self.limit_bytes:
-            return
-        target_bytes, counts = self.limit_bytes * KEPT_SHARE, await self._do(file.busiest)
-        while (excess := file.size_bytes - target_bytes) > 0 and counts:
-            kept = max(KEPT_VERSIONS, max(counts.values()) // 2)
-            most = [(key, count - kept) for key, count in counts.items() if count > kept]
-            removed = await self._do(partial(file.thin, most, excess))
-            left = {key: count - removed.get(key, 0) for key, count in counts.items()} if removed else {}
-            counts = {key: count for key, count in left.items() if count > KEPT_VERSIONS}
-        while (excess := file.size_bytes - target_bytes) > 0:
-            if not await self._do(partial(file.expire, float("inf"), excess)):
+        async with self._removing:
+            while await self._do(partial(file.expire, self._cluster_ms() - self._max_age_ms)):
+                pass
+            limit_bytes = self.limit_bytes
+            target_bytes = limit_bytes * KEPT_SHARE
+            if file.size_bytes <= limit_bytes or await self._give_way(target_bytes) <= limit_bytes:
                 return
+            counts = await self._do(file.busiest)
+            # Changes that are written meanwhile may give way, too.
+            while (excess := await self._give_way(target_bytes) - target_bytes) > 0:
+                if counts:
+                    counts = await self._thin(counts, excess)
+                elif not await self._do(partial(file.expire, float("inf"), excess)):
+                    return
+
+    async def _give_way(self, target_bytes: float) -> int:
+        """Returns the size that is left. If it is above the target, none of it can give way."""
+        while (size_bytes := self._file.size_bytes) > target_bytes:
+            if not await self._do(
+                partial(self._file.give_way, self._busy_prefixes, size_bytes - target_bytes)
+            ):
+                break
+        return size_bytes
+
+    async def _thin(self, counts: dict[bytes, int], excess_bytes: float) -> dict[bytes, int]:
+        """One step. Takes and returns the numbers of changes of the keys that have too many."""
+        kept = max(KEPT_VERSIONS, max(counts.values()) // 2)
+        most = [(key, count - kept) for key, count in counts.items() if count > kept]
+        removed = await self._do(partial(self._file.thin, most, excess_bytes))
+        left = {key: count - removed.get(key, 0) for key, count in counts.items()} if removed else {}
+        return {key: count for key, count in left.items() if count > KEPT_VERSIONS}
 
     async def close(self) -> None:
         await self.flush()
@@ -265,8 +289,10 @@ class Archive:
 
     async def add_older(self, older: Older | None, asked: Span) -> None:
         """``older``: None if no member has the changes before the span ``asked``."""
-        if older is None or self._file.size_bytes >= self.limit_bytes:
-            await self._do(partial(self._file.end_backfill, asked.after))
+        if older is not None and self._file.size_bytes > self.limit_bytes:
+            await self.make_room()
+        if older is None or self._file.size_bytes > self.limit_bytes:
+            await self._do(partial(self._file.end_backfill, asked.after, older.records if older else ()))
         else:
             await self._do(partial(self._file.add_older, older, asked))
 
@@ -417,6 +443,21 @@ class Archive:
                 await asyncio.sleep(0)
         return changes, until
 
+    @property
+    def _reach_ms(self) -> int:
+        """The age of the earliest moment that it has, except for gaps. 0: it has had no change yet."""
+        first_ms = self.state.first_ms
+        since_ms = max(self.lost_ms(), self.since_ms or (first_ms and self.timeline.wall_ms(first_ms)))
+        return since_ms and max(0, self._machine.wall_clock() - since_ms)
+
+    @property
+    def _cut_short_ms(self) -> int | None:
+        """The age of the last change that had no room, if that is younger than configured."""
+        if (cut_ms := self.state.cut_cluster_ms) is None:
+            return None
+        age_ms = max(0, self._cluster_ms() - cut_ms)
+        return age_ms if age_ms < self._max_age_ms else None
+
     def status(self) -> dict[str, Any]:
         """JSON types."""
         span = self.state.span
@@ -424,6 +465,8 @@ class Archive:
             "bytes": self._file.size_bytes,
             "after_revision": span.after,
             "since": as_text(since_ms) if (since_ms := self.since_ms) else None,
+            "reach_ms": self._reach_ms,
+            "cut_short_ms": self._cut_short_ms,
             "fetching": not span.is_final or self._skipped > span.until,
             "failures": self.failures,
         }

@@ -16,7 +16,8 @@ from zlib import crc32
 import apsw
 import msgspec
 
-from raftkv.archive import sqlite
+from raftkv.archive import range_gaps, sqlite
+from raftkv.archive.range_gaps import KEPT_KEY_BYTES, LAST_KEY, key_range, prefix_range
 from raftkv.archive.records import (
     Changed,
     Former,
@@ -25,12 +26,13 @@ from raftkv.archive.records import (
     Note,
     Older,
     Purged,
+    RangeGap,
     Record,
     Skipped,
     Span,
 )
 from raftkv.archive.sqlite import DamagedArchive
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.kv.store.row import FIRST_KEY, has_lease
 
 KEPT_VERSIONS = 10  # of each key, while other keys have more
 _VERSION = 3
@@ -38,8 +40,9 @@ _STEP_ROWS = 5_000  # that one call visits or removes, so that writes needn't wa
 _PAGE_BYTES = 1 << 20  # of keys and rows in one answer; a watch also gets the rest of the last revision
 _MAX_WATCHED_BYTES = 64 << 20  # of previous values in one revision: each watch would load its own copy
 _INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
+_ROW_BYTES = 100  # in the file, besides the replaced row
+_GIVEN_BYTES = 8 << 20  # that give way in one call
 _BUSY_KEYS = 10_000
-_LAST_KEY = b"\xff" * (16 << 10)  # after any key
 _LAST_POSITION = 1 << 62  # after any change of a revision
 _COLUMNS = ", ".join([*Record._fields, "checksum"])
 
@@ -47,8 +50,8 @@ _SCHEMA = """
 CREATE TABLE state (json BLOB NOT NULL);
 CREATE TABLE changes (
     revision INTEGER NOT NULL, key BLOB NOT NULL, is_deletion INTEGER NOT NULL, wall_ms INTEGER NOT NULL,
-    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, position INTEGER NOT NULL, checksum INTEGER NOT NULL,
-    old BLOB
+    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, position INTEGER NOT NULL, is_leased INTEGER NOT NULL,
+    checksum INTEGER NOT NULL, old BLOB
 );
 CREATE UNIQUE INDEX by_key ON changes (key, revision);
 CREATE INDEX by_revision ON changes (revision, position);
@@ -72,6 +75,9 @@ class State(NamedTuple):
     spans: tuple[Span, ...] = (Span(0, 0, 0, is_final=True),)
     purged: int = 0
     founded: int = 0
+    range_gaps: tuple[RangeGap, ...] = ()
+    first_ms: int = 0  # the time of the earliest change that it has ever had; 0: there was none
+    cut_cluster_ms: int | None = None  # of the last change that had no room, and was not meant to give way
 
     @property
     def span(self) -> Span:
@@ -79,6 +85,20 @@ class State(NamedTuple):
 
     def with_span(self, **changes: Any) -> State:
         return self._replace(spans=(*self.spans[:-1], self.span._replace(**changes)))
+
+    def with_gaps(self, more: Iterable[RangeGap]) -> State:
+        return self._replace(range_gaps=range_gaps.with_gaps(self.range_gaps, more))
+
+    def with_cut(self, cluster_ms: int) -> State:
+        return self._replace(cut_cluster_ms=max(cluster_ms, self.cut_cluster_ms or 0))
+
+    def gaps_within(self, start: bytes, end: bytes | None, after: int) -> tuple[RangeGap, ...]:
+        """The range gaps that may have changes of these keys after a revision."""
+        return tuple(
+            each
+            for each in self.range_gaps
+            if each.revision > after and max(start, each.start) < min(_bound(end), each.end)
+        )
 
 
 class ArchiveFile:
@@ -89,6 +109,7 @@ class ArchiveFile:
         self.path, self._syncs = path, syncs
         self.state = self._empty = State(_VERSION, cluster_id)
         self.size_bytes = 0
+        self._gave_way_until = 0, 0  # No change up to this revision and position is left to give way.
         self._connection: apsw.Connection | None = None
 
     @property
@@ -120,6 +141,7 @@ class ArchiveFile:
         """Begin anew, without any file."""
         self.close()
         self.state, self.size_bytes = self._empty, 0
+        self._gave_way_until = 0, 0
         sqlite.delete(self.path)
 
     @contextmanager
@@ -156,7 +178,7 @@ class ArchiveFile:
                 if isinstance(note, Changed):
                     changes, until, stamp = note.changes, self.state.span.until, note[1:]
                     rows += [
-                        (at, key, old, new is None, *stamp, position)
+                        (at, key, old, new is None, *stamp, position, _is_leased(old, new))
                         for position, (at, key, old, new) in enumerate(changes)
                         if at > until and key >= FIRST_KEY
                     ]
@@ -186,10 +208,13 @@ class ArchiveFile:
             while len(some) > 1 and sum([len(row[2] or b"") for row in some]) > _INSERTED_BYTES:
                 some = some[: len(some) // 2]
             start += len(some)
-            places = ",".join(["(?,?,?,?,?,?,?,?,?)"] * len(some))
+            places = ",".join(["(?,?,?,?,?,?,?,?,?,?)"] * len(some))
             query = f"INSERT OR IGNORE INTO changes ({_COLUMNS}) VALUES {places}"
             values = [value for row in some for value in (*row, _checksum(row[1], row[2]))]
             self._sql.execute(query, values, can_cache=False)
+        if rows:
+            first_ms = Record(*rows[0]).wall_ms
+            self.state = self.state._replace(first_ms=min(first_ms, self.state.first_ms or first_ms))
         self.state = self.state.with_span(until=max(until, self.state.span.until))
 
     def _take(self, note: Skipped | Founded | Purged) -> None:
@@ -257,7 +282,11 @@ class ArchiveFile:
         gaps = [
             Gap(key, at if is_purged else min(at, until), bool(is_purged)) for key, at, is_purged in found
         ]
-        return Older(*begins, records[::-1], gaps, left)
+        ranges = [
+            each._replace(revision=min(each.revision, until))
+            for each in self.state.gaps_within(b"", None, begins[0] - bool(left))
+        ]
+        return Older(*begins, records[::-1], gaps, ranges, left)
 
     def add_older(self, older: Older, asked: Span) -> None:
         """Add another member's answer, unless the span no longer begins as ``asked`` did."""
@@ -266,6 +295,7 @@ class ArchiveFile:
             return
         with self._changing():
             self._insert(older.records, 0)
+            self.state, self._gave_way_until = self.state.with_gaps(older.range_gaps), (0, 0)
             own = self._all("SELECT * FROM gaps WHERE revision >= ?", older.after)
             for gap in (*older.gaps, *own):
                 self._add_gap(Gap(*gap))
@@ -275,19 +305,23 @@ class ArchiveFile:
                 span = earlier.pop()._replace(until=span.until)
             self.state = self.state._replace(spans=(*earlier, span))
 
-    def end_backfill(self, until: int) -> None:
+    def end_backfill(self, until: int, unfetched: Sequence[Record] = ()) -> None:
         """No member has the changes up to ``until``. Earlier ones can't be read without them, so they
-        are erased.
+        are erased. ``unfetched``: the last of those changes, if a member has them but there is no room.
         """
         if self.state.span.after == until:
             with self._changing():
+                if unfetched:
+                    self.state = self.state.with_cut(unfetched[-1].cluster_ms)
                 self._sql.execute("DELETE FROM changes WHERE revision <= ?", (until,))
                 self.state = self.state._replace(spans=(self.state.span._replace(is_final=True),))
 
     # -- removing: each call does a limited part -------------------------------------------------------------
 
     def expire(self, before_cluster_ms: float, step_bytes: float = float("inf")) -> bool:
-        """Remove the oldest changes, if they are from before that time. Returns whether there were any."""
+        """Remove the oldest changes, if they are from before that time. Returns whether there were any.
+        With ``step_bytes``, they are removed for lack of space.
+        """
         query = (
             "SELECT revision, position, wall_ms, cluster_ms, length(old) FROM changes "
             "ORDER BY revision, position LIMIT ?"
@@ -297,10 +331,13 @@ class ArchiveFile:
             for revision, position, wall_ms, cluster_ms, length in rows:
                 if cluster_ms >= before_cluster_ms or size_bytes >= step_bytes:
                     break
-                last, size_bytes = (revision, wall_ms, position), size_bytes + (length or 0) + 100
+                last, size_bytes = (revision, wall_ms, position), size_bytes + (length or 0) + _ROW_BYTES
+                last_cluster_ms = cluster_ms
         if last is not None:
             with self._changing():
                 self._remove_until(*last)
+                if step_bytes < float("inf"):
+                    self.state = self.state.with_cut(last_cluster_ms)
         return last is not None
 
     def _remove_until(self, revision: int, wall_ms: int, position: int = _LAST_POSITION) -> None:
@@ -312,8 +349,54 @@ class ArchiveFile:
             spans=tuple(
                 Span(revision, wall_ms, max(revision, each.until), True) if each.after <= revision else each
                 for each in (*(each for each in earlier if each.until > revision), last)
-            )
+            ),
+            range_gaps=self.state.gaps_within(b"", None, revision),
         )
+
+    def give_way(self, prefixes: Sequence[bytes], step_bytes: float) -> bool:
+        """Remove the oldest changes of these prefixes, and of keys with a lease. Returns False if none were
+        left. Each query returns one row, because each row would wait for the interpreter's lock.
+        """
+        ranges = [prefix_range(each) for each in prefixes]
+        gives_way = " OR ".join(["is_leased", *["(key >= ? AND key < ?)"] * len(ranges)])
+        sizes = (
+            f"SELECT revision, position, ({gives_way}) * (ifnull(length(old), 0) + {_ROW_BYTES}) AS size "
+            "FROM changes WHERE (revision, position) > (?, ?) ORDER BY revision, position LIMIT ?"
+        )
+        totals = f"SELECT *, sum(size) OVER (ORDER BY revision, position) AS total FROM ({sizes})"
+        query = (
+            f"SELECT revision, position, total FROM ({totals}) WHERE total - size < ? "
+            "ORDER BY revision DESC, position DESC LIMIT 1"
+        )
+        bounds, after = [bound for each in ranges for bound in each], self._gave_way_until
+        found = self._all(query, *bounds, *after, _STEP_ROWS, min(step_bytes, _GIVEN_BYTES))
+        for revision, position, size_bytes in found:
+            self._gave_way_until = revision, position
+            if size_bytes:
+                with self._changing():
+                    self._remove_giving_way(ranges, (*after, revision, position))
+        return bool(found)
+
+    def _remove_giving_way(self, ranges: Sequence[tuple[bytes, bytes]], step: tuple[int, ...]) -> None:
+        """``step``: the revision and position after which it begins, and those at which it ends."""
+        changes = (
+            "FROM changes INDEXED BY by_revision "
+            "WHERE (revision, position) > (?, ?) AND (revision, position) <= (?, ?)"
+        )
+        last, gaps = "max(revision), max(wall_ms)", []
+        for keys in ranges:
+            within = f"{changes} AND key >= ? AND key < ?"
+            ((revision, wall_ms),) = self._all(f"SELECT {last} {within}", *step, *keys)
+            if revision:
+                self._all(f"DELETE {within}", *step, *keys)
+                gaps.append(RangeGap(*keys, revision, wall_ms, is_leased=False))
+        names = f"group_concat(DISTINCT hex(substr(key, 1, {KEPT_KEY_BYTES})))"
+        ((revision, wall_ms, leased),) = self._all(f"SELECT {last}, {names} {changes} AND is_leased", *step)
+        if revision:
+            self._all(f"DELETE {changes} AND is_leased", *step)
+            for key in map(bytes.fromhex, leased.split(",")):
+                gaps.append(RangeGap(*key_range(key), revision, wall_ms, is_leased=True))
+        self.state = self.state.with_gaps(gaps)
 
     def busiest(self) -> dict[bytes, int]:
         """The numbers of changes of the keys that have the most, if those are more than ``KEPT_VERSIONS``."""
@@ -324,15 +407,18 @@ class ArchiveFile:
         """Remove up to so many of the oldest changes of these keys. Returns how many of each were removed."""
         removed: dict[bytes, int] = {}
         rows = size_bytes = 0
-        query = "SELECT revision, length(old) FROM changes WHERE key = ? ORDER BY revision LIMIT ?"
+        query = (
+            "SELECT revision, length(old), cluster_ms FROM changes WHERE key = ? ORDER BY revision LIMIT ?"
+        )
         with self._changing():
             for key, count in most:
                 last = 0
-                for revision, length in self._all(query, key, min(count, _STEP_ROWS)):
+                for revision, length, cluster_ms in self._all(query, key, min(count, _STEP_ROWS)):
                     if rows >= _STEP_ROWS or size_bytes >= step_bytes:
                         break
-                    last, rows, size_bytes = revision, rows + 1, size_bytes + (length or 0) + 100
+                    last, rows, size_bytes = revision, rows + 1, size_bytes + (length or 0) + _ROW_BYTES
                     removed[key] = removed.get(key, 0) + 1
+                    self.state = self.state.with_cut(cluster_ms)
                 if not last:
                     break
                 self._add_gap(Gap(key, last, is_purged=False))
@@ -382,6 +468,7 @@ class ArchiveFile:
         """The revision of the last change up to that time. None: it is before the span."""
         query = "SELECT revision FROM changes WHERE wall_ms <= ? ORDER BY wall_ms DESC, revision DESC LIMIT 1"
         found, span = self._one(query, wall_ms) or 0, self.state.span
+        found = max([found, *(each.revision for each in self.state.range_gaps if each.wall_ms <= wall_ms)])
         return max(found, span.after) if found > span.after or wall_ms >= span.after_wall_ms else None
 
     def of_key(self, key: bytes, before: int, limit: int) -> list[Record]:
@@ -392,8 +479,10 @@ class ArchiveFile:
         return _within_a_page(self._records(query, key, before, limit))
 
     def gap_of(self, key: bytes) -> Gap | None:
+        """Its own gap, together with the range gaps that have the key."""
         found = self._all("SELECT revision, is_purged FROM gaps WHERE key = ?", key)
-        return next((Gap(key, revision, bool(is_purged)) for revision, is_purged in found), None)
+        found += [(each.revision, False) for each in self.state.range_gaps if each.has(key)]
+        return Gap(key, max(found)[0], any(is_purged for _, is_purged in found)) if found else None
 
     def former(self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool) -> Former:
         """For up to ``limit`` keys of a range. ``revision`` must be within the span."""
@@ -416,7 +505,7 @@ class ArchiveFile:
 
         unknown = set(gone)
         known = [each for each in records if is_within(each.key) and each.key not in unknown]
-        return Former(known, list(filter(is_within, gone)), rest)
+        return Former(known, list(filter(is_within, gone)), rest, self.state.gaps_within(*bounds))
 
     def deletions(self, start: bytes, end: bytes | None, limit: int) -> Former:
         """Of the first ``limit`` keys of a range that have changes, the last ones that are deletions."""
@@ -427,9 +516,15 @@ class ArchiveFile:
         one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ? AND is_deletion"
         changed = self._all(lasts, start, _bound(end), self.state.span.after, limit)
         records = _within_a_page(record for last in changed for record in self._records(one, *last))
+        rest = changed[-1][0] + b"\0" if len(changed) == limit else None
         if _size_of(records) >= _PAGE_BYTES:
-            return Former(records, [], records[-1].key + b"\0")
-        return Former(records, [], changed[-1][0] + b"\0" if len(changed) == limit else None)
+            rest = records[-1].key + b"\0"
+        # A deletion within a gap may not be the last change of its key.
+        gaps = self.state.gaps_within(start, end, self.state.span.after)
+        last = [
+            each for each in records if not any(g.has(each.key) for g in gaps if g.revision > each.revision)
+        ]
+        return Former(last, [], rest, gaps)
 
     def since(
         self, start: bytes, end: bytes | None, after: int, *, with_previous: bool
@@ -442,8 +537,12 @@ class ArchiveFile:
         query = (
             "SELECT * FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY revision DESC LIMIT 1"
         )
-        for gap in self._all(query, *bounds):
-            return Gap(*gap)
+        gaps = [Gap(*each) for each in self._all(query, *bounds)]
+        gaps += [
+            Gap(max(start, each.start), each.revision, False) for each in self.state.gaps_within(*bounds)
+        ]
+        if gaps:
+            return max(gaps, key=lambda each: each.revision)
         query = "SELECT revision FROM changes WHERE revision > ? ORDER BY revision LIMIT 1 OFFSET ?"
         until = self._one(query, after, _STEP_ROWS) or self.state.span.until
         following = "FROM changes WHERE key = c.key AND revision > c.revision ORDER BY revision LIMIT 1"
@@ -471,21 +570,25 @@ class ArchiveFile:
         return found, until
 
 
+def _is_leased(old: bytes | None, new: bytes | None) -> bool:
+    return (new is None or has_lease(new)) and (old is None or has_lease(old))
+
+
 def _checksum(key: bytes, old: bytes | None) -> int:
     return crc32(old or b"", crc32(key))
 
 
 def _checked(columns: Sequence[Any], *, is_indexed: bool = True) -> Record:
     """NB: a page of zeros has a valid checksum, and SQLite accepts one as the end of a long key or value."""
-    revision, key, old, is_deletion, wall_ms, cluster_ms, user, position, checksum = columns
+    revision, key, old, is_deletion, wall_ms, cluster_ms, user, position, is_leased, checksum = columns
     if _checksum(key, old) != checksum or not is_indexed:
         raise DamagedArchive(f"a change near revision {revision} is damaged")
-    return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user, position)
+    return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user, position, bool(is_leased))
 
 
 def _bound(end: bytes | None) -> bytes:
     """NB: no key is before ``b""``, so any user who may read ``start`` may ask for that range."""
-    return _LAST_KEY if end is None else end
+    return LAST_KEY if end is None else end
 
 
 def _size_of(records: Iterable[Record]) -> int:

@@ -22,6 +22,7 @@ class Record(NamedTuple):
     cluster_ms: int
     user: str  # "": none, as without access control, or if a lease has ended
     position: int  # orders the changes of a revision, alike on all members
+    is_leased: bool = False  # The key had a lease or didn't exist, both before and after the change.
 
 
 class Gap(NamedTuple):
@@ -30,6 +31,23 @@ class Gap(NamedTuple):
     key: bytes
     revision: int
     is_purged: bool
+
+
+class RangeGap(NamedTuple):
+    """Changes of any keys from ``start`` to before ``end`` were removed, up to ``revision`` at ``wall_ms``.
+
+    If it ``is_leased``, so were all those changes. The remaining changes then still tell whether a key had
+    a row without a lease, and which. They don't tell whether any other key existed.
+    """
+
+    start: bytes
+    end: bytes
+    revision: int
+    wall_ms: int
+    is_leased: bool
+
+    def has(self, key: bytes) -> bool:
+        return self.start <= key < self.end
 
 
 class Span(NamedTuple):
@@ -45,12 +63,14 @@ class Span(NamedTuple):
 class Former(NamedTuple):
     """What keys were at some revision. ``records``: the first later change of each key that has one, in the
     order that was asked for. ``gone``: keys for which that isn't known; they have no record. ``rest``: where
-    the range continues, as in ``Listing``; None: it doesn't.
+    the range continues, as in ``Listing``; None: it doesn't. ``range_gaps``: the later ones that overlap the
+    range. The records of keys within them may not be the first changes.
     """
 
     records: list[Record]
     gone: list[bytes]
     rest: bytes | None
+    range_gaps: tuple[RangeGap, ...] = ()
 
 
 class Older(NamedTuple):
@@ -62,6 +82,7 @@ class Older(NamedTuple):
     after_wall_ms: int
     records: list[Record]
     gaps: list[Gap]
+    range_gaps: list[RangeGap]
     missing: int
 
 

@@ -10,6 +10,14 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
+def rough_age(age_ms: float) -> str:
+    """Rounded down, such as "45s", "90m", "30h" or "7d". So it is also a moment that isn't too early."""
+    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000)):
+        if age_ms >= 2 * unit_ms:
+            return f"{age_ms // unit_ms:.0f}{unit}"
+    return f"{age_ms // 1000:.0f}s"
+
+
 def ranges(numbers: Sequence[int]) -> str:
     """Ascending numbers as text, such as "0-3, 7"."""
     found: list[list[int]] = []

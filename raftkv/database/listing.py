@@ -10,12 +10,13 @@ from operator import itemgetter
 from typing import Any, Protocol
 
 from raftkv.archive.archive import Archive, gone
+from raftkv.archive.records import Former
 from raftkv.database.consistency import compacted
 from raftkv.database.large_requests import let_others_run
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.range_reader import Listing, RangeReader, folder_of
-from raftkv.kv.store.row import FIRST_KEY, Item
+from raftkv.kv.store.row import FIRST_KEY, Item, has_lease
 from raftkv.kv.store.store import Store, prefix_end
 
 __all__ = ["Listing", "RangeView", "folder_of", "item_at", "merged", "oldest_revision"]
@@ -144,7 +145,7 @@ class RangeView:
         """A reader for about ``limit`` keys at the beginning of a range, and where the range continues."""
         store, archive = self._store, self._archive
         while archive is not None and await archive.can_read(self.revision):
-            now = store.revision
+            now, only_row = store.revision, store.row(start) if end == start + b"\0" else None
             rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS), None)
             rest = next((key + b"\0" * reverse for key, _ in rows), None)
             low, high = (rest or start, end) if reverse else (start, rest or end)
@@ -153,6 +154,7 @@ class RangeView:
                 raise gone(former.gone[0])
             rest = former.rest or rest
             low, high = (rest or start, end) if reverse else (start, rest or end)
+            _check_range_gaps(former, low, high, only_row)
             reader = RangeReader(store, now, low, high, self._hides)
             reader.go_back((each.key, each.old) for each in former.records if not self._is_hidden(each.key))
             with suppress(Compacted):  # the history in memory was trimmed meanwhile
@@ -164,6 +166,18 @@ class RangeView:
 
     def _is_hidden(self, key: bytes) -> bool:
         return self._hides is not None and self._hides(key)
+
+
+def _check_range_gaps(former: Former, start: bytes, end: bytes | None, only_row: bytes | None) -> None:
+    """Raises ``RevisionCompacted`` if a range gap may hide a key. ``only_row``: the current one, if the range
+    is a single key.
+    """
+    row = former.records[0].old if former.records else only_row
+    is_permanent = end == start + b"\0" and row is not None and not has_lease(row)
+    for gap in former.range_gaps:
+        key = max(start, gap.start)
+        if gap.has(key) and (end is None or key < end) and not (gap.is_leased and is_permanent):
+            raise gone(key)
 
 
 class Readable(Protocol):

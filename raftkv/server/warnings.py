@@ -8,6 +8,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+from raftkv.base.text import rough_age
+
 _NEARLY_FULL = 0.9  # of the quota, as for the alert
 
 _Status = Mapping[str, Any]
@@ -66,4 +68,13 @@ def _quota(_: str, status: _Status) -> _Warnings:
         yield "quota", f"The store uses {used / quota:.0%} of its quota of {quota:,} bytes: {advice}"
 
 
-_SOURCES = (_repair, _peers, _damage, _disk, _alarms, _quota)
+def _history(node: str, status: _Status) -> _Warnings:
+    if (age_ms := (status.get("archive") or {}).get("cut_short_ms")) is not None:
+        yield (
+            f"{node}/history_cut_short",
+            f"{node} lacks space for its history, and has removed changes that are only {rough_age(age_ms)} "
+            "old: raise --archive-bytes, free its disk, or name busy keys with --archive-busy-prefix",
+        )
+
+
+_SOURCES = (_repair, _peers, _damage, _disk, _alarms, _quota, _history)

@@ -142,6 +142,9 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
     if (archive := status.get("archive")) is not None:
         yield _gauge("archive_bytes", "Size of the history on disk.", archive["bytes"])
         yield _counter("archive_failures", "Failures of the archive's file.", archive["failures"])
+        yield _gauge("history_reach_seconds", "How far back undo reaches.", archive["reach_ms"] / 1000)
+        meaning = "1 if lack of space has removed changes that are younger than --archive-ms."
+        yield _gauge("history_cut_short", meaning, archive["cut_short_ms"] is not None)
     waiting = {**status["waiting"], "disk": status["disk"]["waiting"]}
     yield _gauge("waiting", "Pending requests and changes, by kind.", waiting, by="kind")
     yield _gauge("log_entries", "Log entries in memory.", status["log"]["entries"])

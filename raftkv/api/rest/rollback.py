@@ -16,7 +16,7 @@ from raftkv.api.rest.batches import apply_operations
 from raftkv.api.rest.operations import Comparison, DeleteFields, OneOperation, PutFields, Transaction
 from raftkv.api.sharding.forwarding import Attempts
 from raftkv.api.sharding.history import HistoryRange
-from raftkv.database.history.merging import KeyStates, is_same
+from raftkv.database.history.merging import KeyStates, Then, is_same
 from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import MAX_KEYS
 from raftkv.database.terraform import is_lock_key
@@ -114,14 +114,17 @@ async def _read_again(request: Request, keys: Sequence[bytes], moments: Sequence
         history, wanted = HistoryRange(request, (left[0], left[-1] + b"\0"), moments), set(left)
         found += [each for each in await history.next_keys(MAX_KEYS, changed_only=True) if each.key in wanted]
         left = [key for key in left if history.rest is not None and key >= history.rest]
-    return found
+    # The prefix of a key may have given way meanwhile. Its keys are then no longer named.
+    unnamed = set(keys) - {each.key for each in found}
+    return found + [KeyStates(key, None, [Then(None, is_gone=True)] * 2) for key in sorted(unnamed)]
 
 
 def _settle(states: KeyStates, done: RolledBack) -> bool:
     """Add a key to ``done``, unless it needs a write. Returns False then."""
     key, now, (target, previewed) = states
     if target.is_gone or previewed.is_gone:
-        done.skipped.append(SkippedKey(client_key(key), "gone"))
+        may_matter = target.may_be_permanent or previewed.may_be_permanent
+        done.skipped.append(SkippedKey(client_key(key), "gone" if may_matter else "leased"))
     elif is_same(target.item, previewed.item):
         pass
     elif not is_reversible(key, target.item, previewed.item):

@@ -135,7 +135,7 @@ class HistoryRange:
             lambda own: msgspec.structs.replace(question, moments=tuple(own.moments)),
         )
         self.moments, self.revisions = pinned(pages), pages[0].revisions
-        found, rest = key_states(pages, reverse=self._reverse)
+        found, rest = key_states(pages, self._start, self._end, reverse=self._reverse)
         self._continue_at(rest)
         return found
 

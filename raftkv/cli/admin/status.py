@@ -33,8 +33,9 @@ def status(watch: bool, discover: bool, client: Client, output: str) -> None:
     """Show the state of each node.
 
     LAG is the number of committed entries that a node hasn't applied yet. LAST is the index of its last log
-    entry, and LINKS shows its connections to peers. In a pipe, --watch prints a line for each event. Exits
-    with 1 if no node answers, and with 4 if there is no leader.
+    entry. UNDO is how far back its history reaches, and LINKS shows its connections to peers. In a pipe,
+    --watch prints a line for each event. Exits with 1 if no node answers, and with 4 if there is no
+    leader.
     """
     endpoints = client.endpoints
     if discover:

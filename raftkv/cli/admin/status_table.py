@@ -3,18 +3,19 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from rich.console import Group, RenderableType
 from rich.table import Table
 from rich.text import Text
 
+from raftkv.base.text import rough_age
 from raftkv.cli.admin.observation import ClusterEvent, NodeView, lag, leader_elsewhere, leader_of
 from raftkv.cli.output import plain_columns
 
 COLUMNS = (
     *("NODE", "ROLE", "TERM", "LEADER", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"),
-    *("CONSENSUS", "LINKS"),
+    *("CONSENSUS", "UNDO", "LINKS"),
 )
 NUMBERS = frozenset({"TERM", "COMMIT", "APPLIED", "LAST", "LAG", "REVISION"})
 WIDE_ONLY = frozenset({"LAST", "REVISION", "CONSENSUS"})
@@ -134,8 +135,14 @@ def _cells(view: NodeView, leader: NodeView | None, now_s: float) -> list[str]:
         _shown(behind),
         _shown(view.number("revision")),
         str(view.report.get("consensus") or ""),
+        _undo(view.report.get("archive")),
         ", ".join(f"{node} {'up' if up else 'DOWN'}" for node, up in view.links),
     ]
+
+
+def _undo(archive: object) -> str:
+    reach_ms = archive.get("reach_ms") if isinstance(archive, Mapping) else None
+    return rough_age(reach_ms) if isinstance(reach_ms, int) else ""
 
 
 def _reason(view: NodeView, now_s: float) -> str:

@@ -81,6 +81,7 @@ _SPECIAL: dict[str, dict[str, Any]] = {
     "advertise": {"show_default": False, "metavar": "URL"},
     "allow_host": {"metavar": "NAME"},
     "allow_origin": {"metavar": "ORIGIN"},
+    "archive_busy_prefix": {"metavar": "PREFIX"},
     "join": {"metavar": "URL"},
     "consensus": {"type": click.Choice(CHOICES["consensus"])},
     "memory_bytes": {"callback": _memory},

@@ -83,6 +83,7 @@ export function nodeTable() {
     "Applied index",
     "Lag",
     "Disk",
+    "Undo reaches back",
     "Links",
     "Last update",
   ];
@@ -92,6 +93,7 @@ export function nodeTable() {
     !node.isUp || node.leader === node.name ? "–" : (node.leader ?? "no leader"),
     ...[node.term, node.commit_index, node.last_applied, node.lag].map((value) => number(value)),
     node.isUp ? disk(node) : "–",
+    node.isUp && node.archive ? reach(node.archive) : "–",
     !node.isUp || node.via
       ? "–"
       : node.unheard.length
@@ -106,6 +108,12 @@ function disk({ disk_full, disk_slow, fsync_ms }) {
   if (disk_full) return badge("bad", "full");
   const sync = fsync_ms ? `, sync ${number(fsync_ms, 1)} ms` : "";
   return disk_slow ? badge("warn", `slow${sync}`) : sync ? `ok${sync}` : "has space";
+}
+
+function reach({ reach_ms }) {
+  const units = Object.entries({ day: 86_400_000, hour: 3_600_000, minute: 60_000 });
+  const [unit, ms] = units.find(([, ms]) => reach_ms >= 2 * ms) ?? ["second", 1000];
+  return counted(Math.floor(reach_ms / ms), unit);
 }
 
 function freshness({ isUp, via, at }) {

@@ -6,11 +6,11 @@ change with the smallest revision, in any group; if there is none, its current r
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from raftkv.archive.records import Record
+from raftkv.archive.records import Former, RangeGap, Record
 from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.errors import RevisionCompacted
@@ -25,6 +25,12 @@ class Then(NamedTuple):
     item: Item | None
     is_gone: bool = False
     change: Record | None = None  # the next one; without a moment, the last deletion
+    was_leased: bool = False  # if it ``is_gone``: the key is known to have had a lease, or no row
+
+    @property
+    def may_be_permanent(self) -> bool:
+        """Whether the key had a row without a lease, or that isn't known."""
+        return not self.was_leased if self.is_gone else self.item is not None and not self.item.lease
 
 
 class KeyStates(NamedTuple):
@@ -60,27 +66,70 @@ def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
     )
 
 
-def key_states(pages: Sequence[HistoryPage], *, reverse: bool) -> tuple[list[KeyStates], bytes | None]:
-    """The keys that all pages cover, in order, and where the range continues."""
+def key_states(
+    pages: Sequence[HistoryPage], start: bytes, end: bytes | None, *, reverse: bool
+) -> tuple[list[KeyStates], bytes | None]:
+    """The keys of a range that all pages cover, in order, and where the range continues.
+
+    Range gaps hide which keys there were. So each adds its first key, which ``is_gone``. For a prefix that
+    has given way, that is the only key.
+    """
     rest = (max if reverse else min)((each.rest for each in pages if each.rest is not None), default=None)
     rows = {key: row for each in pages for key, row in each.rows}
-    changes: list[tuple[dict[bytes, Record], set[bytes]]] = []
-    for formers in zip(*(each.formers for each in pages), strict=True):
-        records = [record for each in formers for record in each.records]
-        records.sort(key=_REVISION, reverse=bool(pages[0].moments))  # the last one of a key counts
-        changes.append(({each.key: each for each in records}, {key for each in formers for key in each.gone}))
+    pasts = [
+        _Past.of(formers, has_moment=bool(pages[0].moments))
+        for formers in zip(*(each.formers for each in pages), strict=True)
+    ]
+    keys = set(rows).union(*(each.changes for each in pasts), *(each.gone for each in pasts))
+    prefixes = sorted(gap for each in pasts for gap in each.gaps if not gap.is_leased)
+    for gap in prefixes:
+        keys = {key for key in keys if not gap.has(key)}
+        if not reverse and rest is not None and gap.start < rest < gap.end:
+            rest = gap.end if end is None or gap.end < end else None
+    low = rest if reverse and rest is not None else start
+    keys.update(key for each in pasts for key in each.first_unknown(rows, low) if end is None or key < end)
     found = []
-    for key in sorted(set(rows).union(*(keys for pair in changes for keys in pair)), reverse=reverse):
+    for key in sorted(keys, reverse=reverse):
         if rest is not None and (key >= rest) != reverse:
             break
         now = _item(rows.get(key))
-        then = [Then(None, True) if key in gone else _then(known.get(key), now) for known, gone in changes]
-        found.append(KeyStates(key, now, then))
+        found.append(KeyStates(key, now, [each.then(key, now) for each in pasts]))
     return found, rest
 
 
-def _then(change: Record | None, now: Item | None) -> Then:
-    return Then(now) if change is None else Then(_item(change.old), change=change)
+class _Past(NamedTuple):
+    """What all groups know about one moment."""
+
+    changes: dict[bytes, Record]
+    gone: set[bytes]
+    gaps: list[RangeGap]
+
+    @staticmethod
+    def of(formers: Sequence[Former], *, has_moment: bool) -> _Past:
+        records = [record for each in formers for record in each.records]
+        records.sort(key=_REVISION, reverse=has_moment)  # the last one of a key counts
+        return _Past(
+            {each.key: each for each in records},
+            {key for each in formers for key in each.gone},
+            [gap for each in formers for gap in each.range_gaps] if has_moment else [],
+        )
+
+    def then(self, key: bytes, now: Item | None) -> Then:
+        gaps = [each for each in self.gaps if each.has(key)]
+        if key in self.gone or not all(each.is_leased for each in gaps):
+            return Then(None, is_gone=True)
+        change = self.changes.get(key)
+        then = Then(now) if change is None else Then(_item(change.old), change=change)
+        return Then(None, is_gone=True, was_leased=True) if gaps and not then.may_be_permanent else then
+
+    def first_unknown(self, rows: dict[bytes, bytes], start: bytes) -> Iterator[bytes]:
+        """For each gap, its first key from ``start`` on whose state it hides."""
+        for gap in self.gaps:
+            key = max(start, gap.start)
+            while gap.has(key) and not self.then(key, _item(rows.get(key))).is_gone:
+                key += b"\0"
+            if gap.has(key):
+                yield key
 
 
 def _item(row: bytes | None) -> Item | None:
@@ -107,11 +156,14 @@ def versions(parts: Sequence[KeyChanges], until: int | None, limit: int) -> tupl
             return [], None  # it was removed meanwhile
         row = records.pop(0).old
     found: list[Version] = []
+    removed = max((each.gap.revision for each in parts if each.gap), default=0)
     for record in records:
         if len(found) == limit:
             return found, found[-1].revision
         if not (record.is_deletion if row is None else mod_revision_of(row) == record.revision):
             break
+        if record.is_deletion and record.revision < removed:
+            break  # The key may have been created and deleted again since.
         found.append(Version(record.revision, _item(row), record))
         row = record.old
     else:

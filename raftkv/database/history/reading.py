@@ -89,6 +89,8 @@ class HistoryReader:
         self._machine, self._store = machine, machine.store
         self._sharding = sharding
         self._kept = archive
+        if archive is not None:
+            archive.lost_ms = lambda: self._lost_ms
 
     @property
     def _archive(self) -> Archive:
@@ -124,7 +126,9 @@ class HistoryReader:
             low, high = (page.rest or start, end) if reverse else (start, page.rest or end)
             if not moments:
                 former = await archive.deletions(low, high, question.limit, deadline)
-                former, page.since_ms = former._replace(records=self._dated(former.records)), self._since_ms
+                former = former._replace(records=self._dated(former.records))
+                removed = (archive.timeline.wall_ms(each.wall_ms + 1) for each in former.range_gaps)
+                page.since_ms = max([self._since_ms, *removed])
             elif revision < store.revision:
                 former = await archive.former(low, high, revision, question.limit, reverse=reverse)
             else:
@@ -249,4 +253,4 @@ def _check_doubt(pin: Pin, former: Former) -> None:
 
 def _only(former: Former, keys: set[bytes]) -> Former:
     records = [each for each in former.records if each.key in keys]
-    return Former(records, [key for key in former.gone if key in keys], former.rest)
+    return Former(records, [key for key in former.gone if key in keys], former.rest, former.range_gaps)

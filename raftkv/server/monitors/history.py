@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Any
@@ -11,6 +12,7 @@ from raftkv.archive.archive import Archive
 from raftkv.archive.clock import WallClock
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
+from raftkv.kv.store.row import stored_key
 from raftkv.server.environment import Environment, NodeCore, Worker
 
 logger = get_logger(__name__)
@@ -50,6 +52,7 @@ class HistoryMonitor:
                 max_bytes=config.archive_bytes,
                 max_age_ms=config.archive_ms,
                 cluster_ms=self._cluster_ms,
+                busy_prefixes=[stored_key(os.fsencode(each)) for each in config.archive_busy_prefix],
             )
 
     def _cluster_ms(self) -> int:

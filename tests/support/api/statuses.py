@@ -24,7 +24,7 @@ FOLLOWER_STATUS = {
     "revision": 5,
 }
 LEADER_STATUS: dict[str, Any] = {
-    "archive": {"bytes": 4096, "failures": 0},
+    "archive": {"bytes": 4096, "failures": 0, "reach_ms": 90_500, "cut_short_ms": None},
     "role": "leader",
     "leader": "n1",
     "term": 3,

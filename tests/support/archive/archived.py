@@ -32,6 +32,7 @@ class SameThread:
 
 class Archived(Driven):
     def __init__(self, path: Path, machine: KvMachine | None = None, max_bytes: int = 1 << 30) -> None:
+        """The prefix ``busy/`` gives way."""
         super().__init__()
         self.machine = machine or self.machine
         self.store, self.wall_ms = self.machine.store, START_MS
@@ -45,6 +46,7 @@ class Archived(Driven):
             max_bytes=max_bytes,
             max_age_ms=7 * DAY_MS,
             cluster_ms=lambda: self.time_ms,
+            busy_prefixes=[b"busy/"],
         )
 
     def run(self, *commands: Command) -> int:

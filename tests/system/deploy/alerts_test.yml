@@ -14,6 +14,7 @@ tests:
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "0x120"}
       - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "0x120"}
+      - {series: 'raftkv_history_cut_short{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
@@ -41,6 +42,7 @@ tests:
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "1x120"}
       - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_history_cut_short{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "950x120"}
@@ -67,6 +69,7 @@ tests:
           - {labels: '{alertname="RaftkvDiskFull"}', value: 1}
           - {labels: '{alertname="RaftkvErrors"}', value: 1}
           - {labels: '{alertname="RaftkvEtcdAlarm"}', value: 1}
+          - {labels: '{alertname="RaftkvHistoryCutShort"}', value: 1}
           - {labels: '{alertname="RaftkvLeaderChanges"}', value: 1}
           - {labels: '{alertname="RaftkvLogStuck"}', value: 1}
           - {labels: '{alertname="RaftkvNoQuorum"}', value: 1}

@@ -1,0 +1,71 @@
+"""Remembers in a few ranges which keys have given way, however many those were (decision 86). Pure.
+
+Keys *give way* if the archive is too large: they lose their changes before any other key does. These are the
+keys of busy prefixes, and keys with a lease.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from os.path import commonprefix
+
+from raftkv.archive.records import RangeGap
+from raftkv.kv.store.store import prefix_end
+
+RECIPE_PREFIXES = (b"barriers/{", b"partitions/{", b"queues/{", b"rate-limiters/{", b"schedules/{")
+LAST_KEY = b"\xff" * (16 << 10)  # after any key
+KEPT_KEY_BYTES = 128  # A longer key is remembered as a prefix of this length.
+_MAX_LEASED_GAPS = 100
+_NEIGHBOURS = 4  # on each side: how many gaps tell whether a place is crowded
+
+
+def prefix_range(prefix: bytes) -> tuple[bytes, bytes]:
+    return prefix, prefix_end(prefix) or LAST_KEY
+
+
+def key_range(key: bytes) -> tuple[bytes, bytes]:
+    """The smallest range with short bounds that has the key."""
+    return (key, key + b"\0") if len(key) < KEPT_KEY_BYTES else prefix_range(key[:KEPT_KEY_BYTES])
+
+
+def with_gaps(gaps: Sequence[RangeGap], more: Iterable[RangeGap]) -> tuple[RangeGap, ...]:
+    """Gaps that cover all the given ones, in the order of their starts. Those of one kind don't overlap."""
+    ordered = sorted((*gaps, *more))
+    prefixes = _disjoint([each for each in ordered if not each.is_leased])
+    leased = _fewer(_disjoint([each for each in ordered if each.is_leased]))
+    return tuple(sorted((*prefixes, *leased)))
+
+
+def _joined(first: RangeGap, second: RangeGap) -> RangeGap:
+    return RangeGap(
+        first.start,
+        max(first.end, second.end),
+        max(first.revision, second.revision),
+        max(first.wall_ms, second.wall_ms),
+        first.is_leased,
+    )
+
+
+def _disjoint(ordered: Sequence[RangeGap]) -> list[RangeGap]:
+    found: list[RangeGap] = []
+    for gap in ordered:
+        found.append(_joined(found.pop(), gap) if found and gap.start < found[-1].end else gap)
+    return found
+
+
+def _fewer(gaps: list[RangeGap]) -> list[RangeGap]:
+    """Join gaps where many have a long prefix in common, as sessions do. A few locks among settings keep
+    their own gaps, so that these don't include the settings.
+    """
+    if len(gaps) <= _MAX_LEASED_GAPS:
+        return gaps
+
+    def crowding(at: int) -> int:
+        first, last = gaps[max(0, at - _NEIGHBOURS)], gaps[min(len(gaps), at + _NEIGHBOURS) - 1]
+        return len(commonprefix((first.start, last.start)))  # noqa: RUF071 - keys aren't paths
+
+    apart = {0, *sorted(range(1, len(gaps)), key=crowding)[: _MAX_LEASED_GAPS - 1]}
+    found: list[RangeGap] = []
+    for at, gap in enumerate(gaps):
+        found.append(gap if at in apart else _joined(found.pop(), gap))
+    return found

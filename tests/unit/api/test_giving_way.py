@@ -1,0 +1,107 @@
+"""After keys have given way, each read of the past and each rollback is right, or says what it lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.archive import range_gaps
+from tests.support.api.history import Store
+from tests.support.scale import spread
+from tests.support.virtual_time import MemoryLoop
+
+JOBS = "queues/{"
+State = dict[str, tuple[str, bool]]  # the value, and whether the key has a lease
+
+
+@pytest.fixture(params=["single", "sharded"])
+def store(request: pytest.FixtureRequest, loop: MemoryLoop, tmp_path: Path) -> Iterator[Store]:
+    store = Store(loop, tmp_path, is_sharded=request.param == "sharded")
+    yield store
+    store.close()
+
+
+def give_way(store: Store, step_bytes: float = float("inf")) -> None:
+    for node in store.nodes:
+        archive = node.service.archive
+        assert archive is not None
+        node.run(archive.flush())
+        archive._file.give_way([JOBS.encode()], step_bytes)
+
+
+def skipped_by_rollback(store: Store, **query: str) -> dict[str, str]:
+    return {each["key"]: each["reason"] for each in store.all("skipped", "POST /v1/rollback", **query)}
+
+
+def test_a_rollback_names_the_prefix_that_it_lacks_and_restores_the_rest(store: Store) -> None:
+    for key in ("config", "queues/{k}/done", "z"):
+        good = store.set(key, "good")
+    for key in ("config", "queues/{k}/1", "queues/{k}/2", "z"):
+        store.set(key, "bad")
+    store.set("queues/{k}/done", None)
+    last = store.set("session", "ada", ttl="1h")
+    give_way(store)
+    store.set("queues/{k}/3", "later")
+
+    changes = store.all("changes", "GET /v1/diff", prefix="", from_=good, limit=1)
+    assert [(each["key"], each["change"]) for each in changes] == [
+        *(("config", "changed"), (JOBS, "unknown"), ("session", "unknown"), ("z", "changed"))
+    ]
+    for reverse in (0, 1):
+        assert store.ask("GET /v1/kv", prefix="queues/", at=good, reverse=reverse).status == 410
+    assert store.ask("GET /v1/kv/queues/{k}/done", at=good).status == 410
+    assert len(store.values(prefix="queues/", at=last)) == 2
+    assert store.ask("GET /v1/history", key="queues/{k}/done").json["removed"] == "thinned"
+    assert store.ask("GET /v1/history/deleted", prefix="queues/").json["since"] > good
+
+    assert skipped_by_rollback(store, prefix="queues/{k}/", to=good) == {"queues/{k}/": "gone"}
+    assert skipped_by_rollback(store, prefix="", to=good) == {JOBS: "gone", "session": "leased"}
+    assert store.values() == {
+        **{"config": "good", "queues/{k}/1": "bad", "queues/{k}/2": "bad", "queues/{k}/3": "later"},
+        **{"session": "ada", "z": "good"},
+    }
+
+
+@pytest.mark.parametrize("seed", spread(range(6), 6))
+def test_answers_are_right_or_missing(store: Store, monkeypatch: pytest.MonkeyPatch, seed: int) -> None:
+    monkeypatch.setattr(range_gaps, "_MAX_LEASED_GAPS", 1 + seed % 2)
+    rng, keys = Random(seed), ["a", "b", "c", "queues/{k}/1", "{k}/a", "{k}/b"]
+    states: dict[str, State] = {}
+    times: dict[str, list[str]] = {key: [] for key in keys}
+    state: State = {}
+    for number in range(30):
+        key, is_leased = rng.choice(keys), rng.random() < 0.5
+        value = None if key in state and rng.random() < 0.5 else str(number)
+        time = store.set(key, value, ttl="1h" if value and is_leased else None)
+        state = {each: kept for each, kept in state.items() if each != key}
+        states[time] = state = state | ({key: (value, is_leased)} if value else {})
+        times[key].insert(0, time)
+        if number == 14:
+            store.move("g2")
+    give_way(store, rng.choice((300, 1000, 9000)))
+
+    for time, then in rng.sample(list(states.items()), 3):
+        for key in keys:
+            read = store.ask(f"GET /v1/kv/{key}", at=time)
+            if read.status != 410:
+                assert (read.body.decode() if read.status == 200 else None) == then.get(key, [None])[0]
+            else:
+                assert key.startswith(JOBS) or key not in then or then[key][1]
+        if (listed := store.ask("GET /v1/kv", at=time)).status != 410:
+            assert [each["key"] for each in listed.json["items"]] == sorted(then)
+    for key in keys:
+        versions = store.all("versions", "GET /v1/history", key=key)
+        assert all(each["time"] in (time, None) for each, time in zip(versions, times[key], strict=False))
+    for each in store.all("keys", "GET /v1/history/deleted", prefix=""):
+        assert each["time"] == times[each["key"]][0]
+
+    time, then = rng.choice(list(states.items()))
+    gone = [key for key, why in skipped_by_rollback(store, prefix="", to=time).items() if why == "gone"]
+    now = store.values()
+    for key in keys:
+        is_skipped = key in gone or (key.startswith(JOBS) and JOBS in gone)
+        is_left = is_skipped or any(each[key][1] for each in (then, state) if key in each)
+        assert now.get(key) == (state if is_left else then).get(key, [None])[0]

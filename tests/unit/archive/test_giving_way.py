@@ -1,0 +1,181 @@
+"""Short-lived keys lose their history before settings do, and reads that would need it say so."""
+
+from __future__ import annotations
+
+import random
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+import raftkv.client.recipes
+from raftkv.archive import backfill, file, range_gaps
+from raftkv.archive.range_gaps import RECIPE_PREFIXES, key_range, prefix_range, with_gaps
+from raftkv.archive.records import RangeGap
+from raftkv.consensus.types import NodeId
+from raftkv.database.watching import Compacted
+from raftkv.errors import RevisionCompacted
+from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.operations import Delete, Put
+from raftkv.server.warnings import warnings_of
+from tests.support.archive.archived import DAY_MS, NEVER, Archived
+from tests.support.kv.driven import restored
+
+LIMIT_BYTES = 200_000
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Archived]:
+    yield (node := Archived(tmp_path / "archive", max_bytes=LIMIT_BYTES))
+    node.file.close()
+
+
+def mistake(node: Archived) -> int:
+    """Returns the revision before a setting is spoiled."""
+    good = node.run(Put(b"config/db", b"good"))
+    node.run(Put(b"config/db", b"bad"))
+    return good
+
+
+async def traffic(node: Archived, prefix: bytes, *, ttl_ms: int = 0, rounds: int = 4) -> None:
+    """Create and delete different keys. Each round fills about half of the archive."""
+    for _ in range(rounds):
+        rng = random.Random(node.store.revision)
+        keys = [prefix + rng.randbytes(8).hex().encode() for _ in range(150)]
+        node.run(Batch([Put(key, bytes(400), ttl_ms=ttl_ms) for key in keys]), Batch(list(map(Delete, keys))))
+        node.trim()
+        await node.archive.flush()
+        await node.archive.make_room()
+
+
+def warnings(node: Archived) -> list[str]:
+    return list(warnings_of({"node": "n1", "archive": node.archive.status()}).values())
+
+
+@pytest.mark.parametrize(("prefix", "ttl_ms"), [(b"queues/{mail}/", 0), (b"busy/", 0), (b"s/", DAY_MS)])
+async def test_short_lived_keys_do_not_push_out_settings(node: Archived, prefix: bytes, ttl_ms: int) -> None:
+    good = mistake(node)
+    await traffic(node, prefix, ttl_ms=ttl_ms)
+    assert node.file.size_bytes <= LIMIT_BYTES
+    assert await node.values(good, b"config/", b"config0") == {b"config/db": b"good"}
+    assert len(await node.watched(good, b"config/", b"config0")) == 1
+    assert not warnings(node)
+    assert node.archive.status()["reach_ms"] == 13_000
+
+    with pytest.raises(RevisionCompacted, match="removed to make room"):
+        await node.values(good + 9)
+    with pytest.raises(Compacted):
+        await node.watched(good)
+    assert len(await node.values(node.store.revision - 9, *prefix_range(prefix))) == 9, (
+        "the newest changes stay"
+    )
+    assert len(node.file.state.range_gaps) <= 100
+    assert node.file._one("SELECT count(*) FROM gaps") == 0
+
+    node.time_ms += 8 * DAY_MS
+    await node.archive.make_room()
+    assert not node.file.state.range_gaps
+
+
+async def test_changes_that_arrive_meanwhile_give_way_too(
+    node: Archived, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    good, busiest = mistake(node), node.file.busiest
+    node.run(*[Put(b"counter", bytes(5000))] * 50)
+
+    def with_a_write() -> dict[bytes, int]:
+        node.run(*[Put(b"busy/k%d" % (number % 20), bytes(5000)) for number in range(100)])
+        node.file.write(node.archive._notes, node.store.revision)
+        return busiest()
+
+    await node.archive.flush()
+    monkeypatch.setattr(node.file, "busiest", with_a_write)
+    await node.archive.make_room()
+    node.trim()
+    assert await node.values(good, b"config/", b"config0") == {b"config/db": b"good"}
+
+
+@pytest.mark.parametrize("is_one_key", [False, True])
+async def test_a_node_warns_while_its_history_is_shorter_than_configured(
+    node: Archived, is_one_key: bool
+) -> None:
+    mistake(node)
+    node.run(*(Put(b"k%d" % (0 if is_one_key else number % 30), bytes(5000)) for number in range(90)))
+    await node.archive.flush()
+    assert not warnings(node)
+    await node.archive.make_room()
+    (warning,) = warnings(node)
+    assert re.match(
+        r"n1 lacks space for its history, and has removed changes that are only \d\ds old", warning
+    )
+    assert (node.archive.status()["reach_ms"] == 91_000) == is_one_key
+
+    await node.archive.close()
+    again = Archived(node.file.path, node.machine)
+    again.time_ms = node.time_ms + 6 * DAY_MS
+    await again.archive.flush()
+    assert "only 6d old" in warnings(again)[0]
+    again.time_ms += DAY_MS
+    await again.archive.make_room()
+    assert not warnings(again)
+    again.file.close()
+
+
+@pytest.mark.parametrize("donor_bytes", [LIMIT_BYTES, 1 << 30])
+async def test_a_new_member_gets_the_settings_and_the_gaps(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, donor_bytes: int
+) -> None:
+    """Either the donor has made the gaps, or the new member has to while it fetches."""
+    monkeypatch.setattr(file, "_PAGE_BYTES", 30_000)
+    donor = Archived(tmp_path / "donor", max_bytes=donor_bytes)
+    good = mistake(donor)
+    await traffic(donor, b"busy/")
+    late = Archived(tmp_path / "late", restored(donor.machine), LIMIT_BYTES)
+
+    async def ask(_: NodeId, question: bytes) -> bytes:
+        return await backfill.answer(donor.archive, question) or b""
+
+    await late.archive.flush()
+    while not late.archive.state.span.is_final:
+        await backfill._fetch_page(late.archive, [NodeId("donor")], ask)
+    assert await late.values(good, b"config/", b"config0") == {b"config/db": b"good"}
+    with pytest.raises(RevisionCompacted, match="busy/"):
+        await late.values(good + 9)
+    assert not warnings(late)
+    for each in (donor, late):
+        each.file.close()
+
+
+async def test_a_setting_among_leased_keys_can_still_be_read(node: Archived) -> None:
+    good = node.run(Put(b"s/5", b"good"), Put(b"s/6", b"same"))
+    node.run(Put(b"s/5", b"bad"))
+    await node.archive.flush()
+    node.file.state = node.file.state.with_gaps([RangeGap(b"s/", b"s0", good + 1, 0, is_leased=True)])
+    node.trim()
+    assert await node.values(good, b"s/5", b"s/5\0") == {b"s/5": b"good"}
+    assert await node.values(good, b"s/6", b"s/6\0") == {b"s/6": b"same"}
+    for keys in ((b"s/7", b"s/7\0"), (b"s/5", b"s/6")):
+        with pytest.raises(RevisionCompacted):
+            await node.values(good, *keys)
+    assert not (await node.archive.deletions(b"t", None, 9, NEVER)).range_gaps
+
+
+def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
+    rng, locks = random.Random(1), [b"config/service-%d/lock" % number for number in range(3)]
+    keys = [*locks, *(b"s/%x" % rng.getrandbits(60) for _ in range(2000)), b"\xff" * 200, b"long" * 99]
+    gaps: tuple[RangeGap, ...] = ()
+    for at in range(0, len(keys), 300):
+        gaps = with_gaps(gaps, [RangeGap(*key_range(key), at, at, True) for key in keys[at : at + 300]])
+        assert len(gaps) <= range_gaps._MAX_LEASED_GAPS
+    for at, key in list(enumerate(keys))[::-7]:
+        assert any(gap.has(key) and gap.revision >= at // 300 * 300 for gap in gaps)
+    for setting in (b"config/service-1/db", b"config/service-1/lock-timeout", b"other"):
+        assert not any(gap.has(setting) for gap in gaps)
+
+
+def test_all_recipes_give_way() -> None:
+    sources = "".join(each.read_text() for each in Path(raftkv.client.recipes.__file__).parent.glob("*.py"))
+    assert {b"%s/{" % each.encode() for each in re.findall(r'prefix_of\("(.+?)"', sources)} == {
+        *RECIPE_PREFIXES
+    }
