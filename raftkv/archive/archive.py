@@ -145,8 +145,8 @@ class Archive:
         timeline = self.timeline
         return Skipped(revision, timeline.now_ms or self._machine.wall_clock(), timeline.purged)
 
-    def note_purge(self, key: bytes) -> None:
-        self._notes.append(Purged(key, self._store.revision))
+    def note_purge(self, key: bytes, prefix: bytes) -> None:
+        self._notes.append(Purged(key, self._store.revision, prefix))
         self._is_due.set()
 
     # -- writing and removing --------------------------------------------------------------------------------

@@ -33,6 +33,7 @@ from raftkv.archive.records import (
 )
 from raftkv.archive.sqlite import DamagedArchive
 from raftkv.kv.store.row import FIRST_KEY, has_lease
+from raftkv.kv.store.store import prefix_end
 
 KEPT_VERSIONS = 10  # of each key, while other keys have more
 _VERSION = 3
@@ -230,13 +231,15 @@ class ArchiveFile:
                 if revision > state.founded:
                     self._remove_until(revision, 0)
                     self.state = self.state._replace(founded=revision)
-            case Purged(key, revision):
-                # NB: while changes are missing, the last one of the key may be among them.
-                last = self._one(
-                    "SELECT max(revision) FROM changes WHERE key = ? AND revision <= ?", key, revision
-                )
+            case Purged(key, revision, prefix):
+                # NB: while changes are missing, the last one of a key may be among them.
                 missing = 0 if state.span.is_final else min(revision - 1, state.span.after)
-                self._add_gap(Gap(key, max(last or 0, missing), is_purged=True))
+                lasts = "SELECT key, max(revision) FROM changes WHERE key >= ? AND key < ? AND revision <= ?"
+                found = {key: 0}
+                for keys in [(key, key + b"\0"), *([(prefix, _bound(prefix_end(prefix)))] if prefix else [])]:
+                    found.update(self._all(f"{lasts} GROUP BY key", *keys, revision))
+                for each, last in found.items():
+                    self._add_gap(Gap(each, max(last, missing), is_purged=True))
                 self.state = self.state._replace(purged=max(revision, state.purged))
             case _:
                 assert_never(note)

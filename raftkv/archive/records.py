@@ -115,6 +115,7 @@ class Founded(NamedTuple):
 class Purged(NamedTuple):
     key: bytes
     revision: int  # that the purge has taken
+    prefix: bytes = b""  # see ``Purge``
 
 
 Note = Changed | Skipped | Founded | Purged

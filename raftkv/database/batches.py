@@ -123,6 +123,8 @@ async def apply_in_shards(
     of a shard that has moved end early: the other operations weren't applied.
     """
 
+    is_one_part = sum(map(len, parts.values())) == 1  # which a full store may credit for what it frees
+
     def key_of(shard: int, number: int) -> str | None:
         return None if key is None else key.of_part(shard, number)
 
@@ -132,6 +134,7 @@ async def apply_in_shards(
             result: BatchResult = await database.execute(
                 parts[shard][number].command,
                 deadline=deadline,
+                adds_bytes=adds_bytes if is_one_part else 0,
                 idempotency_key=key_of(shard, number),
                 fingerprint=None if key is None else key.fingerprint,
             )
@@ -141,7 +144,7 @@ async def apply_in_shards(
     for part in chain.from_iterable(parts.values()):
         with suppress(ShardMoved):
             database.authorize(part.command)  # all of them before the first is applied
-    if adds_bytes:
+    if adds_bytes and not is_one_part:
         await database.require_room(adds_bytes, deadline, key_of(next(iter(parts)), 0))
     results: dict[int, list[Any]] = {shard: [] for shard in parts}
     pending = deque((shard, 0) for shard in parts)

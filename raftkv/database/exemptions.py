@@ -70,7 +70,8 @@ class Exemptions:
             self._full_bytes = None
             return None
         if adds_bytes:
-            return self._credited_write(command, adds_bytes) if isinstance(command, Txn) else None
+            txn = _only_txn(command, adds_bytes)
+            return None if txn is None else self._credited_write(txn, adds_bytes)
         if isinstance(command, Txn) and ACCOUNTS_CHANGED in command.then:
             return self._change_of_accounts(command)
         if (exemption := min(map(_exemption_of, _recipe_parts(command)), default=None)) is None:
@@ -120,8 +121,8 @@ class Exemptions:
             and (size_bytes := self._size_of(each.key))
         }
         growth_bytes = self._stored_bytes(txn) - sum(sizes.values()) - self._overhead(KEY_BYTES) * len(sizes)
-        if growth_bytes <= 0:
-            return ExemptWrite(Exemption.CREDITED_TRANSACTIONS, 0, frozenset(sizes))
+        if growth_bytes <= max(0, self._quota.limit_bytes - self._used_bytes - self._pending_bytes):
+            return ExemptWrite(Exemption.CREDITED_TRANSACTIONS, max(0, growth_bytes), frozenset(sizes))
 
         # A value that moves may need a little more, for a longer key or for a lease.
         deleted = {each.key for each in txn.then if isinstance(each, Delete)}
@@ -166,6 +167,18 @@ class Exemptions:
     def _overhead(self, size_bytes: int) -> int:
         """Only the quota that follows from memory counts what Python needs."""
         return 0 if self._quota.member is None else size_bytes
+
+
+def _only_txn(command: UserCommand, adds_bytes: int) -> Txn | None:
+    """The transaction that a request consists of. NB: the first part of a batch asks for the room of all."""
+    match command:
+        case Txn():
+            return command
+        case Batch([Txn() as txn]):
+            own_bytes = sum(len(each.key) + len(each.value) for each in txn.then if isinstance(each, Put))
+            return txn if adds_bytes <= own_bytes else None
+        case _:
+            return None
 
 
 def _row_bytes(key: bytes, value: bytes = b"", content_type: str | None = None, lease: int = 0) -> int:

@@ -7,10 +7,12 @@
 from __future__ import annotations
 
 import asyncio
+import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from io import BytesIO
 from secrets import token_hex
+from typing import NamedTuple
 from urllib.parse import quote
 
 import msgspec
@@ -19,10 +21,39 @@ from raftkv.database.interface import Database
 from raftkv.database.large_requests import next_slice
 from raftkv.errors import BadRequest, NotHolder, Outcome, RaftkvError
 from raftkv.kv.commands.operations import Compare, Delete, DeleteRange, Operation, Put, Relation, Target, Txn
+from raftkv.kv.store.row import Item
 from raftkv.kv.store.store import prefix_end
 
 PART_BYTES = 512 << 10
+MAX_PARTS = 64
+_MAX_NAME_BYTES = 64  # of a part
+_KEY = re.compile(rb"(terraform/\{[^{}]+\}/)(?:state\Z|parts/)")
 _JSON, _PARTS = "application/json", "application/vnd.raftkv.parts"
+
+
+class StateKeys(NamedTuple):
+    """The keys of one state. ``parts`` is a prefix."""
+
+    state: bytes
+    lock: bytes
+    parts: bytes
+
+    @staticmethod
+    def below(prefix: bytes) -> StateKeys:
+        return StateKeys(prefix + b"state", prefix + b"lock", prefix + b"parts/")
+
+    def parts_named_by(self, state: Item | None) -> tuple[bytes, ...]:
+        """The keys of the parts of a version of ``state``. NB: any client may have written that version."""
+        if state is None or state.content_type != _PARTS:
+            return ()
+        names = state.value.split(maxsplit=MAX_PARTS)[:MAX_PARTS]
+        return tuple(self.parts + name for name in names if len(name) <= _MAX_NAME_BYTES)
+
+
+def state_keys(key: bytes) -> StateKeys | None:
+    """The keys that belong together with ``key``, if that holds a state or one of its parts."""
+    found = _KEY.match(key)
+    return None if found is None else StateKeys.below(found[1])
 
 
 def is_lock_key(key: bytes) -> bool:
@@ -45,7 +76,7 @@ class TerraformState:
         self._database = database
         self._timeout_s = timeout_s
         prefix = b"terraform/{%b}/" % quote(name).encode()
-        self._state, self._lock, self._parts = prefix + b"state", prefix + b"lock", prefix + b"parts/"
+        self._state, self._lock, self._parts = StateKeys.below(prefix)
 
     @property
     def _deadline(self) -> float:

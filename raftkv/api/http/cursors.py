@@ -19,30 +19,37 @@ class Cursor(NamedTuple):
     reverse: bool = False
     revision: int = 0  # 0: the current one, as the keys are in several groups
     moments: tuple[Moment, ...] = ()  # pinned
+    ahead: bytes | None = None  # where a rollback continues to free space, before it returns to ``bound``
 
     def encode(self) -> str:
         kind = b"R" if self.reverse else b"F"
         data = kind + self.revision.to_bytes(8, "big") + self.bound
-        position = base64.urlsafe_b64encode(data).decode().rstrip("=")
-        return ".".join([position, *(each.encode() for each in self.moments)])
+        position = b"~".join(
+            base64.urlsafe_b64encode(each) for each in (data, self.ahead) if each is not None
+        )
+        return ".".join([position.decode().replace("=", ""), *(each.encode() for each in self.moments)])
 
     @staticmethod
     def parse(given: bytes, _: ApiLimits) -> Cursor:
         encoded, *named = given.split(b".")
         try:
-            data = base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
+            data, *ahead = map(_from_base64, encoded.split(b"~", 1))
             moments = tuple(Moment.parse(decoded(each)) for each in named)
         except (binascii.Error, ValueError, BadRequest):
-            data, moments = b"", ()
+            data, ahead, moments = b"", [], ()
         if data[:1] not in (b"F", b"R") or len(data) < 9:
             raise BadRequest("the cursor is invalid; start again without it")
-        return Cursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"), moments)
+        return Cursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"), moments, *ahead)
 
     def within(self, start: bytes, end: bytes | None) -> bytes:
         """Where the next page starts. NB: a client may have made up the cursor, or changed the range."""
         if self.reverse:
             return self.bound if end is None else min(end, self.bound)
         return max(start, self.bound)
+
+
+def _from_base64(encoded: bytes) -> bytes:
+    return base64.b64decode(encoded + b"=" * (-len(encoded) % 4), altchars=b"-_", validate=True)
 
 
 CURSOR: Parameter[Cursor | None] = Parameter(

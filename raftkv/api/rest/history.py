@@ -26,11 +26,12 @@ from raftkv.api.http.parameters import (
 from raftkv.api.http.request import Body, Request
 from raftkv.api.http.routes import Returns, Routes, structured
 from raftkv.api.rest.key_ranges import key_range
-from raftkv.api.rest.rollback import RolledBack, is_reversible, roll_back
+from raftkv.api.rest.rollback import RolledBack, differs, roll_back, skip_reason
+from raftkv.api.rest.state_rollback import Reason, StateRollbacks
 from raftkv.api.sharding.history import PART_ROUTE, HistoryRange, key_changes
 from raftkv.base.moments import as_text
-from raftkv.database import LINEARIZABLE
-from raftkv.database.history.merging import Then, is_same, versions
+from raftkv.database import LINEARIZABLE, terraform
+from raftkv.database.history.merging import KeyStates, versions
 from raftkv.database.history.moments import NOW, Moment
 from raftkv.database.history.reading import MAX_KEYS, KeyQuestion, PageQuestion
 from raftkv.errors import BadRequest, DiskFull, NoQuorum, Outcome, QuotaExceeded, RaftkvError, TooLarge
@@ -100,7 +101,8 @@ class DeletedKeyPage(Document):
 
 class Difference(Document):
     """`change` is `unknown` if a version is no longer kept. `before` and `after` are null if the key didn't
-    exist, or that version is gone. `reversible`: whether a rollback would undo it.
+    exist, or that version is gone. `reversible`: whether a rollback would undo it. If not, `reason` is
+    the one with which a rollback would skip it.
     """
 
     key: bytes
@@ -108,6 +110,7 @@ class Difference(Document):
     reversible: bool
     before: Envelope | UnsetType | None = UNSET
     after: Envelope | UnsetType | None = UNSET
+    reason: Reason | UnsetType = UNSET
 
 
 class Differences(Document):
@@ -223,12 +226,16 @@ async def list_differences(request: Request) -> StreamResponse:
     if not limit:
         await history.next_keys(1, changed_only=True)
         return request.respond(Differences([], None, *(each.encode() for each in history.moments)))
-    async for key, _, (before, after) in history.changed(limit):
-        if before.is_gone or after.is_gone or not is_same(before.item, after.item):
-            if len(found) == limit or size_bytes >= _MAX_PAGE_BYTES:
+    states = StateRollbacks(request, _keys(request), history)
+    async for changed in history.changed(limit):
+        if differs(changed):
+            key, _, (before, after) = changed
+            is_late = bool(found) and states.needs_plan(key) and history.is_late
+            if len(found) == limit or size_bytes >= _MAX_PAGE_BYTES or is_late:
                 history.stop_before(key)
                 break
-            found.append(difference := _difference(key, before, after))
+            reason = skip_reason(changed, await states.plan_for(key))
+            found.append(difference := _difference(changed, reason))
             size_bytes += len(key)
             if not request[_KEYS_ONLY]:
                 items = [each.item for each in (before, after)]
@@ -238,13 +245,14 @@ async def list_differences(request: Request) -> StreamResponse:
     return await request.respond_large(page, request.database.revision, size_bytes)
 
 
-def _difference(key: bytes, before: Then, after: Then) -> Difference:
+def _difference(changed: KeyStates, reason: Reason | None) -> Difference:
+    key, _, (before, after) = changed
+    found = Difference(client_key(key), "changed", reason is None, reason=reason or UNSET)
     if before.is_gone or after.is_gone:
-        return Difference(client_key(key), "unknown", reversible=False)
-    reversible = is_reversible(key, before.item, after.item)
-    if before.item is None:
-        return Difference(client_key(key), "created", reversible)
-    return Difference(client_key(key), "deleted" if after.item is None else "changed", reversible)
+        found.change = "unknown"
+    elif before.item is None or after.item is None:
+        found.change = "created" if before.item is None else "deleted"
+    return found
 
 
 @routes.add(
@@ -275,11 +283,14 @@ async def roll_back_keys(request: Request) -> Response:
 async def purge_key(request: Request) -> Response:
     """Erase the old versions of a key from the history of all groups.
 
-    Requires `key`. Its current value stays, and so do copies in logs, snapshots and backups.
+    Requires `key`. Its current value stays, and so do copies in logs, snapshots and backups. A state of
+    Terraform is purged with all its parts.
     """
     database, key = request.database, _one_key(request)
     await request.body(request.limits.max_request_bytes, "the body")
-    await database.execute(Purge(key), deadline=request.deadline)
+    state = terraform.state_keys(key)
+    purge = Purge(key) if state is None else Purge(state.state, state.parts)
+    await database.execute(purge, deadline=request.deadline)
     table, shards = database.sharding.table, database.sharding.shards
     if shards is None or request.is_forwarded:
         return request.respond(Purged(1))

@@ -1,40 +1,46 @@
 """One page of a rollback: a conditional write for each key that differs from what it was.
 
 It keeps no state. A key that already is what it should be needs no write, so any page may be repeated.
+
+In a full store, a page may lack room that only later pages free. Then the rollback goes ahead, and makes all
+writes that free space. It doesn't count those, because their own pages will find them done.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import replace
-from typing import Literal
+from itertools import compress
 
 from raftkv.api.http.cursors import Cursor
 from raftkv.api.http.documents import Document, Natural
 from raftkv.api.http.request import Request
 from raftkv.api.rest.batches import apply_operations
 from raftkv.api.rest.operations import Comparison, DeleteFields, OneOperation, PutFields, Transaction
+from raftkv.api.rest.state_rollback import Reason, StatePlan, StateRollbacks
 from raftkv.api.sharding.forwarding import Attempts
 from raftkv.api.sharding.history import HistoryRange
 from raftkv.database.history.merging import KeyStates, Then, is_same
 from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import MAX_KEYS
 from raftkv.database.terraform import is_lock_key
-from raftkv.errors import Outcome, RaftkvError, TimedOut
+from raftkv.errors import Outcome, QuotaExceeded, RaftkvError, TimedOut
 from raftkv.kv.commands.operations import DeleteRange
 from raftkv.kv.commands.results import TxnResult
-from raftkv.kv.store.row import Item, client_key
+from raftkv.kv.store.row import client_key
 
 _PAGE_KEYS = MAX_KEYS // 2
 _PAGE_BYTES = 2 << 20
 _OPERATION_BYTES = 120  # without its keys and its value
 
-Reason = Literal["changed", "gone", "leased"]
-
 
 class SkippedKey(Document):
     """`changed`: after `unchanged_since`. `gone`: its version is no longer kept. `leased`: it had or has a
     lease, or is a lock.
+
+    For a state of Terraform, also `locked`; `partial`: the range or the user's permissions cover only some of
+    its keys; and `unused`: a part that the state doesn't name.
     """
 
     key: bytes
@@ -52,9 +58,22 @@ class RolledBack(Document):
     cursor: str | None
 
 
-def is_reversible(key: bytes, before: Item | None, after: Item | None) -> bool:
-    """What belongs to a lease or a lock is never revived, nor taken from its holder."""
-    return not (is_lock_key(key) or any(each.lease for each in (before, after) if each))
+def skip_reason(states: KeyStates, plan: StatePlan | None = None) -> Reason | None:
+    """Why a rollback leaves alone a key that differs between its moments. ``plan``: of the key's state."""
+    key, _, (target, previewed) = states
+    if plan is not None:
+        return plan.reason_for(key)
+    if target.is_gone or previewed.is_gone:
+        return "gone" if target.may_be_permanent or previewed.may_be_permanent else "leased"
+    # What belongs to a lease or a lock is never revived, nor taken from its holder.
+    is_held = is_lock_key(key) or any(each.lease for each in (target.item, previewed.item) if each)
+    return "leased" if is_held else None
+
+
+def differs(states: KeyStates) -> bool:
+    """Whether a key differs between two moments, or may do so."""
+    before, after = states.then
+    return before.is_gone or after.is_gone or not is_same(before.item, after.item)
 
 
 async def roll_back(
@@ -62,48 +81,131 @@ async def roll_back(
 ) -> RolledBack:
     """``moments``: the one to return to, and that of the preview."""
     request.database.authorize(DeleteRange(*keys))  # before any key is written
-    history, done = HistoryRange(request, keys, moments, cursor), RolledBack(0, 0, [], None)
-    pending: list[KeyStates] = []
-    size_bytes, max_bytes = 0, min(_PAGE_BYTES, request.limits.max_request_bytes // 2)
-    async for each in history.changed(_PAGE_KEYS):
-        target = each.then[0].item
-        more_bytes = _OPERATION_BYTES + 2 * len(each.key) + (len(target.value) if target else 0)
-        is_full = bool(pending) and size_bytes + more_bytes > max_bytes
-        if is_full or len(pending) + len(done.skipped) + done.restored + done.deleted == _PAGE_KEYS:
-            history.stop_before(each.key)
-            break
-        if not _settle(each, done):
-            pending.append(each)
-            size_bytes += more_bytes
-    done.cursor = history.cursor
+    rollback = _Rollback(request, keys)
     try:
-        await _write(request, pending, history.moments, done)
+        return await rollback.next_page(moments, cursor)
     except RaftkvError as error:
-        if done.restored or done.deleted:
+        if rollback.has_written:
             error.outcome = Outcome.UNKNOWN
         raise
-    return done
 
 
-async def _write(
-    request: Request, pending: list[KeyStates], moments: Sequence[Moment], done: RolledBack
-) -> None:
-    attempts = Attempts(request.deadline)
-    # What was stored once may be stored again: etcd's API accepts larger values.
-    limits = replace(
-        request.limits, max_value_bytes=max(request.limits.max_request_bytes, request.limits.max_value_bytes)
-    )
-    while pending:
-        result, _ = await apply_operations(request, [_operation(each) for each in pending], None, limits)
-        failed = []
-        for each, outcome in zip(pending, result.results or [None] * len(pending), strict=True):
-            if isinstance(outcome, TxnResult) and outcome.succeeded:
-                _count(each, done)
-            else:
-                failed.append(each.key)
-        # NB: the condition also fails if this very write was applied before, and its response was lost.
-        pending = [each for each in await _read_again(request, failed, moments) if not _settle(each, done)]
-        if pending and not await attempts.maybe_pause():
+class _Rollback:
+    """The work of one request."""
+
+    def __init__(self, request: Request, keys: tuple[bytes, bytes | None]) -> None:
+        self.has_written = False
+        self._request, self._keys = request, keys
+        self._attempts = Attempts(request.deadline)
+        limits = request.limits
+        self._max_bytes = min(_PAGE_BYTES, limits.max_request_bytes // 2)
+        # What was stored once may be stored again: etcd's API accepts larger values.
+        self._limits = replace(limits, max_value_bytes=max(limits.max_request_bytes, limits.max_value_bytes))
+
+    async def next_page(self, moments: Sequence[Moment], cursor: Cursor | None) -> RolledBack:
+        is_first = cursor is None
+        if cursor is None or cursor.ahead is None:
+            history = HistoryRange(self._request, self._keys, moments, cursor)
+            with suppress(QuotaExceeded):
+                return await self._page(history, is_first=is_first)
+            bound = self._keys[0] if cursor is None else cursor.bound
+            cursor = Cursor(bound, moments=history.moments, ahead=bound)
+        ahead = HistoryRange(self._request, self._keys, moments, cursor._replace(bound=cursor.ahead or b""))
+        await self._page(ahead, only_frees=True)
+        if ahead.rest is not None:
+            return RolledBack(0, 0, [], cursor._replace(ahead=ahead.rest).encode())
+        try:
+            return await self._page(
+                HistoryRange(self._request, self._keys, moments, cursor), is_first=is_first
+            )
+        except QuotaExceeded as error:
+            error.detail += " (the rollback has freed what it can: make room for the rest, and repeat it)"
+            raise
+
+    async def _page(
+        self, history: HistoryRange, *, is_first: bool = False, only_frees: bool = False
+    ) -> RolledBack:
+        done, states = RolledBack(0, 0, [], None), StateRollbacks(self._request, self._keys, history)
+        pending: list[KeyStates] = []
+        size_bytes = 0
+        async for each in history.changed(_PAGE_KEYS):
+            if not differs(each):
+                continue
+            target = each.then[0].item
+            more_bytes = _OPERATION_BYTES + 2 * len(each.key) + (len(target.value) if target else 0)
+            is_full = bool(pending) and size_bytes + more_bytes > self._max_bytes
+            count = len(pending) + len(done.skipped) + done.restored + done.deleted
+            is_late = count > 0 and states.needs_plan(each.key) and history.is_late
+            if is_full or count == _PAGE_KEYS or is_late:
+                history.stop_before(each.key)
+                break
+            if (plan := await self._roll_back_state(states, each.key, only_frees=only_frees)) is not None:
+                _note(each, done, skip_reason(each, plan))
+            elif not _settle(each, done) and not (only_frees and _growth_bytes(each) >= 0):
+                pending.append(each)
+                size_bytes += more_bytes
+        if is_first and (missed := await states.missed_state()):
+            done.skipped.append(SkippedKey(missed, "partial"))
+        done.cursor = history.cursor
+        while pending:
+            failed = await self._write(pending, done)
+            # NB: the condition also fails if this very write was applied before, and its response was lost.
+            again = await _read_again(self._request, failed, history.moments)
+            if pending := [each for each in again if not _settle(each, done)]:
+                await self._pause()
+        return done
+
+    async def _roll_back_state(
+        self, states: StateRollbacks, key: bytes, *, only_frees: bool
+    ) -> StatePlan | None:
+        """Write the whole state that ``key`` belongs to, if any. Returns the plan that has ended it."""
+        while (plan := await states.plan_for(key)) is not None and plan.writes and not plan.reason_for(key):
+            if only_frees:
+                if key == plan.keys.state and plan.growth_bytes < 0:
+                    with suppress(QuotaExceeded):  # a large state needs room for both versions
+                        await states.carry_out(plan, self._apply_one, self._max_bytes)
+                break
+            if not await states.carry_out(plan, self._apply_one, self._max_bytes):
+                await self._pause()
+        return plan
+
+    async def _write(self, pending: list[KeyStates], done: RolledBack) -> list[bytes]:
+        """Returns the keys whose condition has failed.
+
+        A full store admits deletions, and single writes for which it has room. So a batch that it refuses is
+        divided, and the writes that free the most space come first.
+        """
+        try:
+            succeeded = await self._apply([_transaction(each) for each in pending])
+        except QuotaExceeded:
+            if len(pending) == 1:
+                raise
+        else:
+            for each in compress(pending, succeeded):
+                _note(each, done)
+            return [each.key for each, is_done in zip(pending, succeeded, strict=True) if not is_done]
+        pending = sorted(pending, key=lambda each: (each.then[0].item is not None, _growth_bytes(each)))
+        middle = sum(each.then[0].item is None for each in pending) % len(pending) or len(pending) // 2
+        return await self._write(pending[:middle], done) + await self._write(pending[middle:], done)
+
+    async def _apply(self, transactions: Sequence[Transaction]) -> list[bool]:
+        """Returns whether each has succeeded."""
+        operations = [OneOperation(txn=each) for each in transactions]
+        try:
+            result, _ = await apply_operations(self._request, operations, None, self._limits)
+        except RaftkvError as error:
+            self.has_written |= error.outcome is Outcome.UNKNOWN
+            raise
+        results = result.results or [None] * len(operations)
+        succeeded = [isinstance(each, TxnResult) and each.succeeded for each in results]
+        self.has_written |= any(succeeded)
+        return succeeded
+
+    async def _apply_one(self, transaction: Transaction) -> bool:
+        return all(await self._apply([transaction]))
+
+    async def _pause(self) -> None:
+        if not await self._attempts.maybe_pause():
             raise TimedOut("some keys could not be written in time: repeat it", outcome=Outcome.UNKNOWN)
 
 
@@ -120,36 +222,38 @@ async def _read_again(request: Request, keys: Sequence[bytes], moments: Sequence
 
 
 def _settle(states: KeyStates, done: RolledBack) -> bool:
-    """Add a key to ``done``, unless it needs a write. Returns False then."""
-    key, now, (target, previewed) = states
-    if target.is_gone or previewed.is_gone:
-        may_matter = target.may_be_permanent or previewed.may_be_permanent
-        done.skipped.append(SkippedKey(client_key(key), "gone" if may_matter else "leased"))
-    elif is_same(target.item, previewed.item):
-        pass
-    elif not is_reversible(key, target.item, previewed.item):
-        done.skipped.append(SkippedKey(client_key(key), "leased"))
-    elif previewed.change is None:
+    """Add a key that differs to ``done``, unless it needs a write. Returns False then."""
+    _, now, (target, previewed) = states
+    reason = skip_reason(states)
+    if reason is None and previewed.change is None:
         return False
-    elif is_same(target.item, now):
-        _count(states, done)
-    else:
-        done.skipped.append(SkippedKey(client_key(key), "changed"))
+    _note(states, done, reason or (None if is_same(target.item, now) else "changed"))
     return True
 
 
-def _count(states: KeyStates, done: RolledBack) -> None:
-    if states.then[0].item is None:
+def _note(states: KeyStates, done: RolledBack, reason: Reason | None = None) -> None:
+    """Count a key that is rolled back, unless there is a ``reason`` to skip it."""
+    if reason is not None:
+        done.skipped.append(SkippedKey(client_key(states.key), reason))
+    elif states.then[0].item is None:
         done.deleted += 1
     else:
         done.restored += 1
 
 
-def _operation(states: KeyStates) -> OneOperation:
+def _growth_bytes(states: KeyStates) -> int:
+    """What its write adds to the store, about."""
+    target, now = (
+        0 if each is None else len(states.key) + len(each.value) for each in (states.then[0].item, states.now)
+    )
+    return target - now
+
+
+def _transaction(states: KeyStates) -> Transaction:
     key, now, ((target, *_), _) = states
     key = client_key(key)
     unchanged = Comparison(key=key, target="mod_revision", value=now.mod_revision if now else 0)
     write = OneOperation(delete=DeleteFields(key=key))
     if target is not None:
         write = OneOperation(put=PutFields(key=key, value=target.value, content_type=target.content_type))
-    return OneOperation(txn=Transaction([unchanged], [write]))
+    return Transaction([unchanged], [write])

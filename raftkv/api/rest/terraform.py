@@ -24,12 +24,12 @@ from raftkv.api.http.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, string
 from raftkv.api.http.request import Body, Request, check_encoding
 from raftkv.api.http.response import content_headers
 from raftkv.api.http.routes import Returns, Routes
-from raftkv.database.terraform import Locked, TerraformState, is_lock
+from raftkv.database.terraform import MAX_PARTS, PART_BYTES, Locked, TerraformState, is_lock
 from raftkv.errors import BadRequest, DiskFull, NotFound, NotHolder, QuotaExceeded
 
 routes = Routes("terraform", are_large=True)
 
-MAX_STATE_BYTES = 32 << 20
+MAX_STATE_BYTES = MAX_PARTS * PART_BYTES
 _MAX_LOCK_BYTES = 16 << 10
 _PATH = "/v1/terraform/{name}"
 _ID = string("ID", "The id of the lock that the client holds", text())

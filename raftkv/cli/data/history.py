@@ -32,7 +32,11 @@ _SKIPPED = {
     "changed": "it has changed since the preview",
     "gone": "its version is no longer kept",
     "leased": "it belongs to a lease or a lock",
+    "locked": "its Terraform state is locked",
+    "partial": "a Terraform state is only rolled back whole: use the prefix terraform/{NAME}/",
+    "unused": "its Terraform state doesn't use this part",
 }
+_HARMLESS = ("leased", "unused")  # reasons that leave the exit code at 0
 _COPIES = """\
 Copies remain:
 - in each node's log and snapshots, until later ones have replaced them
@@ -198,7 +202,8 @@ def rollback(
 
     It shows the changes, and asks. They are new writes, so watchers see them, and they can be rolled back,
     too. Keys with a lease are left alone. Exits with 1 if other keys are skipped: because they change after
-    the preview, or their version is no longer kept. --dry-run only lists those.
+    the preview, their version is no longer kept, or their Terraform state is locked. --dry-run only lists
+    those.
     """
     keys, asks = _keys(key, prefix), not (yes or dry_run)
     if asks and output == "json":
@@ -239,9 +244,7 @@ def _print_plan(changes: Sequence[Difference], limit: int | None) -> None:
             action = "delete" if each.change == "created" else "restore"
             _print_change(f"{action} {_name(each.key)}", each.after, each.before)
         else:
-            click.echo(
-                f"skip {_name(each.key)}: {_SKIPPED['gone' if each.change == 'unknown' else 'leased']}"
-            )
+            click.echo(f"skip {_name(each.key)}: {_SKIPPED[each.reason or 'leased']}")
     if limit is not None and len(changes) > limit:
         click.echo(f"... and {len(changes) - limit:,} more: --dry-run shows all")
     kinds = [each.change for each in changes if each.reversible]
@@ -252,7 +255,7 @@ def _print_plan(changes: Sequence[Difference], limit: int | None) -> None:
 
 
 def _report(done: RollbackResult, output: str, undo: str) -> None:
-    skipped = sorted(done.skipped.items(), key=lambda each: each[1] == "leased")
+    skipped = sorted(done.skipped.items(), key=lambda each: each[1] in _HARMLESS)
     lines = [f"skipped {_name(key)}: {_SKIPPED[reason]}" for key, reason in skipped[:_SHOWN_KEYS]]
     lines.append(
         f"restored {counted(done.restored, 'key')}, deleted {done.deleted:,}, skipped {len(skipped):,}"
@@ -261,7 +264,7 @@ def _report(done: RollbackResult, output: str, undo: str) -> None:
         lines.append(f"To undo this, and all later changes of these keys, run:\n  {undo}")
     listed = [{**field("key", key_bytes(key)), "reason": reason} for key, reason in skipped]
     show(asdict(done) | {"skipped": listed}, output, "\n".join(lines))
-    if missed := sum(reason != "leased" for _, reason in skipped):
+    if missed := sum(reason not in _HARMLESS for _, reason in skipped):
         raise Failure(f"{counted(missed, 'key')} could not be rolled back")
 
 

@@ -77,6 +77,7 @@ class Difference(Result):
         reversible: Whether a rollback would undo it. It leaves leases and locks alone.
         before: The key at the first moment. None if it didn't exist, or if only keys were requested.
         after: The same for the second moment.
+        reason: Why a rollback would skip it, as in ``RollbackResult``. None if it is reversible.
     """
 
     key: str
@@ -84,6 +85,7 @@ class Difference(Result):
     reversible: bool
     before: Item | None
     after: Item | None
+    reason: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,7 +111,8 @@ class RollbackResult:
         restored: The number of keys that have their old value again.
         deleted: The number of keys that were deleted, because they didn't exist then.
         skipped: The reason for each key that was left alone: ``changed`` after the preview, ``gone`` from the
-            history, or ``leased``.
+            history, or ``leased``. For a state of Terraform, also ``locked``, ``partial`` if the request
+            covers only some of its keys, or ``unused`` for a part that the state doesn't name.
     """
 
     restored: int

@@ -77,10 +77,11 @@ class Trim(Keyless, frozen=True, tag=21):
 
 class Purge(Keyless, frozen=True, tag=22):
     """Erase the old versions of a key from the nodes' archives, and trim all history in memory. It takes a
-    revision, which has no changes.
+    revision, which has no changes. Unless ``prefix`` is empty, it also purges all keys of that prefix.
     """
 
     key: bytes
+    prefix: bytes = b""
 
 
 class Tick(Keyless, frozen=True, tag=4):

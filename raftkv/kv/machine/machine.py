@@ -88,7 +88,7 @@ class Recorder(Protocol):
         """A snapshot has replaced the state, so changes may have been skipped."""
         ...
 
-    def note_purge(self, key: bytes) -> None: ...
+    def note_purge(self, key: bytes, prefix: bytes) -> None: ...
 
 
 class KvMachine(State):
@@ -345,7 +345,7 @@ class KvMachine(State):
             case Compact() | Trim():
                 return self._compact(command)
             case Purge():
-                return self._purge(command.key)
+                return self._purge(command.key, command.prefix)
             case Level():
                 return self._raise_level(command.level)
             case FromHome():
@@ -419,11 +419,11 @@ class KvMachine(State):
             self.timeline.compacted = max(self.timeline.compacted, command.revision)
         return CompactResult(history.compacted, now)
 
-    def _purge(self, key: bytes) -> Result:
+    def _purge(self, key: bytes, prefix: bytes) -> Result:
         self.store.history.compact(self.store.revision)
         self.timeline.purged = self.store.revision = self.store.revision + 1
         if self.recorder is not None:
-            self.recorder.note_purge(key)
+            self.recorder.note_purge(key, prefix)
         return Done(self.store.revision)
 
     def _rejected(self, reason: Reason, detail: str) -> Rejected:

@@ -120,14 +120,15 @@ def test_a_change_during_the_question_stays(
 
 
 def test_an_interrupted_rollback_is_resumed(shell: Shell, mistake: str) -> None:
-    write = rollback._write
+    write = rollback._Rollback._apply
 
-    async def write_the_first(request: Any, pending: list[Any], *rest: Any) -> None:
-        await write(request, pending[:1], *rest)
+    async def write_the_first(own: Any, transactions: list[Any]) -> None:
+        if not own.has_written:
+            await write(own, transactions[:1])
         raise QuotaExceeded("the store is full")
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(rollback, "_write", write_the_first)
+        patch.setattr(rollback._Rollback, "_apply", write_the_first)
         failed = shell.run("rollback --prefix c/ --to 5m --yes", code=3)
     shell.store.now_ms += 3_600_000
     shell.store.set("c/later", "x")
