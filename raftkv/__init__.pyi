@@ -22,6 +22,7 @@ from .client.calls.cluster import SnapshotTaken as SnapshotTaken
 from .client.calls.cluster import TransferResult as TransferResult
 from .client.calls.history import AsyncHistory as AsyncHistory
 from .client.calls.history import DeletedKey as DeletedKey
+from .client.calls.history import DeletedKeys as DeletedKeys
 from .client.calls.history import Diff as Diff
 from .client.calls.history import Difference as Difference
 from .client.calls.history import KeyHistory as KeyHistory

@@ -381,6 +381,10 @@ class Archive:
             raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
         return revision
 
+    async def is_exact(self, revision: int) -> bool:
+        """Whether a result of ``revision_at`` is what a member with all changes would find."""
+        return await self._read(partial(self._file.is_exact, revision))
+
     async def require(self, revision: int, deadline: float) -> None:
         """Return once it has the changes after ``revision``. Also raises ``TimedOut``."""
         if not await self._read_when_fetched(lambda: revision >= self.state.span.after or None, deadline):

@@ -95,7 +95,7 @@ async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> b
             logger.debug("Can't fetch history", peer=node, reason=str(error))
             have_all_answered = False
     goes_on = older is not None or have_all_answered
-    if goes_on:
+    if goes_on and archive.timeline.purged == purged:  # else the page may have what was purged meanwhile
         await archive.add_older(older, span)
     if archive.state.span.is_final:
         logger.info("The archive has all that the other members have", **archive.status())

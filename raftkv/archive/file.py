@@ -232,14 +232,12 @@ class ArchiveFile:
                     self._remove_until(revision, 0)
                     self.state = self.state._replace(founded=revision)
             case Purged(key, revision, prefix):
-                # NB: while changes are missing, the last one of a key may be among them.
-                missing = 0 if state.span.is_final else min(revision - 1, state.span.after)
                 lasts = "SELECT key, max(revision) FROM changes WHERE key >= ? AND key < ? AND revision <= ?"
                 found = {key: 0}
                 for keys in [(key, key + b"\0"), *([(prefix, _bound(prefix_end(prefix)))] if prefix else [])]:
                     found.update(self._all(f"{lasts} GROUP BY key", *keys, revision))
                 for each, last in found.items():
-                    self._add_gap(Gap(each, max(last, missing), is_purged=True))
+                    self._add_gap(Gap(each, last, is_purged=True))
                 self.state = self.state._replace(purged=max(revision, state.purged))
             case _:
                 assert_never(note)
@@ -473,6 +471,15 @@ class ArchiveFile:
         found, span = self._one(query, wall_ms) or 0, self.state.span
         found = max([found, *(each.revision for each in self.state.range_gaps if each.wall_ms <= wall_ms)])
         return max(found, span.after) if found > span.after or wall_ms >= span.after_wall_ms else None
+
+    def is_exact(self, revision: int) -> bool:
+        """Whether no change is missing between ``revision`` and the next one that it has."""
+        if self.state.founded < self.state.span.after >= revision:
+            return False
+        if self._one("SELECT 1 FROM changes WHERE revision = ? LIMIT 1", revision + 1):
+            return True
+        has_gap = self._one("SELECT 1 FROM gaps WHERE revision > ? LIMIT 1", revision)
+        return not has_gap and all(each.revision <= revision for each in self.state.range_gaps)
 
     def of_key(self, key: bytes, before: int, limit: int) -> list[Record]:
         """The last changes before a revision, the newest first. There are fewer if they are large."""

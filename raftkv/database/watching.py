@@ -23,8 +23,8 @@ class Watch:
     """
 
     __slots__ = (
-        "_archive", "_beats", "_check", "_hub", "_loaded", "_on_close", "_uses_archive", "_watcher", "_woken",
-        "end", "start",
+        "_archive", "_beats", "_check", "_hub", "_loaded", "_on_close", "_purged", "_uses_archive",
+        "_watcher", "_woken", "end", "start",
     )  # fmt: skip
 
     def __init__(
@@ -33,6 +33,7 @@ class Watch:
         self._archive = archive if start >= FIRST_KEY else None
         self._uses_archive = False
         self._loaded: tuple[list[Change], int] | Compacted | None = None
+        self._purged = 0  # the last purge before they were loaded
         self._check: Callable[[], None] = lambda: None
         self.start, self.end = start, end
         self._hub = hub
@@ -69,6 +70,7 @@ class Watch:
         self._uses_archive = self._archive is not None
         if self._archive is None or self._loaded is not None or not self._watcher.is_behind:
             return
+        self._purged = self._archive.timeline.purged
         try:
             # NB: as in etcd, a watch may begin with the changes of the compacted revision.
             await self._archive.can_read(self.position)
@@ -96,7 +98,7 @@ class Watch:
         loaded, self._loaded = self._loaded, None
         if isinstance(loaded, Compacted):
             raise loaded
-        if loaded is not None:
+        if loaded is not None and self._archive is not None and self._archive.timeline.purged == self._purged:
             self._watcher.move_to(max(self.position, min(loaded[1], until)))
             return Pulled(loaded[0][: bisect_right(loaded[0], until, key=itemgetter(0))], more=True)
         self._hub.look()

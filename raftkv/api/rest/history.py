@@ -93,10 +93,13 @@ class DeletedKey(Document):
 
 
 class DeletedKeyPage(Document):
-    """A page may be short, or empty, although it has a `cursor`."""
+    """A page may be short, or empty, although it has a `cursor`. Keys that were deleted before `since` may be
+    missing; null: none are.
+    """
 
     keys: list[DeletedKey]
     cursor: str | None
+    since: Time | None
 
 
 class Difference(Document):
@@ -206,7 +209,8 @@ async def list_deleted_keys(request: Request) -> Response:
                 history.stop_before(key)
                 break
             found.append(DeletedKey(client_key(key), last.revision, as_text(last.wall_ms), last.user or None))
-    return request.respond(DeletedKeyPage(found, history.cursor))
+    since = as_text(history.since_ms) if history.since_ms else None
+    return request.respond(DeletedKeyPage(found, history.cursor, since))
 
 
 @routes.add(

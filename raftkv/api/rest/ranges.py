@@ -92,7 +92,10 @@ class EncodedPrefix(Document):
 
 
 class Page(Document):
-    """Keys in order. `cursor` leads to the next page; `null`: this is the last."""
+    """Keys in order. `cursor` leads to the next page; `null`: this is the last.
+
+    With `at`, `revision` is 0 if this node no longer knows which revision that time means.
+    """
 
     items: list[Listed]
     cursor: str | None

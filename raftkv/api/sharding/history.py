@@ -79,7 +79,8 @@ async def key_changes(request: Request, question: KeyQuestion) -> list[KeyChange
 class HistoryRange:
     """The keys of a range at some moments. Its methods raise as ``Database.history_page``, and ``NoQuorum``.
 
-    ``moments`` are pinned after the first page, and ``revisions`` are those of this group at them.
+    ``moments`` are pinned after the first page, and ``revisions`` are those of this group at them,
+    or 0 if this member doesn't know.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class HistoryRange:
         self._start, self._end = keys
         self.moments = tuple(moments)
         self.revisions: list[int] = []
+        self.since_ms = 0  # without moments: earlier deletions may be missing
         self.is_done = False
         if cursor is not None:
             if (len(cursor.moments), cursor.reverse) != (len(moments), reverse):
@@ -135,6 +137,7 @@ class HistoryRange:
             lambda own: msgspec.structs.replace(question, moments=tuple(own.moments)),
         )
         self.moments, self.revisions = pinned(pages), pages[0].revisions
+        self.since_ms = max(self.since_ms, *(each.since_ms for each in pages))
         found, rest = key_states(pages, self._start, self._end, reverse=self._reverse)
         self._continue_at(rest)
         return found

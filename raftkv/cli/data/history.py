@@ -100,6 +100,8 @@ def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: st
         lines = [(_name(each.key), _local(each.time), each.user or "", str(each.revision)) for each in keys]
         columns = ("key", "deleted", "user", "revision")
         show_rows([each.document for each in keys], output, columns, lines, empty="no deleted keys")
+        if keys.since is not None:
+            click.echo(f"Keys that were deleted before {_local(keys.since)} may be missing.", err=True)
         return
     page = client.history.versions(key, limit=min(limit, _PAGE_VERSIONS))
     versions = list(page.versions)

@@ -67,6 +67,16 @@ class DeletedKey(Result):
     user: str | None
 
 
+class DeletedKeys(tuple[DeletedKey, ...]):
+    """A tuple of deleted keys, in order.
+
+    Attributes:
+        since: Keys that were deleted before this time may be missing. None means that none are.
+    """
+
+    since: datetime | None = None
+
+
 @dataclass(frozen=True, slots=True)
 class Difference(Result):
     """How a key differs between two moments.
@@ -152,7 +162,7 @@ class AsyncHistory(Calls):
         )
         return read(KeyHistory, page, versions=versions, since=_time(page.get("since")))
 
-    async def deleted(self, prefix: Key = "", *, timeout: Duration | None = None) -> tuple[DeletedKey, ...]:
+    async def deleted(self, prefix: Key = "", *, timeout: Duration | None = None) -> DeletedKeys:
         """Find the keys that were deleted, and don't exist now.
 
         Args:
@@ -160,17 +170,20 @@ class AsyncHistory(Calls):
             timeout: The time limit for each page, in seconds. None means the client's.
 
         Returns:
-            The keys whose deletion is still in the history, in order.
+            The keys whose deletion is still in the history, and since when those are all.
 
         Raises:
             RevisionCompacted: The node keeps no history.
         """
         request = Request("GET", "/v1/history/deleted", query_of(prefix=key_bytes(prefix), limit=_PAGE_KEYS))
-        return tuple([
+        pages = [page async for page in self._pages(request, timeout)]
+        found = DeletedKeys(
             read(DeletedKey, each, key=_key(each), time=_time(each["time"]))
-            async for page in self._pages(request, timeout)
+            for page in pages
             for each in page["keys"]
-        ])  # fmt: skip
+        )
+        found.since = max(filter(None, (_time(page.get("since")) for page in pages)), default=None)
+        return found
 
     async def diff(
         self,

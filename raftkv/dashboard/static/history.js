@@ -78,17 +78,19 @@ export function historyPanel(key, revertOf) {
 /** It asks only on request, because the nodes search their disks for them. */
 export function deletedPanel(prefix, link) {
   const [list, rows] = [h("div", { role: "status" }), []];
-  let cursor;
+  let cursor, since;
   async function load() {
     const found = await page("/v1/history/deleted", { prefix, cursor, limit: DELETED_KEYS });
     for (const each of found.keys) rows.push([link(bytesOf(each, "key")), when(each.time), each.user]);
     cursor = found.cursor;
+    if (!since || found.since > since) since = found.since;
     more.textContent = "More deleted keys";
     fill(
       list,
       rows.length
         ? table("Deleted keys", ["Key", "Deleted", "By"], rows)
         : quiet(cursor ? "None were found so far." : "The history has none here."),
+      since && quiet("Keys that were deleted before ", when(since), " may be missing."),
     );
     return Boolean(cursor);
   }

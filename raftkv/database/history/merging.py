@@ -11,9 +11,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from raftkv.archive.records import Former, RangeGap, Record
-from raftkv.database.history.moments import Moment
+from raftkv.database.history.moments import Moment, of_another_history
 from raftkv.database.history.reading import HistoryPage, KeyChanges
-from raftkv.errors import RevisionCompacted
 from raftkv.kv.store.row import Item, item_of, mod_revision_of
 
 _REVISION = attrgetter("revision")
@@ -51,10 +50,7 @@ def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
     """The moments of a question, with the pin of each group. Raises ``RevisionCompacted``."""
     first, groups = pages[0], {each.cluster_id for each in pages}
     if not all(groups.issuperset(moment.pins) for moment in first.moments):
-        raise RevisionCompacted(
-            "that moment belongs to another history: it is of another store, or from before a restore or the "
-            "removal of a group"
-        )
+        raise of_another_history()
     return tuple(
         moment
         if moment.revision is not None

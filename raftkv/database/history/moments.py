@@ -11,7 +11,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from raftkv.base.moments import PINNED, as_text, parse_age, parse_moment
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, RevisionCompacted
 from raftkv.kv.store.row import MAX_REVISION
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
@@ -23,7 +23,8 @@ _MS = timedelta(milliseconds=1)
 
 
 class Pin(Struct, frozen=True, array_like=True):
-    """What a moment means in one group: a revision, or else a ``Period`` of its history time."""
+    """What a moment means in one group: a revision, or else a ``Period`` of its history time.
+    """
 
     revision: Revision | None
     earliest_ms: _HistoryTime = 0
@@ -77,3 +78,11 @@ class Moment(Struct, frozen=True, array_like=True):
 
 
 NOW = Moment()
+
+
+def of_another_history() -> RevisionCompacted:
+    """The error for a pinned moment whose groups aren't those of this store."""
+    return RevisionCompacted(
+        "that moment is of another store, or from before a restore or the removal of a group: give a time, "
+        "an age or a revision"
+    )

@@ -14,7 +14,7 @@ from raftkv.archive.archive import Archive
 from raftkv.archive.records import Former, Gap, Record
 from raftkv.base.moments import as_text
 from raftkv.database.consistency import check_reached
-from raftkv.database.history.moments import Moment, Pin, Revision
+from raftkv.database.history.moments import Moment, Pin, Revision, of_another_history
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import CrossShard, RevisionCompacted
 from raftkv.kv.machine.machine import KvMachine
@@ -52,7 +52,7 @@ class HistoryPage(Struct):
     now_ms: int
     moments: list[Moment]  # with the times of ages
     pins: list[Pin]  # of this group, for these moments
-    revisions: list[int]  # see ``Archive.revision_at``
+    revisions: list[int]  # what they mean; 0 if this member doesn't know that exactly
     rows: list[tuple[bytes, bytes]]
     formers: list[Former]
     rest: bytes | None
@@ -115,8 +115,12 @@ class HistoryReader:
         moments = [each.with_time(now_ms) for each in question.moments]
         pins = [self._pin(each, start, end, now_ms) for each in moments]
         revisions = [await self._revision_of(each, deadline) for each in pins]
+        exact = [
+            revision if pin.revision is not None or await archive.is_exact(revision) else 0
+            for pin, revision in zip(pins, revisions, strict=True)
+        ]
         cluster_id, serving = self._sharding.identity.incarnation, self._sharding.layout.serving
-        page = HistoryPage(serving, self._epochs, cluster_id, now_ms, moments, pins, revisions, [], [], None)
+        page = HistoryPage(serving, self._epochs, cluster_id, now_ms, moments, pins, exact, [], [], None)
         is_sparse = question.changed_only and not serving  # else other groups may have changed any row
         if not is_sparse:
             page.rows, page.rest = self._rows(start, end, question.limit, reverse=reverse)
@@ -168,7 +172,9 @@ class HistoryReader:
             raise self._lost()
         if (pin := moment.pins.get(self._sharding.identity.incarnation)) is not None:
             return pin
-        if moment.pins and timeline.has(0):  # this group has joined since
+        if moment.pins and (self._sharding.shards is None or self._sharding.is_home):
+            raise of_another_history()
+        if moment.pins and timeline.is_whole:  # this group has joined since
             return Pin(timeline.begins_after)
         earliest_ms, latest_ms = self._archive.period_of(
             moment.wall_ms, now_ms, is_age=moment.age_ms is not None
@@ -182,8 +188,6 @@ class HistoryReader:
         if (revision := pin.revision) is None:
             return await self._archive.revision_at(pin.earliest_ms, deadline)
         check_reached(self._store, revision)
-        if (timeline := self._machine.timeline).has(0):  # it may have joined since
-            revision = max(revision, timeline.begins_after)
         await self._archive.require(revision, deadline)
         return revision
 
@@ -199,10 +203,12 @@ class HistoryReader:
             held = shards.held[shard]
             if not shards.serving[shard]:
                 is_unconcerned = held == Holding() or 0 < held.frozen_at <= revision
-                return self._store.revision if is_unconcerned else min(revision, self._store.revision)
-            if self._lost_ms and revision < held.left_at:
+                revision = self._store.revision if is_unconcerned else min(revision, self._store.revision)
+            elif self._lost_ms and revision < held.left_at:
                 raise self._lost()
-        check_reached(self._store, revision)
+            # NB: after a loss, the shard's owner refuses each revision for which another group is needed.
+            if (timeline := self._machine.timeline).is_whole or (self._lost_ms and not shards.serving[shard]):
+                return max(revision, timeline.begins_after)
         return revision
 
     def _lost(self) -> RevisionCompacted:

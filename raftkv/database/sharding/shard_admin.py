@@ -91,6 +91,8 @@ class ShardAdmin:
             elif joined.home != table.author:  # it was no member when the home cluster was replaced
                 follow = steps.Follow(table.store_id, joined.home, 0)
                 await send_step(found.api, table.author, follow, deadline=deadline)
+            elif found.is_live and name not in table.groups:  # it has missed its removal, and perhaps purges
+                await send_step(found.api, table.author, steps.Leave(joined.changed_at), deadline=deadline)
         except WrongStep as error:
             raise ChangeRefused(f"group {name} can't be added: {error.detail}") from None
         added = TableGroup(cluster_id if joined is None else joined.group_id, cluster_id, found.urls)

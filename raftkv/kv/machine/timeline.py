@@ -92,6 +92,11 @@ class Timeline:
     def _expected_ms(self, cluster_ms: int) -> int:
         return self.now_ms and self.now_ms + max(0, cluster_ms - self.cluster_ms)
 
+    @property
+    def is_whole(self) -> bool:
+        """Whether no moment is before the beginning: nothing was restored, imported or given up."""
+        return self.has(0)
+
     def has(self, history_ms: int) -> bool:
         """Whether that time isn't before the beginning."""
         return not self.is_undated and history_ms >= self.begins_ms

@@ -20,8 +20,12 @@ from tests.support.virtual_time import MemoryLoop
 class Store:
     """One node or two groups, with a common clock. Keys with the tag ``{k}`` move."""
 
-    def __init__(self, loop: MemoryLoop | LoopThread, directory: Path, *, is_sharded: bool) -> None:
-        self.groups = Groups(loop, ROOT_TOKEN, directory, directory) if is_sharded else None
+    def __init__(
+        self, loop: MemoryLoop | LoopThread, directory: Path, *, is_sharded: bool, is_joined: bool = True
+    ) -> None:
+        self.groups = (
+            Groups(loop, ROOT_TOKEN, directory, directory, is_joined=is_joined) if is_sharded else None
+        )
         if self.groups is None:
             limits, audit = replace(LIMITS, max_request_bytes=1 << 20), directory / ("0" * 16)
             self.nodes = [

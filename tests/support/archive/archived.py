@@ -7,8 +7,10 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
+from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
 from raftkv.kv.commands.commands import Command, Trim, encode
@@ -76,3 +78,16 @@ class Archived(Driven):
                 changes, more = watch.pull()
                 found += changes
         return found
+
+
+def fetching(node: Archived, *others: Archived | None) -> asyncio.Task[None]:
+    """None stands for a member that is down."""
+
+    async def ask(number: NodeId, question: bytes) -> bytes:
+        other = others[int(number)]
+        if other is None or (answer := await backfill.answer(other.archive, question)) is None:
+            raise OSError("no answer")
+        return answer
+
+    names = [NodeId(str(each)) for each in range(len(others))]
+    return asyncio.create_task(backfill.backfill(node.archive, lambda: names, ask))

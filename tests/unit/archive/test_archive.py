@@ -19,7 +19,7 @@ from raftkv.errors import Overloaded, RevisionCompacted, TimedOut
 from raftkv.kv.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
 from raftkv.kv.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.support.api.node import FakeService
-from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived
+from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived, fetching
 from tests.support.kv.driven import restored
 from tests.support.scale import spread
 from tests.support.virtual_time import advance, after
@@ -178,19 +178,6 @@ async def test_a_restart_records_nothing_twice_and_loses_nothing(node: Archived)
     again.trim()
     assert await again.watched(0) == expected
     again.file.close()
-
-
-def fetching(node: Archived, *others: Archived | None) -> asyncio.Task[None]:
-    """None stands for a member that is down."""
-
-    async def ask(number: NodeId, question: bytes) -> bytes:
-        other = others[int(number)]
-        if other is None or (answer := await backfill.answer(other.archive, question)) is None:
-            raise OSError("no answer")
-        return answer
-
-    names = [NodeId(str(each)) for each in range(len(others))]
-    return asyncio.create_task(backfill.backfill(node.archive, lambda: names, ask))
 
 
 @pytest.mark.usefixtures("small_steps")

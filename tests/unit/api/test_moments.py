@@ -1,0 +1,138 @@
+"""A rollback is right or refused: after clocks were set back, and after a cluster has joined."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from raftkv.base.moments import as_text
+from raftkv.kv.commands.commands import Tick, encode
+from tests.support.api.accounts import ROOT_TOKEN, bearer
+from tests.support.api.client import Connection
+from tests.support.api.history import Store
+from tests.support.archive.archived import START_MS
+from tests.support.virtual_time import MemoryLoop
+
+
+@pytest.fixture(params=["single", "sharded"])
+def store(request: pytest.FixtureRequest, loop: MemoryLoop, tmp_path: Path) -> Iterator[Store]:
+    with closing(Store(loop, tmp_path, is_sharded=request.param == "sharded")) as store:
+        yield store
+
+
+@pytest.fixture
+def apart(loop: MemoryLoop, tmp_path: Path) -> Iterator[Store]:
+    """Two clusters. Requests go to the home cluster."""
+    with closing(Store(loop, tmp_path, is_sharded=True, is_joined=False)) as store:
+        del store.nodes[1]
+        yield store
+
+
+def wait(store: Store, seconds: int) -> None:
+    """The clocks and the cluster time advance together, and each group applies a batch."""
+    store.now_ms += seconds * 1000
+    for node in store.nodes:
+        node.service.time_ms += seconds * 1000
+        node.run(node.service.propose(encode(Tick())))
+
+
+def add(store: Store) -> None:
+    groups = store.groups
+    assert groups is not None
+    assert (
+        groups.ask(groups.home, "POST", "/v1/groups", {"name": "g2", "urls": [groups.other.url]}).status
+        == 200
+    )
+    groups.settle()
+
+
+@pytest.mark.parametrize("seconds", [3, 20])
+def test_an_age_goes_no_further_after_clocks_were_set_back(store: Store, seconds: int) -> None:
+    store.move("g2")
+    store.set("k", "1")
+    wait(store, 60)
+    store.set("k", "2")
+    store.now_ms -= 30_000
+    wait(store, 1)
+    wait(store, seconds)
+    store.set("k", "mistake")
+    assert store.ask("POST /v1/rollback", prefix="", to="2s").json["restored"] == 1
+    assert store.values() == {"k": "2"}
+
+
+def test_a_time_that_may_be_of_either_clock_is_refused_where_that_matters(store: Store) -> None:
+    store.move("g2")
+    store.set("quiet", "1")
+    wait(store, 60)
+    first = store.set("k", "1")
+    wait(store, 5)
+    second = store.set("k", "2")
+    pinned = store.ask("GET /v1/diff", prefix="", from_=first).json["from_moment"]
+    store.now_ms -= 30_000
+    for _ in range(4):
+        wait(store, 20)
+    third = store.set("k", "3")
+    store.set("quiet", "2")
+    refused = store.ask("POST /v1/rollback", prefix="", to=first)
+    assert (refused.status, "set back" in refused.json["detail"]) == (410, True)
+    assert store.values(prefix="quiet", at=first) == {"quiet": "1"}
+    assert store.values(at=pinned) == {"k": "1", "quiet": "1"}
+    assert store.values(at=third) == {"k": "3", "quiet": "1"}
+    assert [each["time"] for each in store.all("versions", "GET /v1/history", key="k")] == [
+        third,
+        second,
+        first,
+    ]
+
+
+def test_a_cluster_that_joins_brings_no_past(apart: Store) -> None:
+    assert apart.groups is not None
+    before = apart.set("k", "live")
+    with Connection(apart.groups.other) as trial:
+        for method, key in (("PUT", "k"), ("PUT", "trial"), ("DELETE", "k"), ("DELETE", "trial")):
+            apart.now_ms += 1000
+            assert trial.request(method, f"/v1/kv/{key}", bearer(ROOT_TOKEN), b"").status < 300
+        foreign = trial.request("GET", "/v1/diff?prefix=&from=1s", bearer(ROOT_TOKEN)).json["to_moment"]
+    pinned = apart.ask("GET /v1/diff", prefix="", from_=before).json["to_moment"]
+    add(apart)
+    apart.move("g2")
+    apart.set("k", "later")
+    for moment in (before, as_text(START_MS + 3000), pinned):
+        assert apart.values(at=moment) == {"k": "live"}
+    assert apart.ask("GET /v1/history/deleted", prefix="").json == {"keys": [], "cursor": None, "since": None}
+    assert apart.ask("POST /v1/rollback", prefix="", to=foreign).status == 410
+    first = apart.all("versions", "GET /v1/history", key="k")[1]["revision"]
+    assert apart.ask("POST /v1/rollback", key="k", to=first).json["restored"] == 1
+    assert apart.values() == {"k": "live"}
+
+
+@pytest.mark.parametrize("knows_it", [True, False])
+def test_a_group_that_returns_brings_no_past(apart: Store, knows_it: bool) -> None:
+    groups = apart.groups
+    assert groups is not None
+    add(apart)
+    apart.move("g2")
+    for value in ("hunter2", "hunter3", None):
+        apart.set("k", value)
+    pinned = apart.ask("GET /v1/diff", prefix="", from_="1s").json["to_moment"]
+    apart.move("g1")
+    apart.now_ms += 1000
+    if knows_it:
+        assert apart.ask("DELETE /v1/groups/g2").status == 200
+        groups.settle()
+    else:
+        admin = groups.home.service.database.shard_admin
+        groups.home.run(admin.change_table(lambda now: now._replace(groups={"g1": now.groups["g1"]}), 1e9))
+    assert apart.ask("POST /v1/purge", key="k").json == {"groups": 1}
+    add(apart)
+    assert apart.all("versions", "GET /v1/history", key="k") == []
+    assert apart.ask("GET /v1/kv", at=pinned).status == 410
+    assert apart.ask("GET /v1/history/deleted", prefix="").json["since"] is not None
+    later = apart.set("other", "1")
+    revision = apart.all("versions", "GET /v1/history", key="other")[0]["revision"]
+    apart.set("other", "2")
+    assert apart.values(at=later) == {"other": "1"}
+    assert apart.ask("POST /v1/rollback", key="other", to=revision).json["restored"] == 1

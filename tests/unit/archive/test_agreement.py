@@ -1,0 +1,179 @@
+"""Members with different archives: one may know less than another, but never answers differently."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+
+from raftkv.archive import backfill
+from raftkv.consensus.types import NodeId
+from raftkv.database.history.merging import key_states, pinned
+from raftkv.database.history.moments import Moment
+from raftkv.database.history.reading import HistoryPage, HistoryReader, PageQuestion
+from raftkv.database.watching import Compacted, Watch
+from raftkv.errors import RevisionCompacted
+from raftkv.kv.commands.commands import Compact, Purge
+from raftkv.kv.commands.operations import Put
+from tests.support.api.node import FakeService
+from tests.support.archive.archived import NEVER, START_MS, Archived, fetching
+from tests.support.kv.driven import chunks_of, restored
+from tests.support.virtual_time import advance
+
+SECRET = b"hunter2"
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Archived]:
+    yield (node := Archived(tmp_path / "archive"))
+    node.file.close()
+
+
+@pytest.fixture
+def member(node: Archived, tmp_path: Path) -> Iterator[Callable[..., Archived]]:
+    """Makes a member that has applied the log of ``node`` so far, or that is new."""
+    made: list[Archived] = []
+
+    def member(*, is_new: bool = False) -> Archived:
+        made.append(other := Archived(tmp_path / str(len(made)), restored(node.machine) if is_new else None))
+        for time_ms, data in () if is_new else node.log:
+            other.machine.apply(time_ms, data)
+        other.wall_ms, other.time_ms, other.seq = node.wall_ms, node.time_ms, node.seq
+        return other
+
+    yield member
+    for each in made:
+        each.file.close()
+
+
+def install(snapshot_of: Archived, member: Archived) -> None:
+    restore = member.machine.restorer()
+    for chunk in chunks_of(snapshot_of.machine):
+        restore.feed(chunk)
+    restore.finish()
+
+
+async def page_at(member: Archived, moment: Moment) -> HistoryPage:
+    database = FakeService(machine=member.machine).database
+    reader = HistoryReader(member.machine, database.sharding, member.archive)
+    return await reader.page(PageQuestion(b"a", None, (moment,), 10), NEVER)
+
+
+def values_in(page: HistoryPage) -> dict[bytes, bytes | None]:
+    """None: that version is gone."""
+    found, _ = key_states([page], b"a", None, reverse=False)
+    return {key: then.item and then.item.value for key, _, (then,) in found}
+
+
+async def test_a_moment_that_a_thinned_member_pins_is_right_on_the_others(
+    node: Archived, member: Callable[..., Archived]
+) -> None:
+    node.run(Put(b"quiet", b"1"), *(Put(b"busy", b"%d" % number) for number in range(2, 9)))
+    node.run(Put(b"quiet", b"2"))
+    thinned, moment = member(), Moment(START_MS + 4000)
+    await thinned.archive.flush()
+    thinned.file.thin([(b"busy", 5)], NEVER)
+    less, whole = await page_at(thinned, moment), await page_at(node, moment)
+    assert (values_in(less), less.revisions) == ({b"busy": None, b"quiet": b"1"}, [0])
+    assert (values_in(whole), whole.revisions) == ({b"busy": b"4", b"quiet": b"1"}, [4])
+    assert pinned([less]) == pinned([whole])
+    assert values_in(await page_at(node, *pinned([less]))) == values_in(whole)
+
+
+async def test_a_member_that_starts_during_a_setback_dates_changes_as_the_others(
+    node: Archived, member: Callable[..., Archived]
+) -> None:
+    node.run(Put(b"k", b"1"))
+    node.wall_ms -= 60_000
+    node.run(*[Put(b"k", b"2")] * 5)
+    late, known = member(is_new=True), len(node.log)
+    node.run(*[Put(b"k", b"3")] * 10)
+    for time_ms, data in node.log[known:]:
+        late.machine.apply(time_ms, data)
+    assert await late.archive.of_key(b"k", 99, 10, NEVER) == await node.archive.of_key(b"k", 99, 10, NEVER)
+
+
+async def test_a_skipped_compaction_counts(node: Archived, member: Callable[..., Archived]) -> None:
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    away = member()
+    node.run(Compact(2))
+    install(node, away)
+    with pytest.raises(RevisionCompacted):
+        await away.values(1)
+
+
+async def test_a_skipped_purge_counts_although_no_member_remembers_its_key(
+    node: Archived, member: Callable[..., Archived]
+) -> None:
+    node.run(Put(b"key", SECRET), Put(b"key", b"new"), Put(b"other", b"1"))
+    away = member()
+    await away.archive.flush()
+    node.run(Purge(b"key"), Put(b"other", b"2"))
+    await node.archive.flush()
+    node.file.expire(node.time_ms - 1000)
+    install(node, away)
+    task = fetching(away, node)
+    assert await away.archive.of_key(b"key", 99, 10, NEVER) == ([], None)
+    assert await away.values(3, b"other") == {b"other": b"1"}
+    assert SECRET not in away.file.path.read_bytes()
+    task.cancel()
+
+
+async def test_a_snapshot_without_a_new_purge_erases_nothing(
+    node: Archived, member: Callable[..., Archived]
+) -> None:
+    before = node.run(Purge(b"key"), Put(b"k", b"1"))
+    node.run(Put(b"k", b"2"))
+    node.trim()
+    away = member()
+    install(node, away)
+    assert await away.values(before) == {b"k": b"1"}
+
+
+async def test_a_member_that_is_behind_gives_nothing_purged_back(
+    node: Archived, member: Callable[..., Archived]
+) -> None:
+    node.run(Put(b"key", SECRET), Put(b"key", b"new"), Put(b"other", b"1"))
+    behind = member()
+    node.run(Purge(b"key"), Put(b"other", b"2"))
+    await node.archive.flush()
+    node.file.expire(node.time_ms - 1000)
+    new = member(is_new=True)
+    task = fetching(new, node, behind)
+    assert await new.archive.of_key(b"key", 99, 10, NEVER) == ([], None)
+    task.cancel()
+
+
+async def test_a_page_that_a_purge_has_overtaken_is_dropped(
+    node: Archived, member: Callable[..., Archived]
+) -> None:
+    node.run(Put(b"key", SECRET), Put(b"key", b"new"))
+    new = member(is_new=True)
+
+    async def ask(_: NodeId, question: bytes) -> bytes:
+        answer = await backfill.answer(node.archive, question) or b""
+        if SECRET in answer:
+            node.run(Purge(b"key"))
+            new.machine.apply(*node.log[-1])
+            await new.archive.flush()
+        return answer
+
+    await new.archive.flush()
+    task = asyncio.create_task(backfill.backfill(new.archive, lambda: [NodeId("0")], ask))
+    await advance(1000)
+    assert await new.archive.of_key(b"key", 99, 10, NEVER) == await node.archive.of_key(b"key", 99, 10, NEVER)
+    task.cancel()
+
+
+async def test_a_watch_drops_what_it_has_loaded_before_a_purge(node: Archived) -> None:
+    node.run(Put(b"key", SECRET), Put(b"key", b"new"))
+    node.trim()
+    with Watch(node.hub, b"a", None, 0, node.archive) as watch:
+        await watch.load()
+        node.run(Purge(b"key"))
+        assert watch.pull().changes == []
+        await watch.load()
+        with pytest.raises(Compacted):
+            watch.pull()
