@@ -16,6 +16,7 @@ from structlog.typing import EventDict
 
 from raftkv.base.logs import redirected
 from raftkv.server.background import TASK_FAILED
+from raftkv.server.monitors.history import ARCHIVE_NAME
 from raftkv.sim.faults.swarm import BOOTSTRAP_FAULT, DISK_REPLACEMENTS, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
@@ -131,6 +132,8 @@ def record_logs(world: World) -> AbstractContextManager[None]:
         if method != "debug":
             event = values.pop("event")
             values.pop("exc_info", None)
+            if str(values.get("file")).endswith(ARCHIVE_NAME):
+                values["file"] = ARCHIVE_NAME  # its directory differs from run to run
             loop = running_loop()
             name = loop.name if isinstance(loop, VirtualLoop) else "a thread"
             world.note(" ".join([f"{name}: {event}", *(f"{key}={value}" for key, value in values.items())]))

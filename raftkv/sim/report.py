@@ -11,11 +11,16 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from multiprocessing import get_context
 
+from raftkv.sim.history.run import HistoryRun
 from raftkv.sim.probes import record_logs
 from raftkv.sim.run import Simulation
 from raftkv.sim.sharding.groups import SimStore
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
+
+HISTORY_EVERY = 8  # seeds
+
+Run = Simulation | SimStore | HistoryRun
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,18 +50,29 @@ def gc_disabled() -> Iterator[None]:
             gc.enable()
 
 
-def play(seed: int, only: frozenset[int] | None = None, consensus: str = "raft", groups: int = 1) -> Report:
+def play(
+    seed: int,
+    only: frozenset[int] | None = None,
+    consensus: str = "raft",
+    groups: int = 1,
+    history: bool | None = None,
+) -> Report:
     """Run one seed, with all its faults or the ``only`` ones. ``consensus`` is raft, paxos or mixed. With
-    several ``groups``, it is a sharded store.
+    several ``groups``, it is a sharded store. ``history``: whether it is a run with archives, which draws its
+    own groups. None: every eighth seed is, unless there are several ``groups``.
     """
-    return report(_simulation(seed, only, consensus, groups))
+    return report(_simulation(seed, only, consensus, groups, history))
 
 
-def _simulation(seed: int, only: frozenset[int] | None, consensus: str, groups: int) -> Simulation | SimStore:
+def _simulation(
+    seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None
+) -> Run:
+    if history or (history is None and groups == 1 and seed % HISTORY_EVERY == HISTORY_EVERY - 1):
+        return HistoryRun(seed, only, consensus)
     return Simulation(seed, only, consensus) if groups == 1 else SimStore(seed, groups, only, consensus)
 
 
-def report(sim: Simulation | SimStore) -> Report:
+def report(sim: Run) -> Report:
     """Play ``sim``. Errors aren't raised but reported, as ``Report.failure``."""
     failure, details = None, ""
     try:
@@ -83,9 +99,11 @@ def report(sim: Simulation | SimStore) -> Report:
     )
 
 
-def record(seed: int, only: frozenset[int] | None, consensus: str, groups: int) -> Story:
+def record(
+    seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None = None
+) -> Story:
     """As ``play``, but return the run's story, with the messages between nodes except heartbeats."""
-    sim = _simulation(seed, only, consensus, groups)
+    sim = _simulation(seed, only, consensus, groups, history)
     world = sim.world
     world.has_details = True
     failure = report(sim).failure or ""

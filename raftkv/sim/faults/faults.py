@@ -1,6 +1,6 @@
 """Injects the faults of a plan at their times.
 
-To add a kind of fault, add a method of that name to one of the five classes of faults, and the name to
+To add a kind of fault, add a method of that name to one of the classes of faults, and the name to
 ``plan.FAULTS``. The method raises ``NoEffect`` if nothing can fail now. Durable data is lost on less than
 half of the nodes, so a cluster can always recover. All other faults may affect all nodes at once.
 """
@@ -14,6 +14,7 @@ from random import Random
 from raftkv.consensus.types import NodeId
 from raftkv.sim.faults.disk_faults import DiskFaults
 from raftkv.sim.faults.disk_replacements import DiskReplacements
+from raftkv.sim.faults.history_faults import HistoryFaults
 from raftkv.sim.faults.injector import Injector, NoEffect
 from raftkv.sim.faults.leader_faults import LeaderFaults
 from raftkv.sim.faults.network_faults import NetworkFaults
@@ -34,7 +35,9 @@ class Faults:
         self.disks = DiskFaults(injector, self.replacements.lost_disks)
         self.leaders = LeaderFaults(injector)
         self.processes = ProcessFaults(injector)
+        self.history = HistoryFaults(injector)
         self._groups = (
+            self.history,
             self.processes,
             NetworkFaults(injector),
             self.disks,

@@ -108,6 +108,7 @@ class SimServer:
         self.consensus: ConsensusNode | None = None  # of ``node``
         self.disk: SimDisk | None = None
         self.peers: SimPeers | None = None
+        self.front_end: FrontEnd | None = None
         self.bootstrap: Bootstrap | None = None  # while the cluster is created
         self.is_replaced = False  # its disk, by an empty one or an older copy
         self.is_foreign = False  # its disk: all members can detect it, and must reject it
@@ -498,4 +499,5 @@ class SimEnvironment:
         return self._server.setup.other_groups(self._server)
 
     def front_end(self, database: Database) -> FrontEnd:
-        return self._server.setup.front_end(self._server, self._config, database)
+        self._server.front_end = self._server.setup.front_end(self._server, self._config, database)
+        return self._server.front_end

@@ -54,7 +54,7 @@ class GroupPlan(Plan):
     @property
     def names(self) -> tuple[NodeId, ...]:
         """``n23`` is the third node of the second cluster."""
-        return tuple(NodeId(f"n{self.number}{node}") for node in range(1, self.size + 1))
+        return tuple(NodeId(f"n{self.number}{node}") for node in range(1, self.size + self.spares + 1))
 
 
 def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
@@ -121,7 +121,7 @@ class SimGroup(Simulation):
         self.site = 0  # its machines: see ``Clusters.place``
         self._network = clusters.network
         self._chunks = [] if backup is None else list(initial_chunks(backup.chunks, number * _REVISIONS))
-        self.machine = KvMachine()
+        self.machine = self.new_machine()
         self.prepare(self.machine)
         self._sharding = Sharding(self.machine)
         super().__init__(
@@ -129,9 +129,13 @@ class SimGroup(Simulation):
             clusters.only,
             clusters.consensus,
             world=clusters.world,
-            plan=_draw_plan(clusters.world.random, number, backup),
+            plan=clusters.draw_plan(clusters.world.random, number, backup),
             reference=SharedReference(self.machine, clusters.on_change),
         )
+
+    def new_machine(self) -> KvMachine:
+        """The machine that applies each batch when the first node does."""
+        return KvMachine()
 
     @property
     def table(self) -> Table | None:
@@ -212,11 +216,17 @@ class Clusters:
 
     def create(self, name: str, backup: GroupBackup | None = None, site: int = 0) -> SimGroup:
         """A cluster that isn't started yet. ``site``: see ``place``."""
-        group = SimGroup(self, name, backup)
+        group = self.new_group(name, backup)
         self.all.append(group)
         self.running.append(group)
         self.place(group, site)
         return group
+
+    def new_group(self, name: str, backup: GroupBackup | None) -> SimGroup:
+        return SimGroup(self, name, backup)
+
+    def draw_plan(self, random: Random, number: int, backup: GroupBackup | None) -> GroupPlan:
+        return _draw_plan(random, number, backup)
 
     def place(self, group: SimGroup, site: int = 0) -> None:
         """Its next processes listen at the addresses of ``site``; 0: at new ones."""

@@ -1,0 +1,1 @@
+"""Runs with archives and wall clocks, in which clients read the past, roll keys back and purge them."""

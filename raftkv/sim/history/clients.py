@@ -1,0 +1,229 @@
+"""Clients that read the past, roll keys back and purge them through the REST API. The model checks each answer.
+
+The methods raise ``RaftkvError`` if a member refuses or doesn't answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+from math import inf
+from typing import Any, NamedTuple
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+from raftkv.base.moments import as_text
+from raftkv.client.requests import read_error
+from raftkv.consensus.types import InvariantBroken
+from raftkv.database.history.moments import Moment as Parsed
+from raftkv.database.sharding.sharding import Forwarded
+from raftkv.errors import NotFound, RaftkvError
+from raftkv.sim.history.groups import HistoryClusters
+from raftkv.sim.history.model import Moment, Rollback, Shown, Version
+from raftkv.sim.history.rest import exchange
+from raftkv.sim.node.server import SimServer
+
+_TIMEOUT_S = 2.0
+_AGE_ERROR_MS = 2_500.0  # clocks may differ by a second, and their reports are late
+_INTERNAL_ERROR = 500
+
+Document = dict[str, Any]
+
+
+class Keys(NamedTuple):
+    """One key, or those of a prefix."""
+
+    kind: str  # "key" or "prefix"
+    name: bytes
+
+    def covers(self, key: bytes) -> bool:
+        return key == self.name if self.kind == "key" else key.startswith(self.name)
+
+    @property
+    def query(self) -> dict[str, bytes]:
+        return {self.kind: self.name}
+
+
+class Time(NamedTuple):
+    """What a clock has shown at the virtual time ``at_ms``. Its meaning may change until it is pinned."""
+
+    wall_ms: int
+    at_ms: float
+
+
+class Age(NamedTuple):
+    ms: int
+
+
+class Preview(NamedTuple):
+    """``unknown``: the keys or prefixes about which the member knows nothing."""
+
+    since: Moment
+    until: Moment
+    unknown: list[bytes]
+
+
+class HistoryClients:
+    def __init__(self, clusters: HistoryClusters) -> None:
+        self._clusters = clusters
+        self._world, self._model = clusters.world, clusters.model
+        self.outcomes = Counter[str]()
+
+    async def call(self, server: SimServer, route: str, query: Document, body: Any = None) -> Document:
+        """``route``: a method and a path."""
+        method, path = route.split()
+        target = f"{path}?{urlencode(query)}" if query else path
+        headers = {"Accept": "application/json", "Content-Type": "application/json"}
+        request = Forwarded(method, target, headers, b"" if body is None else msgspec.json.encode(body))
+        try:
+            reply = await exchange(server, request, _TIMEOUT_S)
+            if reply.status == _INTERNAL_ERROR:
+                raise InvariantBroken(f"{server.name} fails at {method} {target}: {reply.body!r}")
+            if reply.status >= 400:
+                raise read_error(reply)
+        except RaftkvError as error:
+            self.outcomes[error.code] += 1
+            self._world.note(f"{server.name} {method} {target}: {error.code}: {error.detail}")
+            raise
+        self.outcomes["ok"] += 1
+        self._world.note(f"{server.name} {method} {target}: ok")
+        return reply.json()
+
+    async def _pages(self, server: SimServer, route: str, query: Document) -> list[Document]:
+        query = {**query, "limit": self._world.random.choice((3, 1000, 1000))} if "GET" in route else query
+        pages = [await self.call(server, route, query)]
+        while cursor := pages[-1]["cursor"]:
+            more = {"cursor": cursor} | ({"limit": 1000} if "GET" in route else {})
+            pages.append(await self.call(server, route, query | more))
+        return pages
+
+    def _moment(self, when: Moment | Time, asked_ms: float, answered_ms: float) -> Moment:
+        if isinstance(when, Moment):
+            return when
+        return self._model.at_time(_text(when), *when, asked_ms, answered_ms)
+
+    def _known_keys(self, keys: Keys) -> list[bytes]:
+        return [keys.name] if keys.kind == "key" else list(filter(keys.covers, self._model.keys))
+
+    # -- reads -----------------------------------------------------------------------------------------------
+
+    async def read(self, server: SimServer, keys: Keys, when: Moment | Time) -> None:
+        """A key or a list, as they were."""
+        asked_ms, found = self._world.now_ms, {}
+        if keys.kind == "key":
+            with suppress(NotFound):
+                route = f"GET /v1/kv/{quote(keys.name)}"
+                found[keys.name] = _shown(await self.call(server, route, {"at": _text(when), "envelope": 1}))
+        else:
+            pages = await self._pages(server, "GET /v1/kv", {**keys.query, "at": _text(when)})
+            found = {item["key"].encode(): _shown(item) for page in pages for item in page["items"]}
+        moment = self._moment(when, asked_ms, self._world.now_ms)
+        for key in (*self._known_keys(keys), *found):
+            self._model.check_key(server.name, moment, key, found.get(key), asked_ms)
+        self._world.probes["past read by revision" if moment.text.isdigit() else "past read by moment"] += 1
+
+    async def preview(self, server: SimServer, keys: Keys, when: Moment | Time | Age) -> Preview:
+        """A diff from ``when`` to now."""
+        asked_ms = self._world.now_ms
+        pages = await self._pages(server, "GET /v1/diff", {**keys.query, "from": _text(when)})
+        return self._check_diff(server, keys, pages, self._pinned(when, pages[0], asked_ms), asked_ms)
+
+    def _pinned(self, when: Moment | Time | Age, page: Document, asked_ms: float) -> Moment:
+        if isinstance(when, Moment):
+            return when
+        text, is_age = page["from_moment"], isinstance(when, Age)
+        time = Time(Parsed.parse(text).wall_ms or 0, asked_ms - when.ms) if isinstance(when, Age) else when
+        moment = self._model.at_time(text, *time, asked_ms, self._world.now_ms)
+        # An age that begins after the last jump of a clock can't mean an earlier time, whatever the stamps are.
+        earliest_ms, admits = time.at_ms - _AGE_ERROR_MS, moment.admits
+        jumps_ms = [each for group in self._clusters.all for each in group.faults.history.jumps_ms]
+        if is_age and len(self._clusters.all) == 1 and max(jumps_ms, default=-inf) < earliest_ms:
+            self._world.probes["age used after a jump of clocks"] += bool(jumps_ms)
+            moment.admits = lambda each: each.until_ms >= earliest_ms and admits(each)
+        return moment
+
+    def _check_diff(
+        self, server: SimServer, keys: Keys, pages: Sequence[Document], since: Moment, asked_ms: float
+    ) -> Preview:
+        model, name = self._model, server.name
+        until = model.during(pages[0]["to_moment"], asked_ms, self._world.now_ms)
+        changes = {each["key"].encode(): each for page in pages for each in page["changes"]}
+        unknown = [key for key, each in changes.items() if each["change"] == "unknown"]
+        for key in dict.fromkeys((*self._known_keys(keys), *changes)):
+            if key.startswith(tuple(unknown)):
+                continue
+            if key in changes:
+                model.check_key(name, since, key, _shown(changes[key]["before"]), asked_ms)
+                model.check_key(name, until, key, _shown(changes[key]["after"]), asked_ms)
+            else:
+                model.check_unchanged(name, (since, until), key)
+        self._world.probes["diff with unknown keys" if unknown else "diff complete"] += 1
+        return Preview(since, until, unknown)
+
+    async def compare(self, servers: Sequence[SimServer], keys: Keys, time: Time) -> None:
+        """Ask several members about a time. Unless the logs grow meanwhile, it must mean the same to all."""
+        asked_ms, query = self._world.now_ms, {**keys.query, "from": _text(time)}
+        asked = (self._pages(server, "GET /v1/diff", query) for server in servers)
+        answers = []
+        for server, pages in zip(servers, await asyncio.gather(*asked, return_exceptions=True), strict=True):
+            if not isinstance(pages, BaseException):
+                answers.append((server, pages, self._pinned(time, pages[0], asked_ms)))
+            elif not isinstance(pages, RaftkvError):
+                raise pages
+        is_still = all(log.applied_ms[-1] < asked_ms for log in self._model.logs)
+        self._world.probes["members compared"] += is_still and len(answers) > 1
+        for server, pages, since in answers:
+            self._check_diff(server, keys, pages, answers[0][2] if is_still else since, asked_ms)
+
+    async def list_versions(self, server: SimServer, key: bytes) -> None:
+        asked_ms = self._world.now_ms
+        pages = await self._pages(server, "GET /v1/history", {"key": key})
+        listed = [
+            Version(
+                each["revision"],
+                each["item"] and each["item"]["value"].encode(),
+                each["user"] or "",
+                time=each["time"],
+            )
+            for page in pages
+            for each in page["versions"]
+        ]
+        is_whole = not any(page["since"] or page["removed"] for page in pages)
+        self._model.check_versions(server.name, key, listed, asked_ms, is_whole=is_whole)
+        self._world.probes[f"versions {pages[-1]['removed'] or ('whole' if is_whole else 'cut off')}"] += 1
+
+    # -- changes ---------------------------------------------------------------------------------------------
+
+    async def roll_back(self, server: SimServer, keys: Keys, to: Preview | Moment | Time) -> list[bytes]:
+        """Returns the keys that were skipped."""
+        asked_ms, model = self._world.now_ms, self._model
+        if isinstance(to, Preview):
+            target, previewed, query = to.since, to.until, {"unchanged_since": to.until.text}
+        else:
+            target, previewed, query = self._moment(to, asked_ms, inf), model.during("", asked_ms), {}
+        model.rollbacks.append(rollback := Rollback(keys.covers, target, previewed, asked_ms))
+        pages = await self._pages(server, "POST /v1/rollback", {**keys.query, "to": target.text, **query})
+        skipped = {each["key"].encode(): each["reason"] for page in pages for each in page["skipped"]}
+        model.check_rolled_back(server.name, rollback, skipped)
+        self._world.probes["rollback wrote keys"] += any(page["restored"] + page["deleted"] for page in pages)
+        self._world.probes.update(f"rollback skipped a key: {reason}" for reason in skipped.values())
+        return list(skipped)
+
+    async def purge(self, server: SimServer, key: bytes) -> None:
+        asked_ms = self._world.now_ms
+        await self.call(server, "POST /v1/purge", {"key": key})
+        self._model.purged(key, asked_ms)
+        self._world.probes["key purged"] += 1
+
+
+def _text(when: Moment | Time | Age) -> str:
+    if isinstance(when, Moment):
+        return when.text
+    return as_text(when.wall_ms) if isinstance(when, Time) else f"{when.ms}ms"
+
+
+def _shown(item: Document | None) -> Shown | None:
+    return None if item is None else Shown(item["mod_revision"], item["value"].encode())

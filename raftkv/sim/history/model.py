@@ -1,0 +1,258 @@
+"""The true past of a simulated store, and what a member may answer about it.
+
+The model keeps every version of every key for ever, in the order in which the first node applied it. It
+shares no code with the archive. A member may always say that it doesn't know. Any other answer must be true,
+must agree with all earlier answers about the same moment, and must not contain a purged version.
+
+Times that end in ``_ms`` are virtual, unless they are called ``wall_ms`` or stamps.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass, field
+from math import inf
+from typing import NamedTuple
+
+from raftkv.consensus.types import InvariantBroken
+from raftkv.sim.world.world import World
+
+
+class Shown(NamedTuple):
+    """A version in an answer. A key that didn't exist is shown as None."""
+
+    revision: int
+    value: bytes
+
+    def __repr__(self) -> str:
+        return f"{self.value[:12].decode(errors='replace').rstrip('.')}@{self.revision}"
+
+
+@dataclass(slots=True, eq=False)
+class Log:
+    """The batches of one cluster: their stamps, and when they were first applied."""
+
+    stamps: list[int] = field(default_factory=list)
+    applied_ms: list[float] = field(default_factory=list)
+
+    def cuts(self, wall_ms: int, asked_ms: float, answered_ms: float) -> list[int]:
+        """The numbers of batches that may count as done at a time: wherever the stamps pass that time."""
+        stamps, count = self.stamps, sum(each <= answered_ms for each in self.applied_ms)
+        return [
+            at
+            for at in range(count + 1)
+            if at == 0 or stamps[at - 1] <= wall_ms
+            if at == count or stamps[at] > wall_ms or self.applied_ms[at] >= asked_ms
+        ]
+
+
+@dataclass(slots=True, eq=False)
+class Version:
+    """``value``: None for a deletion, and before the key's first change."""
+
+    revision: int = 0
+    value: bytes | None = None
+    user: str = ""
+    is_leased: bool = False
+    is_restored: bool = False  # a restore brought it back
+    log: Log | None = None
+    batch: int = 0  # its position in the log
+    since_ms: float = -inf
+    order: int = 0  # of its revision, among those of all clusters
+    next: Version | None = None
+    purged_ms: float = inf  # when a purge of it was acknowledged
+    time: str | None = None  # as the first member has shown it
+
+    @property
+    def shown(self) -> Shown | None:
+        return None if self.value is None else Shown(self.revision, self.value)
+
+    @property
+    def until_ms(self) -> float:
+        return inf if self.next is None else self.next.since_ms
+
+
+@dataclass(slots=True, eq=False)
+class Moment:
+    """``text``: for requests. ``admits``: whether a version may have been the current one."""
+
+    text: str
+    admits: Callable[[Version], bool]
+    at_ms: float  # about when it was
+    agreed: dict[bytes, Shown | None] = field(default_factory=dict)  # what members have answered
+
+
+@dataclass(slots=True, eq=False)
+class Rollback:
+    """One that may still write."""
+
+    covers: Callable[[bytes], bool]
+    target: Moment
+    previewed: Moment
+    began_ms: float
+
+
+class HistoryModel:
+    """Its checks raise ``InvariantBroken``. ``name`` is the member that has answered."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.keys: dict[bytes, list[Version]] = {}  # the oldest first
+        self.logs: list[Log] = []
+        self.rollbacks: list[Rollback] = []
+        self._order, self._last = 0, (Log(), 0)
+
+    # -- what happens ----------------------------------------------------------------------------------------
+
+    def add(self, key: bytes, log: Log, version: Version) -> None:
+        """The next batch of ``log`` changes a key. Only rollbacks and leases do so without a user."""
+        last = self.versions(key)[-1]
+        if not (version.user or version.is_restored or last.is_leased):
+            self._check_written(key, last, version)
+        self._order += self._last != (log, version.revision)
+        self._last = log, version.revision
+        version.log, version.batch = log, len(log.stamps)
+        version.since_ms, version.order = self._world.now_ms, self._order
+        last.next = version
+        self.keys[key].append(version)
+
+    def purged(self, key: bytes, asked_ms: float) -> None:
+        """A purge was acknowledged."""
+        for version in self.versions(key):
+            if version.until_ms < asked_ms and version.value is not None:
+                version.purged_ms = min(version.purged_ms, self._world.now_ms)
+
+    def versions(self, key: bytes) -> list[Version]:
+        return self.keys.get(key) or self.keys.setdefault(key, [Version()])
+
+    # -- moments ---------------------------------------------------------------------------------------------
+
+    def during(self, text: str, asked_ms: float, answered_ms: float = inf) -> Moment:
+        """The "now" of a request."""
+        return Moment(text, lambda each: each.since_ms <= answered_ms and each.until_ms >= asked_ms, asked_ms)
+
+    def after(self, version: Version) -> Moment:
+        """The revision of a version."""
+        order = version.order
+        return Moment(
+            str(version.revision),
+            lambda each: each.order <= order and (each.next is None or each.next.order > order),
+            version.since_ms,
+        )
+
+    def at_time(
+        self, text: str, wall_ms: int, at_ms: float, asked_ms: float, answered_ms: float = inf
+    ) -> Moment:
+        """A time in a request. Each cluster decides by its own stamps what had happened by then."""
+        known: dict[tuple[Log, int], list[int]] = {}
+
+        def cuts(log: Log) -> list[int]:
+            name = log, len(log.stamps)
+            return known.get(name) or known.setdefault(name, log.cuts(wall_ms, asked_ms, answered_ms))
+
+        def admits(version: Version) -> bool:
+            after = version.next
+            if after is not None and after.log is not None and after.log is version.log:
+                return any(version.batch < cut <= after.batch for cut in cuts(after.log))
+            has_begun = version.log is None or version.batch < max(cuts(version.log))
+            return has_begun and (after is None or after.log is None or min(cuts(after.log)) <= after.batch)
+
+        return Moment(text, admits, at_ms)
+
+    def _possible(self, moment: Moment, key: bytes) -> list[Version]:
+        found = [each for each in self.versions(key) if moment.admits(each)]
+        return [each for each in found if each.shown == moment.agreed.get(key, each.shown)]
+
+    # -- checks of reads -------------------------------------------------------------------------------------
+
+    def check_key(self, name: str, moment: Moment, key: bytes, shown: Shown | None, asked_ms: float) -> None:
+        if (agreed := moment.agreed.setdefault(key, shown)) != shown:
+            raise InvariantBroken(
+                f"history: {name} has {shown} for {key!r} at {moment.text}, others {agreed}"
+            )
+        if not (possible := self._possible(moment, key)):
+            true = [each.shown for each in self.versions(key) if moment.admits(each)]
+            raise InvariantBroken(f"history: {name} has {shown} for {key!r} at {moment.text}, not {true}")
+        _check_not_purged(name, key, possible, asked_ms)
+
+    def check_unchanged(self, name: str, moments: Sequence[Moment], key: bytes) -> None:
+        """A diff doesn't list the key."""
+        before, after = (self._possible(each, key) for each in moments)
+        if not _values(before) & _values(after):
+            shown = [[each.shown for each in some] for some in (before, after)]
+            raise InvariantBroken(
+                f"history: {name} finds no change of {key!r} since {moments[0].text}: {shown}"
+            )
+
+    def check_versions(
+        self, name: str, key: bytes, listed: Sequence[Version], asked_ms: float, *, is_whole: bool
+    ) -> None:
+        """``listed``: the newest first. ``is_whole``: the answer doesn't say that earlier ones may be missing."""
+        true = self.versions(key)
+        found = []
+        for each in listed:
+            same = [one for one in true[1:] if (one.revision, one.value) == (each.revision, each.value)]
+            if not same:
+                raise InvariantBroken(f"history: {name} lists {each.shown}, which {key!r} never was")
+            _check_not_purged(name, key, same, asked_ms)
+            found.append(version := same[0])
+            version.time = version.time or each.time
+            if each.time is not None and (each.time, each.user) != (version.time, version.user):
+                raise InvariantBroken(
+                    f"history: {name} has revision {each.revision} by {each.user!r} at {each.time}, others by "
+                    f"{version.user!r} at {version.time}"
+                )
+        if any(each.is_restored for each in true):
+            return  # its versions no longer form a line
+        if found:
+            newest = true.index(found[0])
+            expected = true[newest : 0 if is_whole else newest - len(found) : -1]
+            is_right = found == expected and found[0].until_ms >= asked_ms
+        else:
+            current = [each for each in true if each.until_ms >= asked_ms]
+            is_right = true[0] in current if is_whole else None in _values(current)
+        if not is_right:
+            revisions = [[each.revision for each in some] for some in (listed, true[:0:-1])]
+            raise InvariantBroken(f"history: {name} lists {revisions[0]} for {key!r}, of {revisions[1]}")
+
+    def check_erased(self, name: str, file: bytes) -> None:
+        """The archive of a member that has caught up has no purged value, unless that was written again."""
+        for key, versions in self.keys.items():
+            kept = _values(each for each in versions if each.purged_ms == inf)
+            for each in versions:
+                if each.value is not None and each.value not in kept and each.value[:12] in file:
+                    raise InvariantBroken(
+                        f"history: the archive of {name} has {each.shown} of {key!r}, purged"
+                    )
+
+    # -- checks of rollbacks ---------------------------------------------------------------------------------
+
+    def _check_written(self, key: bytes, last: Version, new: Version) -> None:
+        """A rollback writes only what the key was, and replaces only what its preview has seen."""
+        for each in self.rollbacks:
+            targets = [one for one in self._possible(each.target, key) if one.purged_ms >= each.began_ms]
+            is_unchanged = last.value in _values(self._possible(each.previewed, key))
+            if each.covers(key) and new.value in _values(targets) and is_unchanged:
+                return
+        raise InvariantBroken(f"history: a rollback wrongly changes {key!r} from {last.shown} to {new.shown}")
+
+    def check_rolled_back(self, name: str, rollback: Rollback, skipped: Collection[bytes]) -> None:
+        """It has reported success. So each other key has had its old value at some time since the preview."""
+        self.rollbacks.remove(rollback)
+        for key, versions in self.keys.items():
+            if rollback.covers(key) and key not in skipped:
+                since = [each for each in versions if each.until_ms >= rollback.previewed.at_ms]
+                if not _values(targets := self._possible(rollback.target, key)) & _values(since):
+                    raise InvariantBroken(
+                        f"history: {name} reports a rollback to {rollback.target.text}, but {key!r} is "
+                        f"{versions[-1].shown}, not {[each.shown for each in targets]}"
+                    )
+
+
+def _values(versions: Iterable[Version]) -> set[bytes | None]:
+    return {each.value for each in versions}
+
+
+def _check_not_purged(name: str, key: bytes, versions: Sequence[Version], asked_ms: float) -> None:
+    if all(each.purged_ms < asked_ms for each in versions):
+        raise InvariantBroken(f"history: {name} serves {versions[0].shown} of {key!r}, which was purged")

@@ -1,0 +1,136 @@
+"""Operators of a run with archives. They add a cluster that has a past of its own, move settings there,
+remove it and add it again. They restore a group from a backup, and replace a member.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from math import inf
+
+from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
+from raftkv.errors import RaftkvError
+from raftkv.kv.commands.operations import Delete, Put, Txn
+from raftkv.kv.store.ring import shard_of
+from raftkv.sim.history.clients import HistoryClients
+from raftkv.sim.history.groups import HistoryClusters
+from raftkv.sim.history.workload import SETTING_KEYS, Workload
+from raftkv.sim.sharding.group_clusters import SimGroup
+
+SECOND = "g2"
+_RETRY_S = 0.5
+
+
+class Operators:
+    """They do one thing after the other, and finish it even if the faults have ended."""
+
+    def __init__(self, clusters: HistoryClusters, clients: HistoryClients, workload: Workload) -> None:
+        self._clusters, self._clients, self._workload = clusters, clients, workload
+        self._world, self._plan, self._live = clusters.world, clusters.plan, clusters.live
+        self._random = clusters.world.random
+        self.begins_ms = -inf  # the history before this was given up
+
+    async def run(self) -> None:
+        plan = self._plan
+        steps: list[Callable[[], Awaitable[None]]] = [self.replace_member] * plan.replaces
+        steps += [self.join, self.move] * plan.joins + [self.remove, self.join, self.move] * plan.removes
+        if plan.restores:
+            # NB: the new cluster has no spare server, so a member is replaced before.
+            steps.insert(self._random.randint(plan.replaces, len(steps)), self.restore)
+        for step in steps:
+            await self._pause(1.2 / (len(steps) + 1))
+            await step()
+
+    async def _pause(self, share: float) -> None:
+        await asyncio.sleep(self._random.uniform(0.3, 1) * share * self._plan.duration_ms / 1000)
+
+    async def _ask_until(
+        self, is_done: Callable[[], object], what: str, call: Callable[[ShardAdmin, float], Awaitable[object]]
+    ) -> None:
+        while not is_done():
+            self._live[HOME].ask(what, call)
+            await asyncio.sleep(_RETRY_S)
+
+    def _is_in_table(self, name: str) -> bool:
+        return (table := self._live[HOME].table) is not None and name in table.groups
+
+    async def join(self) -> None:
+        """Try the second cluster with keys that the store has, too. Then delete them, and add the cluster."""
+        group, workload = self._live[SECOND], self._workload
+        for key in SETTING_KEYS:
+            workload.write_in(group, Put(key, workload.value()))
+            await asyncio.sleep(0.2)
+        while not (group.is_member and self._is_in_table(SECOND)):
+            if any(group.machine.store.row(key) for key in SETTING_KEYS):
+                workload.write_in(group, Txn([], [Delete(key) for key in SETTING_KEYS], []))
+            else:
+                self._live[HOME].ask(
+                    "add g2", lambda admin, deadline: admin.add(SECOND, group.urls, deadline)
+                )
+            await asyncio.sleep(_RETRY_S)
+        self._world.probes["cluster with a past joined"] += 1
+
+    async def move(self) -> None:
+        for shard in map(shard_of, self._random.sample(SETTING_KEYS, 3)):
+            await self._ask_until(
+                partial(lambda shard: self._live[SECOND].serving[shard], shard),
+                f"move {shard}",
+                partial(lambda shard, admin, deadline: admin.move(shard, SECOND, deadline), shard),
+            )
+
+    async def remove(self) -> None:
+        await self._ask_until(
+            lambda: not self._is_in_table(SECOND) and self._live[SECOND].machine.shards is None,
+            "remove g2",
+            lambda admin, deadline: admin.remove(SECOND, deadline),
+        )
+        self.begins_ms = self._world.now_ms
+        self._world.probes["group with history removed"] += 1
+
+    async def restore(self) -> None:
+        """Replace a group by a backup that is a few seconds old."""
+        clusters = self._clusters
+        name = self._random.choice([HOME, SECOND] if self._is_in_table(SECOND) else [HOME])
+        old = self._live[name]
+        backup = old.backup()
+        await self._pause(0.15)
+        self._world.tell("", f"{name} is restored")
+        clusters.destroy(old)
+        new = self._live[name] = clusters.create(name, backup)
+        new.start()
+        if new.machine.shards is not None:
+            urls = {
+                each: group.urls for each, group in self._live.items() if each != HOME and _has_joined(group)
+            }
+            await self._ask_until(
+                lambda: new.is_member,
+                "confirm",
+                lambda admin, deadline: admin.confirm(deadline, replace=True, addresses=urls),
+            )
+        while not all(server.is_open for server in new.servers.values()):  # noqa: ASYNC110
+            await asyncio.sleep(_RETRY_S)
+        self.begins_ms = self._world.now_ms
+        self._world.probes["group with history restored"] += 1
+
+    async def replace_member(self) -> None:
+        """Replace a member of the first cluster by its spare server, and discard the old member's archive."""
+        group = self._live[HOME]
+        *voters, new = group.servers.values()
+        old = self._random.choice(voters)
+        change = {"id": new.name, "address": f"{new.name}:1", "replaces": old.name}
+        while old.name in group.checks.membership.members:
+            if new.name not in group.checks.membership.members:
+                with suppress(RaftkvError):
+                    await self._clients.call(
+                        self._random.choice(voters), "POST /v1/cluster/members", {}, change
+                    )
+            await asyncio.sleep(_RETRY_S / 10)
+        old.kill()
+        old.archive.delete()
+        self._world.probes["member with history replaced"] += 1
+
+
+def _has_joined(group: SimGroup) -> bool:
+    return group.machine.shards is not None

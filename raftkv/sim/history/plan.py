@@ -1,0 +1,62 @@
+"""The plan of a run with archives. As in ``swarm.py``, each run omits most things and exaggerates the others."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from random import Random
+
+LARGE_BYTES = 1 << 30  # of an archive that never has to make room
+FOR_SETTINGS_BYTES = 192 << 10  # of one that has room for small settings, but not for jobs
+
+HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")  # ``history_faults.py``
+_OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryPlan:
+    """By default, a healthy cluster that keeps everything."""
+
+    duration_ms: float = 20_000.0
+    size: int = 3  # of the first cluster
+    archives: tuple[int, ...] = (LARGE_BYTES,)  # size limits, of which each server draws one; 0: no archive
+    archive_ms: float = 86_400_000.0
+    snapshot_bytes: tuple[int, ...] = (0,)  # of which each cluster draws one
+    value_bytes: int = 20  # of settings
+    has_jobs: bool = False  # and keys with a lease
+    purges: bool = False
+    faults: tuple[tuple[str, float], ...] = ()  # as in ``Plan``
+    joins: bool = False  # a second cluster
+    removes: bool = False  # the second cluster leaves, and joins again
+    restores: bool = False
+    replaces: bool = False  # a member
+
+
+def draw_plan(random: Random) -> HistoryPlan:
+    def chance(share: float) -> bool:
+        return random.random() < share
+
+    duration_ms = random.uniform(10_000, 30_000)
+    archives, value_bytes, has_jobs = random.choice(
+        (
+            ((LARGE_BYTES,), 20, False),
+            ((FOR_SETTINGS_BYTES, FOR_SETTINGS_BYTES, LARGE_BYTES), 20, True),
+            ((0, 64 << 10, 96 << 10, LARGE_BYTES, LARGE_BYTES), 1_500, chance(0.3)),
+        )
+    )
+    kinds = [kind for kind in HISTORY_FAULTS if chance(0.4)] + [kind for kind in _OTHER_FAULTS if chance(0.2)]
+    joins = chance(0.3)
+    return HistoryPlan(
+        duration_ms=duration_ms,
+        size=random.choice((1, 3, 3)),
+        archives=archives,
+        archive_ms=6_000.0 if chance(0.1) else HistoryPlan().archive_ms,
+        snapshot_bytes=(0, 30_000),
+        value_bytes=value_bytes,
+        has_jobs=has_jobs,
+        purges=chance(0.5),
+        faults=tuple((kind, random.uniform(1, 3) / duration_ms * 1000) for kind in kinds),
+        joins=joins,
+        removes=joins and chance(0.4),
+        restores=chance(0.2),
+        replaces=chance(0.25),
+    )

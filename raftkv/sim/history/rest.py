@@ -1,0 +1,132 @@
+"""Requests to the real REST API of simulated nodes, from clients and from nodes of other groups.
+
+Each request has a connection of its own. It uses HTTP/1.0, so the response ends when the node closes that.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import Any
+
+from raftkv.api import RestServer
+from raftkv.base.cluster_id import RECEIVER, SENDER
+from raftkv.client.requests import Reply, read_error
+from raftkv.database.sharding.sharding import Answer, Forwarded
+from raftkv.errors import NoQuorum, Outcome, TimedOut
+from raftkv.kv.machine.sharding.owners import GroupIdentity
+from raftkv.sim.node.server import SimFrontEnd, SimServer
+from raftkv.sim.sharding.group_calls import SimOtherGroups
+from raftkv.sim.world.loop import VirtualLoop, settle
+
+_MEAN_DELAY_MS = 1.0
+_LATE_S = 0.1  # a node that can't answer in time says so at the deadline
+
+
+class RestFrontEnd(SimFrontEnd):
+    def __init__(self, server: SimServer, rest: RestServer) -> None:
+        super().__init__(server)
+        self.rest = rest
+
+
+async def exchange(server: SimServer, request: Forwarded, timeout_s: float) -> Reply:
+    """The response of ``server``. Raises ``NoQuorum`` if it is down, and ``TimedOut`` if it doesn't answer."""
+    world, loop = server.context.world, asyncio.get_running_loop()
+    assert isinstance(loop, VirtualLoop)
+    if not server.is_open or not isinstance(front_end := server.front_end, RestFrontEnd):
+        raise NoQuorum(f"{server.name} is down")
+    response: asyncio.Future[bytes] = loop.create_future()
+
+    def send(to: VirtualLoop, *call: Any) -> None:
+        world.after(world.random.expovariate(1 / _MEAN_DELAY_MS), partial(to.post, *call))
+
+    def arrive() -> None:
+        protocol = front_end.rest()
+        protocol.connection_made(_Socket(protocol, lambda data: send(loop, settle, response, data, None)))
+        protocol.data_received(_encoded(request, timeout_s))
+
+    send(server.loop, arrive)
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s + _LATE_S):
+            if data := await response:
+                return _decoded(server.name, data)
+    raise TimedOut(f"{server.name} doesn't answer", outcome=Outcome.UNKNOWN)
+
+
+class RestGroups(SimOtherGroups):
+    """Also forwards the requests of users, to any running node of the other group."""
+
+    async def send(
+        self, urls: Sequence[str], identity: GroupIdentity | None, request: Forwarded, deadline: float
+    ) -> Answer:
+        servers = [
+            server
+            for url in urls
+            if (server := self._network.servers.get(url)) and server.node and server.takes_requests
+            if identity is None or identity.means(server.node.database.sharding.identity)
+        ]
+        if not servers:
+            raise NoQuorum("no node of the group answers")
+        names = {SENDER: str(self.own_identity())} | ({RECEIVER: str(identity)} if identity else {})
+        reply = await exchange(
+            self._network.world.random.choice(servers),
+            request._replace(headers={**request.headers, **names}),
+            deadline - self._server.loop.time(),
+        )
+        error = read_error(reply) if reply.status >= 400 else None
+        return Answer(reply.status, reply.headers, _once(reply.body), lambda: None, error)
+
+
+class _Socket(asyncio.Transport):
+    """The node's end of a connection. ``on_close`` gets all that the node has written."""
+
+    def __init__(self, protocol: asyncio.Protocol, on_close: Callable[[bytes], None]) -> None:
+        super().__init__({"peername": ("client", 0)})
+        self._protocol = protocol
+        self._on_close = on_close
+        self._loop = asyncio.get_running_loop()
+        self._written = bytearray()
+        self._is_closing = False
+
+    def get_protocol(self) -> asyncio.Protocol:
+        return self._protocol
+
+    def write(self, data: Any) -> None:
+        self._written += data
+
+    def get_write_buffer_size(self) -> int:
+        return 0
+
+    def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
+        pass
+
+    def is_closing(self) -> bool:
+        return self._is_closing
+
+    def close(self) -> None:
+        if not self._is_closing and not self._loop.is_closed():
+            self._is_closing = True
+            self._on_close(bytes(self._written))
+            self._loop.call_soon(self._protocol.connection_lost, None)
+
+    abort = close
+
+
+def _encoded(request: Forwarded, timeout_s: float) -> bytes:
+    target = f"{request.path}{'&' if '?' in request.path else '?'}timeout={max(1, int(timeout_s * 1000))}ms"
+    headers = {"Host": "localhost", **request.headers, "Content-Length": len(request.body)}
+    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
+    return f"{request.method} {target} HTTP/1.0\r\n{lines}\r\n".encode() + request.body
+
+
+def _decoded(name: str, data: bytes) -> Reply:
+    head, _, body = data.partition(b"\r\n\r\n")
+    first, *lines = head.decode().split("\r\n")
+    headers = {name.lower(): value.strip() for name, _, value in (line.partition(":") for line in lines)}
+    return Reply(name, int(first.split()[1]), headers, body)
+
+
+async def _once(body: bytes) -> AsyncIterator[bytes]:
+    yield body

@@ -1,0 +1,189 @@
+"""Runs one seed with archives: faults, users and operators at first, and then an examination without faults.
+
+While there are faults, members may always say that they don't know. In the examination, each must know
+all that nothing has given it a reason to forget, and no archive may contain a purged value.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from math import inf
+from random import Random
+from typing import Any
+from unittest.mock import patch
+
+from raftkv.consensus.types import InvariantBroken
+from raftkv.database import large_requests
+from raftkv.database.sharding import restoring
+from raftkv.database.sharding.shard_admin import HOME
+from raftkv.errors import RaftkvError
+from raftkv.kv.commands.operations import Put
+from raftkv.sim.history.clients import HistoryClients, Keys, Time
+from raftkv.sim.history.groups import HistoryClusters
+from raftkv.sim.history.model import Moment
+from raftkv.sim.history.operators import SECOND, Operators
+from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, HistoryPlan, draw_plan
+from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, Workload
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.run import NotLive
+from raftkv.sim.world.loop import VirtualLoop
+
+_WITHIN_MS = 150_000.0  # for all that follows the faults
+_ATTEMPTS, _RETRY_S = 8, 1.0  # a member may only now notice damage, and fetch its archive again
+_EXAMINED = 4  # moments and times, at each member
+_MARGIN_MS = 2_000.0  # after the history began, because clocks differ
+
+
+class HistoryRun:
+    """A simulated store with archives. Scenarios give it a ``plan``, and override ``story``."""
+
+    def __init__(
+        self,
+        seed: int,
+        only: frozenset[int] | None = None,
+        consensus: str = "raft",
+        plan: HistoryPlan | None = None,
+    ) -> None:
+        """``only``: see ``Simulation``."""
+        self.seed, self.plan = seed, plan or draw_plan(Random(f"history of {seed}"))
+        self.clusters = clusters = HistoryClusters(seed, only, consensus, self.plan)
+        self.world, self.groups, self.model = clusters.world, clusters.all, clusters.model
+        for name in (HOME, SECOND)[: 1 + self.plan.joins]:
+            clusters.live[name] = clusters.create(name)
+        self.clients = HistoryClients(clusters)
+        self.workload = Workload(clusters, self.clients)
+        self.operators = Operators(clusters, self.clients, self.workload)
+        self._loop = VirtualLoop(self.world, "client")  # type: ignore[abstract]
+
+    def play(self) -> None:
+        """Raises whatever went wrong."""
+        world = self.world
+        world.note(f"seed {self.seed} {self.plan}")
+        # These two read the real clocks: to share the processor, and to choose a revision.
+        with (
+            patch.object(large_requests, "perf_counter", lambda: 0.0),
+            patch.object(restoring, "unused_revision", lambda known, now_s: known + 1_000_000),
+        ):
+            try:
+                for group in self.groups:
+                    group.start()
+                story = self._start(self.story())
+                while not story.done():
+                    if world.now_ms > self.plan.duration_ms + _WITHIN_MS:
+                        raise NotLive("the operators or the examination don't finish")
+                    world.run(world.now_ms + 100.0)
+                story.result()
+            finally:
+                self._loop.kill()
+
+    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        def check(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self.world.fail(error)
+
+        task = self._loop.create_task(work)
+        task.add_done_callback(check)
+        return task
+
+    async def story(self) -> None:
+        users = [self._start(each) for each in self.workload.users()]
+        operators = self._start(self.operators.run())
+        await asyncio.sleep(self.plan.duration_ms / 1000)
+        while not operators.done():
+            self._heal()
+            await asyncio.sleep(_RETRY_S)
+        for user in users:
+            user.cancel()
+        self._heal()
+        await asyncio.sleep(3.0)  # requests end, and members catch up
+        await self.examine()
+
+    def _heal(self) -> None:
+        self.clusters.network.is_reliable = True
+        for group in self.clusters.running:
+            group.end_faults()
+            group.network.heal_all()
+            membership = group.checks.membership
+            is_replacing = self.plan.replaces and group.plan.names[0] in membership.members
+            group.heal(
+                server
+                for name, server in group.servers.items()
+                if name in membership.members or (is_replacing and name == group.plan.names[-1])
+            )
+
+    # -- the examination -------------------------------------------------------------------------------------
+
+    async def examine(self) -> None:
+        random, workload = self.world.random, self.workload
+        known_ms = self._known_since_ms()
+        has_jumps = any(group.faults.history.jumps_ms for group in self.groups)
+        for server in self.clusters.members():
+            past: list[Moment | Time] = [
+                each for some in (workload.moments, workload.times) for each in _sample(random, some)
+            ]
+            for when in past:
+                preview = partial(self._preview, server, when)
+                if when.at_ms > known_ms and not (has_jumps and (isinstance(when, Time) or self.plan.joins)):
+                    await self._insist(server, preview)
+                    self.world.probes["member knows the past"] += 1
+                else:
+                    with suppress(RaftkvError):
+                        await preview()
+            for key in workload.purged and SETTING_KEYS[:2]:
+                with suppress(RaftkvError):
+                    await self.clients.list_versions(server, key)
+        await self._undo_a_mistake()
+        for server in self.clusters.members():
+            if not server.archive.is_damaged:
+                self.model.check_erased(server.name, server.archive.read())
+
+    def _known_since_ms(self) -> float:
+        """All members must know the settings since then, except for those that were purged."""
+        plan = self.plan
+        if min(plan.archives) < FOR_SETTINGS_BYTES or plan.archive_ms < self.world.now_ms:
+            return inf
+        for group in self.clusters.running:
+            # The only copy of a change may have been in a damaged archive.
+            servers, damaged = group.servers.values(), group.faults.history.damaged
+            has_skipped = group.plan.spares or any(server.installed for server in servers)
+            if damaged and (len(damaged) == group.plan.size or len(damaged) > 1 or has_skipped):
+                return inf
+        return self.operators.begins_ms + _MARGIN_MS if self.operators.begins_ms > 0 else _MARGIN_MS
+
+    async def _preview(self, server: SimServer, when: Moment | Time) -> None:
+        preview = await self.clients.preview(server, SETTINGS, when)
+        if unknown := set(preview.unknown) - self.workload.purged:
+            raise RaftkvError(f"it doesn't know {sorted(unknown)} at {preview.since.text}")
+
+    async def _insist(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
+        for left in reversed(range(_ATTEMPTS)):
+            try:
+                return await request()
+            except RaftkvError as error:
+                if not left:
+                    raise InvariantBroken(f"history: {server.name} should know it, but: {error}") from None
+            await asyncio.sleep(_RETRY_S)
+
+    async def _undo_a_mistake(self) -> None:
+        """Whatever has happened before, a new change can be undone, unless an archive is missing or tiny."""
+        members, key = self.clusters.members(), SETTING_KEYS[-1]
+        if min(self.plan.archives) < FOR_SETTINGS_BYTES:
+            return
+        first, second = (self.world.random.choice(members) for _ in range(2))
+
+        async def undo() -> None:
+            page = await self.clients.call(first, "GET /v1/diff", {"key": key, "from": "0s", "limit": 0})
+            before = self.model.during(page["to_moment"], self.world.now_ms - 2_000, self.world.now_ms)
+            self.workload.write(key, Put(key, self.workload.value()))
+            await asyncio.sleep(0.5)
+            if await self.clients.roll_back(second, Keys("key", key), before):
+                raise RaftkvError(f"it skips {key!r}")
+
+        await self._insist(second, undo)
+
+
+def _sample(random: Random, items: list[Any]) -> list[Any]:
+    return random.sample(items, min(len(items), _EXAMINED // 2))
