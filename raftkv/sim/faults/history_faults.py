@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from functools import partial
+from typing import NamedTuple
 
 from raftkv.sim.faults.injector import Injector, NoEffect
 from raftkv.sim.node.server import SimServer
@@ -11,11 +12,16 @@ _JUMPS_MS = (3_000.0, 15_000.0, 30_000.0, 3_600_000.0)
 _PAGE_BYTES = 4096
 
 
+class ClockJump(NamedTuple):
+    at_ms: float
+    error_ms: float  # by which the clocks are ahead from then on
+
+
 class HistoryFaults:
     def __init__(self, injector: Injector) -> None:
         self._injector = injector
         self._world = injector.world
-        self.jumps_ms: list[float] = []  # when clocks have jumped
+        self.jumps: list[ClockJump] = []
         self.damaged: set[str] = set()  # the servers whose archives were damaged or lost
 
     def jump_clock(self) -> None:
@@ -27,7 +33,7 @@ class HistoryFaults:
         self.set_clocks(random.choice(([random.choice(servers)], servers, servers)), error_ms)
 
     def set_clocks(self, servers: list[SimServer], error_ms: float) -> None:
-        self.jumps_ms.append(self._world.now_ms)
+        self.jumps.append(ClockJump(self._world.now_ms, error_ms))
         for server in servers:
             self._world.probes["clock set back"] += error_ms < server.wall_error_ms
             self._world.tell(server.name, f"has a clock that is {error_ms / 1000:+.0f} s off")

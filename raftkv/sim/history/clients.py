@@ -18,16 +18,16 @@ import msgspec
 from raftkv.base.moments import as_text
 from raftkv.client.requests import read_error
 from raftkv.consensus.types import InvariantBroken
-from raftkv.database.history.moments import Moment as Parsed
 from raftkv.database.sharding.sharding import Forwarded
 from raftkv.errors import NotFound, RaftkvError
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.history.model import Moment, Rollback, Shown, Version
 from raftkv.sim.history.rest import exchange
-from raftkv.sim.node.server import SimServer
+from raftkv.sim.node.server import EPOCH_MS, SimServer
 
 _TIMEOUT_S = 2.0
-_AGE_ERROR_MS = 2_500.0  # clocks may differ by a second, and their reports are late
+_ROUNDING_MS = 2.0
+_JUMP_ERROR_MS = 2_500.0  # nodes take a clock that is set back by less for a late batch
 _INTERNAL_ERROR = 500
 
 Document = dict[str, Any]
@@ -100,10 +100,35 @@ class HistoryClients:
             pages.append(await self.call(server, route, query | more))
         return pages
 
-    def _moment(self, when: Moment | Time, asked_ms: float, answered_ms: float) -> Moment:
+    def _moment(self, when: Moment | Time | Age, text: str, asked_ms: float, answered_ms: float) -> Moment:
+        """What ``when`` may mean in a request. ``text``: how later requests name it."""
         if isinstance(when, Moment):
             return when
-        return self._model.at_time(_text(when), *when, asked_ms, answered_ms)
+        earliest_ms, latest_ms = self._period(when, asked_ms, answered_ms)
+        error_ms = _JUMP_ERROR_MS if self._clusters.jumps else _ROUNDING_MS
+        return self._model.between(
+            text, min(earliest_ms, asked_ms) - error_ms, latest_ms + error_ms, answered_ms
+        )
+
+    def _period(self, when: Time | Age, asked_ms: float, answered_ms: float) -> tuple[float, float]:
+        """The true time that the user means, unless jumps of clocks leave no way to tell."""
+        jumps, is_alone = self._clusters.jumps, len(self._clusters.all) == 1
+        meant = (
+            (when.at_ms, when.at_ms)
+            if isinstance(when, Time)
+            else (asked_ms - when.ms, answered_ms - when.ms)
+        )
+        if not jumps:
+            return meant
+        agree = len({server.wall_error_ms for server in self._clusters.members()}) == 1
+        if is_alone and agree and jumps[-1].at_ms < meant[0] - _JUMP_ERROR_MS:
+            self._world.probes["moment after a jump of clocks"] += 1
+            return meant
+        if isinstance(when, Age):
+            # An age that reaches across a jump ahead is too short. Groups go by their own clocks.
+            return meant[0] if is_alone else -inf, inf
+        readings = [when.wall_ms - EPOCH_MS - each for each in (0.0, *(jump.error_ms for jump in jumps))]
+        return min(readings), max(readings)
 
     def _known_keys(self, keys: Keys) -> list[bytes]:
         return [keys.name] if keys.kind == "key" else list(filter(keys.covers, self._model.keys))
@@ -116,11 +141,13 @@ class HistoryClients:
         if keys.kind == "key":
             with suppress(NotFound):
                 route = f"GET /v1/kv/{quote(keys.name)}"
-                found[keys.name] = _shown(await self.call(server, route, {"at": _text(when), "envelope": 1}))
+                found[keys.name] = _shown(
+                    await self.call(server, route, {"at": _text(when), "format": "json"})
+                )
         else:
             pages = await self._pages(server, "GET /v1/kv", {**keys.query, "at": _text(when)})
             found = {item["key"].encode(): _shown(item) for page in pages for item in page["items"]}
-        moment = self._moment(when, asked_ms, self._world.now_ms)
+        moment = self._moment(when, _text(when), asked_ms, self._world.now_ms)
         for key in (*self._known_keys(keys), *found):
             self._model.check_key(server.name, moment, key, found.get(key), asked_ms)
         self._world.probes["past read by revision" if moment.text.isdigit() else "past read by moment"] += 1
@@ -132,18 +159,7 @@ class HistoryClients:
         return self._check_diff(server, keys, pages, self._pinned(when, pages[0], asked_ms), asked_ms)
 
     def _pinned(self, when: Moment | Time | Age, page: Document, asked_ms: float) -> Moment:
-        if isinstance(when, Moment):
-            return when
-        text, is_age = page["from_moment"], isinstance(when, Age)
-        time = Time(Parsed.parse(text).wall_ms or 0, asked_ms - when.ms) if isinstance(when, Age) else when
-        moment = self._model.at_time(text, *time, asked_ms, self._world.now_ms)
-        # An age that begins after the last jump of a clock can't mean an earlier time, whatever the stamps are.
-        earliest_ms, admits = time.at_ms - _AGE_ERROR_MS, moment.admits
-        jumps_ms = [each for group in self._clusters.all for each in group.faults.history.jumps_ms]
-        if is_age and len(self._clusters.all) == 1 and max(jumps_ms, default=-inf) < earliest_ms:
-            self._world.probes["age used after a jump of clocks"] += bool(jumps_ms)
-            moment.admits = lambda each: each.until_ms >= earliest_ms and admits(each)
-        return moment
+        return self._moment(when, page["from_moment"], asked_ms, self._world.now_ms)
 
     def _check_diff(
         self, server: SimServer, keys: Keys, pages: Sequence[Document], since: Moment, asked_ms: float
@@ -173,7 +189,7 @@ class HistoryClients:
                 answers.append((server, pages, self._pinned(time, pages[0], asked_ms)))
             elif not isinstance(pages, RaftkvError):
                 raise pages
-        is_still = all(log.applied_ms[-1] < asked_ms for log in self._model.logs)
+        is_still = self._clusters.applied_ms < asked_ms
         self._world.probes["members compared"] += is_still and len(answers) > 1
         for server, pages, since in answers:
             self._check_diff(server, keys, pages, answers[0][2] if is_still else since, asked_ms)
@@ -203,7 +219,11 @@ class HistoryClients:
         if isinstance(to, Preview):
             target, previewed, query = to.since, to.until, {"unchanged_since": to.until.text}
         else:
-            target, previewed, query = self._moment(to, asked_ms, inf), model.during("", asked_ms), {}
+            target, previewed, query = (
+                self._moment(to, _text(to), asked_ms, inf),
+                model.during("", asked_ms),
+                {},
+            )
         model.rollbacks.append(rollback := Rollback(keys.covers, target, previewed, asked_ms))
         pages = await self._pages(server, "POST /v1/rollback", {**keys.query, "to": target.text, **query})
         skipped = {each["key"].encode(): each["reason"] for page in pages for each in page["skipped"]}

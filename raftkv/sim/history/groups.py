@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from random import Random
 
@@ -11,7 +12,7 @@ from raftkv.consensus.types import InvariantBroken, NodeId, Timing
 from raftkv.database import Database
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.database.sharding.sharding import OtherGroups
-from raftkv.kv.commands.commands import decode_batch
+from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.history import Change
@@ -19,11 +20,12 @@ from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, item_of
 from raftkv.server.environment import FrontEnd, Intervals
 from raftkv.server.os_environment import limits_of
-from raftkv.sim.history.model import HistoryModel, Log, Version
+from raftkv.sim.faults.history_faults import ClockJump
+from raftkv.sim.history.model import HistoryModel, Version
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.history.rest import RestFrontEnd, RestGroups
 from raftkv.sim.node.checked_node import CheckedMachine
-from raftkv.sim.node.server import EPOCH_MS, SimServer
+from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, GroupPlan, SimGroup
 from raftkv.sim.world.plan import FeaturesPlan, NetworkPlan, SnapshotPlan
 
@@ -38,6 +40,7 @@ class HistoryClusters(Clusters):
         self.plan = plan
         self.model = HistoryModel(self.world)
         self.was_restored = False
+        self.applied_ms = 0.0  # when any cluster last applied a batch
 
     def new_group(self, name: str, backup: GroupBackup | None) -> HistoryGroup:
         self.was_restored |= backup is not None
@@ -66,6 +69,10 @@ class HistoryClusters(Clusters):
         )
         return drawn if backup is None else replace(drawn, former_ids=backup.cluster_ids)
 
+    @property
+    def jumps(self) -> list[ClockJump]:
+        return [jump for group in self.all for jump in group.faults.history.jumps]
+
     def members(self) -> list[SimServer]:
         """Of the groups that are part of the store."""
         return [
@@ -78,20 +85,30 @@ class HistoryClusters(Clusters):
 
 class HistoryGroup(SimGroup):
     def __init__(self, clusters: HistoryClusters, name: str, backup: GroupBackup | None) -> None:
-        self._clusters, self._model, self._log = clusters, clusters.model, Log()
+        self._clusters, self._model = clusters, clusters.model
+        self._proposed_ms: dict[bytes, float] = {}  # by batch
         self._served: bytes | None = None
         super().__init__(clusters, name, backup)
         self.machine.store.on_changes = self._note_changes
-        self._model.logs.append(self._log)
         for server in self.servers.values():
             server.files.total_bytes = 1 << 40
 
     def start(self) -> None:
-        self._end_batch(int(EPOCH_MS + self.world.now_ms))
+        self._note_restored_keys()
         super().start()
 
     def new_machine(self) -> KvMachine:
         return CheckedMachine(self._note_batch)
+
+    def prepare(self, machine: KvMachine) -> None:
+        super().prepare(machine)
+        encode = machine.encode_batch
+
+        def encode_batch(batch: BatchId, commands: Sequence[bytes]) -> bytes:
+            self._proposed_ms.setdefault(data := encode(batch, commands), self.world.now_ms)
+            return data
+
+        machine.encode_batch = encode_batch  # type: ignore[method-assign]
 
     def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
         return RestFrontEnd(server, RestServer(database, limits_of(config)))
@@ -105,36 +122,31 @@ class HistoryGroup(SimGroup):
             return self.name == HOME
         return self.is_member and bool(self.serving[shard_of(key)])
 
-    @property
-    def members(self) -> tuple[NodeId, ...]:
-        return self.checks.membership.members
-
     def _note_changes(self, changes: list[Change]) -> None:
+        assert isinstance(self.machine, CheckedMachine)
+        proposed_ms, user = self._proposed_ms[self.machine.current[1]], self.machine.user
         for revision, key, _, row in changes:
             if key >= FIRST_KEY and self.serves(key):
-                self._model.add(key, self._log, replace(_version(revision, row), user=self.machine.user))
+                version = replace(_version(revision, row), user=user, proposed_ms=proposed_ms)
+                self._model.add(key, self.plan.cluster_id, version)
 
     def _note_batch(self, time_ms: int, data: bytes, applied: Applied | None) -> None:
-        self._end_batch(decode_batch(data).wall_ms)
-
-    def _end_batch(self, stamp: int) -> None:
-        if self._served != (served := self.serving * self.is_member):
-            self._served = served
-            self._note_restored_keys()
-        self._log.stamps.append(stamp)
-        self._log.applied_ms.append(self.world.now_ms)
+        self._clusters.applied_ms = self.world.now_ms
+        self._note_restored_keys()
 
     def _note_restored_keys(self) -> None:
-        """Only a restore changes keys without a write."""
-        store = self.machine.store
+        """Compare the keys when the group has got other shards. Only a restore changes keys without a write."""
+        store, served = self.machine.store, self.serving * self.is_member
+        if served == self._served:
+            return
+        self._served = served
         for key, versions in self._model.keys.items():
-            version = _version(store.revision, store.row(key))
-            if self.serves(key) and version.shown != versions[-1].shown:
+            version, last = _version(store.revision, store.row(key)), versions[-1].shown
+            if self.serves(key) and version.shown != last:
                 if not self._clusters.was_restored:
-                    raise InvariantBroken(
-                        f"{self.name} has {version.shown} for {key!r}: {versions[-1].shown}"
-                    )
-                self._model.add(key, self._log, replace(version, is_restored=True))
+                    raise InvariantBroken(f"{self.name} has {version.shown} for {key!r}, not {last}")
+                version.is_restored, version.proposed_ms = True, self.world.now_ms
+                self._model.add(key, self.plan.cluster_id, version)
 
 
 def _version(revision: int, row: bytes | None) -> Version:

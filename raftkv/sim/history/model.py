@@ -4,7 +4,7 @@ The model keeps every version of every key for ever, in the order in which the f
 shares no code with the archive. A member may always say that it doesn't know. Any other answer must be true,
 must agree with all earlier answers about the same moment, and must not contain a purged version.
 
-Times that end in ``_ms`` are virtual, unless they are called ``wall_ms`` or stamps.
+All times are the true, virtual ones. The model never looks at a wall clock or a stamp.
 """
 
 from __future__ import annotations
@@ -29,24 +29,6 @@ class Shown(NamedTuple):
 
 
 @dataclass(slots=True, eq=False)
-class Log:
-    """The batches of one cluster: their stamps, and when they were first applied."""
-
-    stamps: list[int] = field(default_factory=list)
-    applied_ms: list[float] = field(default_factory=list)
-
-    def cuts(self, wall_ms: int, asked_ms: float, answered_ms: float) -> list[int]:
-        """The numbers of batches that may count as done at a time: wherever the stamps pass that time."""
-        stamps, count = self.stamps, sum(each <= answered_ms for each in self.applied_ms)
-        return [
-            at
-            for at in range(count + 1)
-            if at == 0 or stamps[at - 1] <= wall_ms
-            if at == count or stamps[at] > wall_ms or self.applied_ms[at] >= asked_ms
-        ]
-
-
-@dataclass(slots=True, eq=False)
 class Version:
     """``value``: None for a deletion, and before the key's first change."""
 
@@ -55,9 +37,8 @@ class Version:
     user: str = ""
     is_leased: bool = False
     is_restored: bool = False  # a restore brought it back
-    log: Log | None = None
-    batch: int = 0  # its position in the log
-    since_ms: float = -inf
+    proposed_ms: float = -inf  # when a node stamped its batch
+    since_ms: float = -inf  # when the first node applied it
     order: int = 0  # of its revision, among those of all clusters
     next: Version | None = None
     purged_ms: float = inf  # when a purge of it was acknowledged
@@ -78,7 +59,7 @@ class Moment:
 
     text: str
     admits: Callable[[Version], bool]
-    at_ms: float  # about when it was
+    at_ms: float  # the earliest time that it may mean
     agreed: dict[bytes, Shown | None] = field(default_factory=dict)  # what members have answered
 
 
@@ -98,20 +79,18 @@ class HistoryModel:
     def __init__(self, world: World) -> None:
         self._world = world
         self.keys: dict[bytes, list[Version]] = {}  # the oldest first
-        self.logs: list[Log] = []
         self.rollbacks: list[Rollback] = []
-        self._order, self._last = 0, (Log(), 0)
+        self._order, self._last = 0, ("", 0)
 
     # -- what happens ----------------------------------------------------------------------------------------
 
-    def add(self, key: bytes, log: Log, version: Version) -> None:
-        """The next batch of ``log`` changes a key. Only rollbacks and leases do so without a user."""
+    def add(self, key: bytes, cluster_id: str, version: Version) -> None:
+        """A cluster changes a key. Only rollbacks and leases do so without a user."""
         last = self.versions(key)[-1]
         if not (version.user or version.is_restored or last.is_leased):
             self._check_written(key, last, version)
-        self._order += self._last != (log, version.revision)
-        self._last = log, version.revision
-        version.log, version.batch = log, len(log.stamps)
+        self._order += self._last != (cluster_id, version.revision)
+        self._last = cluster_id, version.revision
         version.since_ms, version.order = self._world.now_ms, self._order
         last.next = version
         self.keys[key].append(version)
@@ -140,24 +119,17 @@ class HistoryModel:
             version.since_ms,
         )
 
-    def at_time(
-        self, text: str, wall_ms: int, at_ms: float, asked_ms: float, answered_ms: float = inf
-    ) -> Moment:
-        """A time in a request. Each cluster decides by its own stamps what had happened by then."""
-        known: dict[tuple[Log, int], list[int]] = {}
+    def between(self, text: str, earliest_ms: float, latest_ms: float, answered_ms: float = inf) -> Moment:
+        """A time or an age. A change may count from when it was proposed, and must from when it was applied."""
 
-        def cuts(log: Log) -> list[int]:
-            name = log, len(log.stamps)
-            return known.get(name) or known.setdefault(name, log.cuts(wall_ms, asked_ms, answered_ms))
+        def admits(each: Version) -> bool:
+            return (
+                each.proposed_ms <= latest_ms
+                and each.since_ms <= answered_ms
+                and each.until_ms >= earliest_ms
+            )
 
-        def admits(version: Version) -> bool:
-            after = version.next
-            if after is not None and after.log is not None and after.log is version.log:
-                return any(version.batch < cut <= after.batch for cut in cuts(after.log))
-            has_begun = version.log is None or version.batch < max(cuts(version.log))
-            return has_begun and (after is None or after.log is None or min(cuts(after.log)) <= after.batch)
-
-        return Moment(text, admits, at_ms)
+        return Moment(text, admits, earliest_ms)
 
     def _possible(self, moment: Moment, key: bytes) -> list[Version]:
         found = [each for each in self.versions(key) if moment.admits(each)]

@@ -119,14 +119,14 @@ class HistoryRun:
     async def examine(self) -> None:
         random, workload = self.world.random, self.workload
         known_ms = self._known_since_ms()
-        has_jumps = any(group.faults.history.jumps_ms for group in self.groups)
+        has_jumps = bool(self.clusters.jumps)
         for server in self.clusters.members():
             past: list[Moment | Time] = [
                 each for some in (workload.moments, workload.times) for each in _sample(random, some)
             ]
             for when in past:
                 preview = partial(self._preview, server, when)
-                if when.at_ms > known_ms and not (has_jumps and (isinstance(when, Time) or self.plan.joins)):
+                if when.at_ms > known_ms and not has_jumps:
                     await self._insist(server, preview)
                     self.world.probes["member knows the past"] += 1
                 else:
