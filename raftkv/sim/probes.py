@@ -18,6 +18,7 @@ from raftkv.base.logs import redirected
 from raftkv.server.background import TASK_FAILED
 from raftkv.server.monitors.history import ARCHIVE_NAME
 from raftkv.sim.faults.swarm import BOOTSTRAP_FAULT, DISK_REPLACEMENTS, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
+from raftkv.sim.history.plan import HISTORY_FAULTS
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
@@ -38,7 +39,29 @@ LOGGED = frozenset(
     )
 )
 
+HISTORY_PROBES = (
+    *(f"fault {kind}" for kind in HISTORY_FAULTS),
+    *(f"versions {how}" for how in ("whole", "cut off", "thinned", "purged")),
+    *(f"rollback skipped a key: {reason}" for reason in ("changed", "gone")),
+    "archive asked by a peer",
+    "clock set back",
+    "cluster with a past joined",
+    "diff complete",
+    "diff with unknown keys",
+    "group with history removed",
+    "group with history restored",
+    "key purged",
+    "member knows the past",
+    "member with history replaced",
+    "members compared",
+    "moment after a jump of clocks",
+    "past read by moment",
+    "past read by revision",
+    "rollback wrote keys",
+)
+
 PROBES = (
+    *HISTORY_PROBES,
     *(
         f"fault {kind}"
         for kind in (*FAULTS, *GRAY_FAULTS, *DISK_REPLACEMENTS, BOOTSTRAP_FAULT, MEMBER_CHANGE)

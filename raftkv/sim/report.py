@@ -55,7 +55,7 @@ def play(
     only: frozenset[int] | None = None,
     consensus: str = "raft",
     groups: int = 1,
-    history: bool | None = None,
+    history: bool | None = False,
 ) -> Report:
     """Run one seed, with all its faults or the ``only`` ones. ``consensus`` is raft, paxos or mixed. With
     several ``groups``, it is a sharded store. ``history``: whether it is a run with archives, which draws its
@@ -100,7 +100,7 @@ def report(sim: Run) -> Report:
 
 
 def record(
-    seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None = None
+    seed: int, only: frozenset[int] | None, consensus: str, groups: int, history: bool | None = False
 ) -> Story:
     """As ``play``, but return the run's story, with the messages between nodes except heartbeats."""
     sim = _simulation(seed, only, consensus, groups, history)

@@ -44,6 +44,7 @@ from raftkv.storage.scan import SegmentScan
 from tools.mutants import costs as costs_mutants
 from tools.mutants import damage as damage_mutants
 from tools.mutants import gray as gray_mutants
+from tools.mutants import history as history_mutants
 from tools.mutants import identity as identity_mutants
 from tools.mutants import leases as leases_mutants
 from tools.mutants import machine as machine_mutants

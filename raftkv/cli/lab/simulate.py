@@ -38,6 +38,11 @@ SHOWN_FAILURES = 5
     help="Simulate sharded stores with so many groups of nodes.",
     show_default=True,
 )
+@click.option(
+    "--history/--no-history",
+    default=None,
+    help="Simulate archives, wall clocks, rollbacks and purges. Default: in every eighth seed.",
+)
 @click.option("--jobs", type=click.IntRange(min=1), help="Number of processes. Default: one per core.")
 @click.option("--only", metavar="N,N...", help="Inject only these failures of a single seed, by number.")
 @click.option("--trace", is_flag=True, help="Show the end of each trace, not only of failed runs.")
@@ -49,6 +54,7 @@ def simulate(
     first: int,
     consensus: str,
     groups: int,
+    history: bool | None,
     jobs: int | None,
     only: str | None,
     trace: bool,
@@ -69,12 +75,16 @@ def simulate(
         raise click.UsageError("--only needs a single seed: add --seeds 1 --from SEED.")
     if record is not None and seeds != 1:
         raise click.UsageError("--record needs a single seed: add --seeds 1 --from SEED.")
-    if probes and groups > 1:
-        raise click.UsageError("--probes is for clusters without --groups.")
+    if probes and (groups > 1 or history is not None):
+        raise click.UsageError("--probes is for runs without --groups, --history and --no-history.")
+    if history and groups > 1:
+        raise click.UsageError("With --history, each seed chooses its groups: leave out --groups.")
     if record is not None:
-        write_trace(record, [record_story(first, chosen, consensus, groups)])
+        write_trace(record, [record_story(first, chosen, consensus, groups, history)])
     started = time.perf_counter()
-    total = _play(first, seeds, jobs=jobs, only=chosen, consensus=consensus, groups=groups, trace=trace)
+    total = _play(
+        first, seeds, jobs=jobs, only=chosen, consensus=consensus, groups=groups, history=history, trace=trace
+    )
     seconds = time.perf_counter() - started
     click.echo(
         f"{seeds} seeds, {len(total.failures)} failed; {total.events} events, "
@@ -125,6 +135,7 @@ def _play(
     only: frozenset[int] | None,
     consensus: str,
     groups: int,
+    history: bool | None,
     trace: bool,
 ) -> _Total:
     from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
@@ -132,9 +143,10 @@ def _play(
     from raftkv.sim.report import play, play_all  # noqa: PLC0415
     from raftkv.sim.shrink import shrink  # noqa: PLC0415
 
-    play_one = partial(play, consensus=consensus, groups=groups)
+    play_one = partial(play, consensus=consensus, groups=groups, history=history)
     options = "" if consensus == "raft" else f" --consensus {consensus}"
     options += "" if groups == 1 else f" --groups {groups}"
+    options += "" if history is None else " --history" if history else " --no-history"
     total = _Total()
     columns = (TextColumn("{task.description}"), BarColumn(), MofNCompleteColumn(), TimeRemainingColumn())
     with Progress(*columns, disable=not on_terminal(), transient=True) as progress:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import cycle, islice
 from random import Random
 
 from raftkv.api import RestServer
@@ -63,7 +64,7 @@ class HistoryClusters(Clusters):
             duration_ms=plan.duration_ms,
             timeout_ms=2_000.0,
             features=FeaturesPlan(0.0, (1000,), random.choice((3, 1000)), 1000.0),
-            archives=tuple(random.choice(plan.archives) for _ in range(size + spares)),
+            archives=tuple(islice(cycle(plan.archives), number - 1, number - 1 + size + spares)),
             archive_ms=plan.archive_ms,
             number=number,
         )

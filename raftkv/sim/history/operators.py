@@ -17,7 +17,6 @@ from raftkv.kv.store.ring import shard_of
 from raftkv.sim.history.clients import HistoryClients
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.history.workload import SETTING_KEYS, Workload
-from raftkv.sim.sharding.group_clusters import SimGroup
 
 SECOND = "g2"
 _RETRY_S = 0.5
@@ -82,7 +81,7 @@ class Operators:
 
     async def remove(self) -> None:
         await self._ask_until(
-            lambda: not self._is_in_table(SECOND) and self._live[SECOND].machine.shards is None,
+            lambda: not self._is_in_table(SECOND) and not self._live[SECOND].is_member,
             "remove g2",
             lambda admin, deadline: admin.remove(SECOND, deadline),
         )
@@ -102,7 +101,9 @@ class Operators:
         new.start()
         if new.machine.shards is not None:
             urls = {
-                each: group.urls for each, group in self._live.items() if each != HOME and _has_joined(group)
+                each: group.urls
+                for each, group in self._live.items()
+                if each != HOME and self._is_in_table(each)
             }
             await self._ask_until(
                 lambda: new.is_member,
@@ -119,7 +120,10 @@ class Operators:
         group = self._live[HOME]
         *voters, new = group.servers.values()
         old = self._random.choice(voters)
-        change = {"id": new.name, "address": f"{new.name}:1", "replaces": old.name}
+        sizes = group.plan.archives
+        # Without force, a member is only replaced if another one has room for its history.
+        force = sizes[-1] < sizes[voters.index(old)]
+        change = {"id": new.name, "address": f"{new.name}:1", "replaces": old.name, "force": force}
         while old.name in group.checks.membership.members:
             if new.name not in group.checks.membership.members:
                 with suppress(RaftkvError):
@@ -129,8 +133,6 @@ class Operators:
             await asyncio.sleep(_RETRY_S / 10)
         old.kill()
         old.archive.delete()
+        if force:
+            self.begins_ms = self._world.now_ms
         self._world.probes["member with history replaced"] += 1
-
-
-def _has_joined(group: SimGroup) -> bool:
-    return group.machine.shards is not None

@@ -18,7 +18,7 @@ class HistoryPlan:
 
     duration_ms: float = 20_000.0
     size: int = 3  # of the first cluster
-    archives: tuple[int, ...] = (LARGE_BYTES,)  # size limits, of which each server draws one; 0: no archive
+    archives: tuple[int, ...] = (LARGE_BYTES,)  # size limits of the servers, in turn; 0: no archive
     archive_ms: float = 86_400_000.0
     snapshot_bytes: tuple[int, ...] = (0,)  # of which each cluster draws one
     value_bytes: int = 20  # of settings
@@ -48,7 +48,7 @@ def draw_plan(random: Random) -> HistoryPlan:
     return HistoryPlan(
         duration_ms=duration_ms,
         size=random.choice((1, 3, 3)),
-        archives=archives,
+        archives=tuple(random.sample(archives, len(archives))),
         archive_ms=6_000.0 if chance(0.1) else HistoryPlan().archive_ms,
         snapshot_bytes=(0, 30_000),
         value_bytes=value_bytes,

@@ -19,7 +19,7 @@ from raftkv.sim.sharding.group_clusters import SimGroup
 SETTINGS = Keys("prefix", b"app/")
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
 _WEIGHTS = (10, 2, 2, 3, 1)
-_JOBS = Keys("prefix", b"queues/{mail}/")
+JOBS = Keys("prefix", b"queues/{mail}/")
 _SESSIONS = Keys("prefix", b"sessions/")
 _JOB_BYTES = 3_000
 _USER = "ada"
@@ -44,7 +44,7 @@ class Workload:
             self._roll_back: 2.0,
         }
         if self._plan.has_jobs:
-            pauses_s[self._run_job] = 0.2
+            pauses_s[self.run_job] = 0.2
         if self._plan.purges:
             pauses_s[self._purge] = 5.0
         return [self._repeat(action, pause_s) for action, pause_s in pauses_s.items()]
@@ -93,14 +93,14 @@ class Workload:
             command = Txn([], [Put(each, self.value()) for each in SETTING_KEYS if b"{pair}" in each], [])
         self.write(key, command)
 
-    async def _run_job(self) -> None:
+    async def run_job(self) -> None:
         """Add a job and finish an earlier one, or begin a session that soon ends."""
         self._jobs += 1
         if self._random.random() < 0.2:
             key = _SESSIONS.name + b"%03d" % self._jobs
             self.write(key, Put(key, self.value(_JOB_BYTES), ttl_ms=1000))
         else:
-            new, old = (_JOBS.name + b"%03d" % number for number in (self._jobs, self._jobs - 1))
+            new, old = (JOBS.name + b"%03d" % number for number in (self._jobs, self._jobs - 1))
             self.write(new, Txn([], [Put(new, self.value(_JOB_BYTES)), Delete(old)], []))
 
     # -- the past --------------------------------------------------------------------------------------------
@@ -131,7 +131,7 @@ class Workload:
     async def _read(self) -> None:
         clients, draw, keys = self._clients, self._random.random(), self._keys()
         if self._plan.has_jobs and self._random.random() < 0.1:
-            keys = self._random.choice((_JOBS, _SESSIONS))
+            keys = self._random.choice((JOBS, _SESSIONS))
         if draw < 0.3:
             await clients.read(self._member(), keys, self._when(keys))
         elif draw < 0.45:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Protocol
 
 from raftkv.consensus.types import NodeId
+from raftkv.sim.node.archive import ArchiveDisk
 from raftkv.sim.node.context import Context
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
@@ -55,6 +56,7 @@ class Host(Protocol):
     name: NodeId
     context: Context
     files: SimFiles
+    archive: ArchiveDisk
     durable: DurableState
     fsyncs: Fsyncs
     loop: VirtualLoop  # of the current process

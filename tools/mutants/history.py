@@ -1,0 +1,75 @@
+"""Mutants of the history and its archives, for ``table.py``."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import apsw
+from msgspec.structs import replace
+
+from raftkv.api.sharding import history as history_range
+from raftkv.archive import sqlite
+from raftkv.archive.file import ArchiveFile
+from raftkv.database.history import reading
+from raftkv.database.history.merging import pinned
+from raftkv.database.history.moments import Moment, Pin
+from raftkv.kv.machine.timeline import Timeline
+from raftkv.server.monitors import handover
+from tools.mutants import history_scenarios as scenarios
+from tools.mutants.mutant import Mutant
+
+
+def _nothing(*_: object) -> None:
+    pass
+
+
+def _pinned_to_own_revisions(pages: Sequence[reading.HistoryPage]) -> tuple[Moment, ...]:
+    return pinned([replace(page, pins=[Pin(each) for each in page.revisions]) for page in pages])
+
+
+def _checksums_ignored(connection: apsw.Connection) -> None:
+    connection.execute("PRAGMA checksum_verification = OFF").fetchall()
+
+
+MUTANTS = (
+    Mutant(
+        "an age goes by a clock that was set back",
+        ((Timeline, "behind_ms", lambda *_: 0),),
+        scenario=scenarios.clock_corrected,
+    ),
+    Mutant(
+        "a time before a setback is guessed",
+        ((reading, "_check_doubt", _nothing),),
+        scenario=scenarios.clock_corrected,
+    ),
+    Mutant(
+        "a preview pins the revision that its member finds",
+        ((history_range, "pinned", _pinned_to_own_revisions),),
+        scenario=scenarios.preview_at_a_small_member,
+    ),
+    Mutant(
+        "a cluster that joins brings its past",
+        ((Timeline, "join", _nothing),),
+        scenario=scenarios.cluster_with_a_past_joins,
+    ),
+    Mutant(
+        "a restored cluster answers for earlier times",
+        ((Timeline, "has", lambda *_: True),),
+        scenario=scenarios.restored,
+    ),
+    Mutant(
+        "an archive that has skipped a purge is kept",
+        ((ArchiveFile, "_erase_if_purge_was_skipped", lambda self, notes: notes),),
+        scenario=scenarios.purge_while_a_member_is_away,
+    ),
+    Mutant(
+        "a member leaves with the only history",
+        ((handover, "obstacle", _nothing),),
+        scenario=scenarios.only_member_replaced,
+    ),
+    Mutant(
+        "the archive's indexes have no checksums",
+        ((sqlite, "require_checksums", _checksums_ignored),),
+        scenario=scenarios.bit_flipped_in_an_index,
+    ),
+)

@@ -1,0 +1,175 @@
+"""Short stories with archives, for the mutants of ``history.py``. The model of random runs checks them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+
+from raftkv.base.moments import as_text
+from raftkv.errors import RevisionCompacted
+from raftkv.kv.commands.operations import Put
+from raftkv.sim.history.clients import Age, Time
+from raftkv.sim.history.model import Moment
+from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, LARGE_BYTES, HistoryPlan
+from raftkv.sim.history.run import HistoryRun
+from raftkv.sim.history.workload import JOBS, SETTING_KEYS, SETTINGS
+from raftkv.sim.node.server import EPOCH_MS
+from raftkv.sim.report import Report, report
+
+BUSY, *_, RARE = SETTING_KEYS
+_PAGE_BYTES = 4096
+
+Story = Callable[["Stage"], Awaitable[None]]
+
+
+class Stage(HistoryRun):
+    """A run without random users and faults. Its story begins when there is a leader."""
+
+    def __init__(self, seed: int, plan: HistoryPlan, story: Story) -> None:
+        super().__init__(seed, plan=plan)
+        self._story = story
+        self.home = self.groups[0]
+        self.servers = list(self.home.servers.values())
+
+    async def story(self) -> None:
+        await asyncio.sleep(2.5)
+        await self._story(self)
+
+    async def put(self, key: bytes, times: int = 1, pause_s: float = 0.2) -> None:
+        for _ in range(times):
+            self.workload.write(key, Put(key, self.workload.value(self.plan.value_bytes)))
+            await asyncio.sleep(pause_s)
+
+    async def now(self) -> Time:
+        """The time on a right clock, with some distance from all changes. The examination asks for it."""
+        self.workload.times.append(time := Time(int(EPOCH_MS + self.world.now_ms), self.world.now_ms))
+        await asyncio.sleep(0.1)
+        return time
+
+    async def drop_log(self) -> None:
+        """Nodes keep the log since their last snapshot but one."""
+        for _ in range(3):
+            await self.put(b"other", 2, pause_s=0.3)
+            for server in self.servers:
+                server.take_snapshot()
+        await asyncio.sleep(0.5)
+
+    async def ask_all(self, when: Moment | Time | Age) -> None:
+        for server in self.clusters.members():
+            with suppress(RevisionCompacted):
+                await self.clients.preview(server, SETTINGS, when)
+
+
+def scenario(plan: HistoryPlan) -> Callable[[Story], Callable[[int], Report]]:
+    return lambda story: lambda seed: report(Stage(seed, plan, story))
+
+
+@scenario(HistoryPlan(size=1))
+async def clock_corrected(stage: Stage) -> None:
+    """The clock is 30 s fast, and is corrected. The user's own clock was right all the time."""
+    clocks = stage.home.faults.history
+    clocks.set_clocks(stage.servers, 30_000.0)
+    await stage.put(BUSY, 5, pause_s=1.0)
+    time = await stage.now()
+    await stage.put(BUSY, 5, pause_s=1.0)
+    clocks.set_clocks(stage.servers, 0.0)
+    for _ in range(7):
+        await stage.ask_all(Age(500))
+        await stage.ask_all(stage.model.between(as_text(time.wall_ms), time.at_ms, time.at_ms))
+        await stage.put(BUSY, pause_s=2.0)
+
+
+@scenario(HistoryPlan(archives=(64 << 10, LARGE_BYTES, LARGE_BYTES), value_bytes=3_000))
+async def preview_at_a_small_member(stage: Stage) -> None:
+    """The member of the preview has thinned a key, and the member of the rollback hasn't."""
+    await stage.put(RARE)
+    await stage.put(BUSY, 3)
+    time = await stage.now()
+    await stage.put(BUSY, 30, pause_s=0.05)
+    await asyncio.sleep(3.0)
+    preview = await stage.clients.preview(stage.servers[0], SETTINGS, time)
+    assert preview.unknown == [BUSY]
+    assert not await stage.clients.roll_back(stage.servers[1], SETTINGS, preview)
+
+
+@scenario(HistoryPlan(size=1, joins=True))
+async def cluster_with_a_past_joins(stage: Stage) -> None:
+    await stage.put(RARE)
+    time = await stage.now()
+    await stage.operators.join()
+    await asyncio.sleep(1.0)
+    await stage.clients.roll_back(stage.servers[0], SETTINGS, time)
+
+
+@scenario(HistoryPlan(size=1, duration_ms=1_000.0))
+async def restored(stage: Stage) -> None:
+    await stage.put(RARE)
+    time = await stage.now()
+    await stage.put(RARE)
+    await stage.operators.restore()
+    await asyncio.sleep(2.5)
+    await stage.ask_all(time)
+
+
+@scenario(HistoryPlan())
+async def purge_while_a_member_is_away(stage: Stage) -> None:
+    await stage.put(BUSY, 3, pause_s=0.5)
+    await stage.now()
+    away = next(each for each in stage.servers if not each.leads)
+    stage.home.faults.stop()
+    away.stop()
+    await asyncio.sleep(1.0)
+    for _ in range(5):  # some go to the member that is away
+        await stage.put(BUSY)
+    stage.workload.purged.add(BUSY)
+    await stage.clients.purge(next(each for each in stage.servers if each.leads), BUSY)
+    await stage.drop_log()
+    away.start()
+    await asyncio.sleep(3.0)
+    assert away.installed
+    await stage.examine()
+
+
+@scenario(HistoryPlan(size=1, replaces=True))
+async def only_member_replaced(stage: Stage) -> None:
+    """The successor's disk is slow, so it has the store long before it has the history."""
+    await stage.put(RARE)
+    await stage.now()
+    await stage.put(RARE)
+    await stage.drop_log()
+    stage.servers[1].archive.slow_ms = 300.0
+    await stage.operators.replace_member()
+    stage.servers[1].archive.slow_ms = 0.0
+    await asyncio.sleep(3.0)
+    await stage.examine()
+
+
+@scenario(HistoryPlan(size=1))
+async def bit_flipped_in_an_index(stage: Stage) -> None:
+    """It moves a key out of the prefix, on each page that has the key without its values."""
+    await stage.put(RARE)
+    time = await stage.now()
+    await stage.put(RARE, pause_s=2.0)
+    archive = stage.servers[0].archive
+    data = archive.read()
+    pages = [data[at : at + _PAGE_BYTES] for at in range(0, len(data), _PAGE_BYTES)]
+    archive.damage(
+        b"".join(each if b"value-" in each else each.replace(RARE, b"c" + RARE[1:]) for each in pages)
+    )
+    await stage.ask_all(time)
+
+
+@scenario(HistoryPlan(size=1, archives=(FOR_SETTINGS_BYTES,)))
+async def many_jobs(stage: Stage) -> None:
+    await stage.put(RARE)
+    await stage.now()
+    await stage.put(RARE)
+    for number in range(150):
+        await stage.workload.run_job()
+        await asyncio.sleep(0.02)
+        if number == 10:
+            time = await stage.now()
+    await asyncio.sleep(3.0)
+    await stage.clients.preview(stage.servers[0], JOBS, time)
+    await stage.examine()
