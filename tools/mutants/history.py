@@ -8,7 +8,8 @@ import apsw
 from msgspec.structs import replace
 
 from raftkv.api.sharding import history as history_range
-from raftkv.archive import sqlite
+from raftkv.archive import range_gaps, sqlite
+from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.database.history import reading
 from raftkv.database.history.merging import pinned
@@ -31,7 +32,11 @@ def _checksums_ignored(connection: apsw.Connection) -> None:
     connection.execute("PRAGMA checksum_verification = OFF").fetchall()
 
 
-MUTANTS = (
+async def _nothing_gives_way(self: Archive, *_: object) -> int:
+    return self.size_bytes
+
+
+ALL = (
     Mutant(
         "an age goes by a clock that was set back",
         ((Timeline, "behind_ms", lambda *_: 0),),
@@ -71,5 +76,15 @@ MUTANTS = (
         "the archive's indexes have no checksums",
         ((sqlite, "require_checksums", _checksums_ignored),),
         scenario=scenarios.bit_flipped_in_an_index,
+    ),
+    Mutant(
+        "jobs push out the history of settings",
+        ((Archive, "_give_way", _nothing_gives_way),),
+        scenario=scenarios.many_jobs,
+    ),
+    Mutant(
+        "keys give way without a gap",
+        ((range_gaps, "with_gaps", lambda gaps, more: tuple(gaps)),),
+        scenario=scenarios.many_jobs,
     ),
 )

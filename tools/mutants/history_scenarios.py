@@ -74,13 +74,14 @@ async def clock_corrected(stage: Stage) -> None:
     time = await stage.now()
     await stage.put(BUSY, 5, pause_s=1.0)
     clocks.set_clocks(stage.servers, 0.0)
+    await asyncio.sleep(1.0)  # until the node has looked at its clock
     for _ in range(7):
         await stage.ask_all(Age(500))
         await stage.ask_all(stage.model.between(as_text(time.wall_ms), time.at_ms, time.at_ms))
         await stage.put(BUSY, pause_s=2.0)
 
 
-@scenario(HistoryPlan(archives=(64 << 10, LARGE_BYTES, LARGE_BYTES), value_bytes=3_000))
+@scenario(HistoryPlan(archives=(96 << 10, LARGE_BYTES, LARGE_BYTES), value_bytes=3_000))
 async def preview_at_a_small_member(stage: Stage) -> None:
     """The member of the preview has thinned a key, and the member of the rollback hasn't."""
     await stage.put(RARE)
@@ -112,18 +113,21 @@ async def restored(stage: Stage) -> None:
     await stage.ask_all(time)
 
 
-@scenario(HistoryPlan())
+@scenario(HistoryPlan(archives=(LARGE_BYTES, 128 << 10, 128 << 10), value_bytes=3_000))
 async def purge_while_a_member_is_away(stage: Stage) -> None:
-    await stage.put(BUSY, 3, pause_s=0.5)
-    await stage.now()
-    away = next(each for each in stage.servers if not each.leads)
+    """The others then remove their oldest changes, and with these all that they knew of the purged key."""
+    away, other, _ = stage.servers
+    await stage.put(BUSY, 3)
+    for number in range(25):
+        await stage.put(b"before/%d" % number, 2, pause_s=0.03)
+    await asyncio.sleep(1.5)
     stage.home.faults.stop()
     away.stop()
-    await asyncio.sleep(1.0)
-    for _ in range(5):  # some go to the member that is away
-        await stage.put(BUSY)
+    await asyncio.sleep(2.0)
     stage.workload.purged.add(BUSY)
-    await stage.clients.purge(next(each for each in stage.servers if each.leads), BUSY)
+    await stage.clients.purge(other, BUSY)
+    for number in range(4):
+        await stage.put(b"after/%d" % number, 3, pause_s=0.03)
     await stage.drop_log()
     away.start()
     await asyncio.sleep(3.0)
@@ -138,7 +142,8 @@ async def only_member_replaced(stage: Stage) -> None:
     await stage.now()
     await stage.put(RARE)
     await stage.drop_log()
-    stage.servers[1].archive.slow_ms = 300.0
+    stage.home.faults.stop()
+    stage.servers[1].archive.slow_ms = 1_500.0
     await stage.operators.replace_member()
     stage.servers[1].archive.slow_ms = 0.0
     await asyncio.sleep(3.0)
@@ -171,5 +176,5 @@ async def many_jobs(stage: Stage) -> None:
         if number == 10:
             time = await stage.now()
     await asyncio.sleep(3.0)
-    await stage.clients.preview(stage.servers[0], JOBS, time)
     await stage.examine()
+    await stage.clients.preview(stage.servers[0], JOBS, time)

@@ -25,6 +25,16 @@ QUICK = {
     "scrubbing replaces no files": 0,
 }
 IN_DEPTH = {
+    "an age goes by a clock that was set back": 0,
+    "a time before a setback is guessed": 0,
+    "a preview pins the revision that its member finds": 0,
+    "a cluster that joins brings its past": 0,
+    "a restored cluster answers for earlier times": 0,
+    "an archive that has skipped a purge is kept": 0,
+    "a member leaves with the only history": 0,
+    "the archive's indexes have no checksums": 0,
+    "jobs push out the history of settings": 0,
+    "keys give way without a gap": 0,
     "slices change the rows that readers see": 8,
     "slices change the leases that readers see": 14,
     "a key's lease is visible without it": 14,

@@ -359,4 +359,5 @@ MUTANTS: tuple[Mutant, ...] = (
     *(Mutant(name, (patch,), groups=3) for name, patch in sharding_mutants.ALL.items()),
     *scripted_mutants.ALL,
     *damage_mutants.ALL,
+    *history_mutants.ALL,
 )

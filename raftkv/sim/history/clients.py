@@ -1,4 +1,4 @@
-"""Clients that read the past, roll keys back and purge them through the REST API. The model checks each answer.
+"""Clients that read the past, roll keys back and purge them over REST. The model checks each answer.
 
 The methods raise ``RaftkvError`` if a member refuses or doesn't answer.
 """
@@ -38,6 +38,7 @@ class Keys(NamedTuple):
 
     kind: str  # "key" or "prefix"
     name: bytes
+    give_way: bool = False  # then an unknown key in a diff also stands for the later ones
 
     def covers(self, key: bytes) -> bool:
         return key == self.name if self.kind == "key" else key.startswith(self.name)
@@ -169,7 +170,7 @@ class HistoryClients:
         changes = {each["key"].encode(): each for page in pages for each in page["changes"]}
         unknown = [key for key, each in changes.items() if each["change"] == "unknown"]
         for key in dict.fromkeys((*self._known_keys(keys), *changes)):
-            if key.startswith(tuple(unknown)):
+            if key in unknown or (keys.give_way and unknown and min(unknown) <= key):
                 continue
             if key in changes:
                 model.check_key(name, since, key, _shown(changes[key]["before"]), asked_ms)

@@ -9,7 +9,7 @@ from random import Random
 
 from raftkv.api import RestServer
 from raftkv.config import Config
-from raftkv.consensus.types import InvariantBroken, NodeId, Timing
+from raftkv.consensus.types import InvariantBroken, Timing
 from raftkv.database import Database
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.database.sharding.sharding import OtherGroups
@@ -136,7 +136,7 @@ class HistoryGroup(SimGroup):
         self._note_restored_keys()
 
     def _note_restored_keys(self) -> None:
-        """Compare the keys when the group has got other shards. Only a restore changes keys without a write."""
+        """Compare the keys when the group gets other shards. Only a restore changes them without a write."""
         store, served = self.machine.store, self.serving * self.is_member
         if served == self._served:
             return

@@ -120,7 +120,7 @@ class HistoryModel:
         )
 
     def between(self, text: str, earliest_ms: float, latest_ms: float, answered_ms: float = inf) -> Moment:
-        """A time or an age. A change may count from when it was proposed, and must from when it was applied."""
+        """A time or an age. A change may count once it is proposed, and must count once it is applied."""
 
         def admits(each: Version) -> bool:
             return (
@@ -159,7 +159,7 @@ class HistoryModel:
     def check_versions(
         self, name: str, key: bytes, listed: Sequence[Version], asked_ms: float, *, is_whole: bool
     ) -> None:
-        """``listed``: the newest first. ``is_whole``: the answer doesn't say that earlier ones may be missing."""
+        """``listed``: the newest first. ``is_whole``: the answer says that no version is missing."""
         true = self.versions(key)
         found = []
         for each in listed:
@@ -171,8 +171,8 @@ class HistoryModel:
             version.time = version.time or each.time
             if each.time is not None and (each.time, each.user) != (version.time, version.user):
                 raise InvariantBroken(
-                    f"history: {name} has revision {each.revision} by {each.user!r} at {each.time}, others by "
-                    f"{version.user!r} at {version.time}"
+                    f"history: {name} has revision {each.revision} by {each.user!r} at {each.time}, others "
+                    f"by {version.user!r} at {version.time}"
                 )
         if any(each.is_restored for each in true):
             return  # its versions no longer form a line

@@ -1,4 +1,4 @@
-"""The plan of a run with archives. As in ``swarm.py``, each run omits most things and exaggerates the others."""
+"""The plan of a run with archives. As in ``swarm.py``, each run leaves most things out."""
 
 from __future__ import annotations
 

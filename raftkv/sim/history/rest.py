@@ -32,7 +32,7 @@ class RestFrontEnd(SimFrontEnd):
 
 
 async def exchange(server: SimServer, request: Forwarded, timeout_s: float) -> Reply:
-    """The response of ``server``. Raises ``NoQuorum`` if it is down, and ``TimedOut`` if it doesn't answer."""
+    """The response of ``server``. Raises ``NoQuorum`` if it is down, and ``TimedOut``."""
     world, loop = server.context.world, asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
     if not server.is_open or not isinstance(front_end := server.front_end, RestFrontEnd):

@@ -161,10 +161,12 @@ class HistoryRun:
     async def _insist(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
         for left in reversed(range(_ATTEMPTS)):
             try:
-                return await request()
+                await request()
             except RaftkvError as error:
                 if not left:
                     raise InvariantBroken(f"history: {server.name} should know it, but: {error}") from None
+            else:
+                return
             await asyncio.sleep(_RETRY_S)
 
     async def _undo_a_mistake(self) -> None:

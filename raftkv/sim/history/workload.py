@@ -1,4 +1,4 @@
-"""What the users of a run with archives do: they write settings and jobs, and ask random members about the past."""
+"""The users of a run with archives. They write settings and jobs, and ask members about the past."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ from raftkv.sim.sharding.group_clusters import SimGroup
 SETTINGS = Keys("prefix", b"app/")
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")
 _WEIGHTS = (10, 2, 2, 3, 1)
-JOBS = Keys("prefix", b"queues/{mail}/")
-_SESSIONS = Keys("prefix", b"sessions/")
+JOBS = Keys("prefix", b"queues/{mail}/", give_way=True)
+_SESSIONS = Keys("prefix", b"sessions/", give_way=True)
 _JOB_BYTES = 3_000
 _USER = "ada"
 _TIMEOUT_S = 1.0

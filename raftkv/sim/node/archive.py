@@ -19,7 +19,7 @@ class ArchiveDisk:
     def __init__(self) -> None:
         self._directory: TemporaryDirectory[str] | None = None
         self._file: ArchiveFile | None = None
-        self.slow_ms = 0.0  # additional time per call
+        self.slow_ms = 0.0  # until its idle thread begins a call
         self.is_damaged = False  # since it was created
 
     def open(self, cluster_id: str) -> ArchiveFile:

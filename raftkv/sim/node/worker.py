@@ -45,7 +45,7 @@ class SimWorker:
         self._queue.append((call, future))
         if not self._busy:
             self._busy = True
-            self._host.in_thread(THREAD_MS, self._next)
+            self._host.in_thread(THREAD_MS + self._uses_archive * self._host.archive.slow_ms, self._next)
 
     def _next(self) -> None:
         call, future = self._queue.popleft()
@@ -59,7 +59,7 @@ class SimWorker:
         took_ms = 0.0
         # The archive isn't among the files, so each of its calls counts as one fsync.
         if syncs := host.files.sync_calls - syncs + self._uses_archive:
-            took_ms = sum([host.fsync_ms() for _ in range(syncs)]) + self._uses_archive * host.archive.slow_ms
+            took_ms = sum([host.fsync_ms() for _ in range(syncs)])
             done = partial(host.fsyncs.then, done)
         host.in_thread(THREAD_MS + took_ms, done)
         host.context.on_snapshot_step(host.name, self._reads_snapshots)
