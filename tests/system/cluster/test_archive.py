@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 from raftkv import AsyncClient, Put
 from tests.support.cluster.harness import Cluster, Node, running
@@ -54,3 +55,32 @@ async def test_old_revisions_survive_restarts_and_reach_a_node_that_was_away(tmp
         for node in cluster.nodes:
             await check(cluster, node, revision)
         await cluster.logged(away, "The archive has all that the other members have")
+
+
+async def test_a_busy_prefix_gives_way_and_other_keys_raise_a_warning(tmp_path: Path) -> None:
+    limit_bytes = 1 << 20
+    options = ("--archive-bytes", str(limit_bytes), "--archive-busy-prefix", "busy/")
+    async with running(tmp_path, 1, options=options) as cluster:
+        node = await cluster.leader()
+
+        async def status_after_overflow(client: AsyncClient, key: str) -> dict[str, Any]:
+            for _ in range(6):
+                await client.put(key, LARGE)
+            await client.history.versions(key, limit=1)  # returns when the changes are on disk
+
+            async def has_made_room() -> bool:
+                return (await cluster.request("GET", node, "/v1/status")).body["archive"][
+                    "bytes"
+                ] < limit_bytes
+
+            await cluster.until(has_made_room, "the archive has made room")
+            return (await cluster.request("GET", node, "/v1/status")).body
+
+        async with AsyncClient(node.url, timeout=DEADLINE_S) as client:
+            good = (await client.put("config", "good")).revision
+            await client.put("config", "bad")
+            status = await status_after_overflow(client, "busy/key")
+            assert (status["warnings"], status["archive"]["reach_ms"] > 0) == ({}, True)
+            assert (await client.history.rollback(key="config", to=good)).restored == 1
+            status = await status_after_overflow(client, "other")
+            assert f"{status['node']}/history_cut_short" in status["warnings"]

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from random import Random
 
 import pytest
 
+from raftkv.api.rest import rollback
 from raftkv.archive import range_gaps
 from tests.support.api.history import Store
 from tests.support.scale import spread
@@ -62,6 +63,24 @@ def test_a_rollback_names_the_prefix_that_it_lacks_and_restores_the_rest(store: 
         **{"config": "good", "queues/{k}/1": "bad", "queues/{k}/2": "bad", "queues/{k}/3": "later"},
         **{"session": "ada", "z": "good"},
     }
+
+
+@pytest.mark.parametrize("store", ["single"], indirect=True)
+def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
+    store: Store, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    keys, archive = ["queues/{k}/1", "queues/{k}/2"], store.nodes[0].service.archive
+    good = store.set("config", "good")
+    for key in keys:
+        store.set(key, "bad")
+
+    async def fail_conditions(_: object, transactions: Sequence[object]) -> list[bool]:
+        assert archive is not None
+        archive._file.give_way([JOBS.encode()], float("inf"))
+        return [False] * len(transactions)
+
+    monkeypatch.setattr(rollback._Rollback, "_apply", fail_conditions)
+    assert skipped_by_rollback(store, prefix="", to=good) == dict.fromkeys(keys, "gone")
 
 
 @pytest.mark.parametrize("seed", spread(range(6), 6))

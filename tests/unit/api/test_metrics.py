@@ -48,6 +48,7 @@ def test_the_state_of_a_leader(node: RestNode, client: Connection) -> None:
     indexes = ("term", "last_index", "commit_index", "applied_index", "log_entries")
     assert [found[f"raftkv_{name}",] for name in indexes] == [3, 12, 10, 8, 7]
     assert found["raftkv_staleness_seconds",] == 0.012
+    assert (found["raftkv_history_reach_seconds",], found["raftkv_history_cut_short",]) == (90.5, 0)
     assert (found["raftkv_waiting", "commands"], found["raftkv_waiting", "disk"]) == (4, 2)
     assert (found["raftkv_peer_connected", "n2"], found["raftkv_peer_connected", "n3"]) == (1, 0)
     assert found["raftkv_peer_dropped_messages_total", "n3"] == 9
