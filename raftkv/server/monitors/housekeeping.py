@@ -100,9 +100,13 @@ class Housekeeping:
             level = common_level(others, self._core.network.views())
             if level > machine.level:
                 return Level(level)
-        if _tick_due_ms(machine) <= now_ms or machine.timeline.needs_stamp(machine.wall_clock(), now_ms):
+        if _tick_due_ms(machine) <= now_ms:
             return Tick()
-        history = machine.store.history
+        needs_stamp = machine.timeline.needs_stamp(machine.wall_clock(), now_ms)
+        return self._trim(now_ms) or (Tick() if needs_stamp else None)
+
+    def _trim(self, now_ms: int) -> Trim | None:
+        machine, history = self._machine, self._machine.store.history
         if self._drops_history:
             return Trim(machine.store.revision) if len(history) else None
         config, imported = self._core.config, machine.etcd.last_import

@@ -137,6 +137,16 @@ def test_parts_are_applied_once_and_leases_wait() -> None:
         assert len(driven.machine.store) == keys
 
 
+def test_the_history_begins_when_an_import_ends() -> None:
+    driven = Driven()
+    driven.machine.wall_clock = lambda: driven.time_ms
+    for content in (BeginImport(), ImportChanges([change(7, b"a")]), FollowImport(), FinishImport()):
+        driven.time_ms += 1000
+        driven.do(encoded(part(driven, content)))
+    timeline = restored(driven.machine).timeline
+    assert (timeline.begins_after, timeline.begins_ms) == (7, driven.time_ms)
+
+
 def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "MAX_CHANGES", 20)
     monkeypatch.setattr(history, "BLOCK_BYTES", 500)
