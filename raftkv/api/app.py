@@ -26,13 +26,13 @@ from raftkv.api.admin import (
 )
 from raftkv.api.extension import ClientPort, Extension
 from raftkv.api.http.audit import AuditRecord
-from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.client_certificates import certificate_required, is_probe
 from raftkv.api.http.connection import Connection
 from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.api.http.parameters import REDIRECT
 from raftkv.api.http.request import Context, Request, timeout_before_login_s
+from raftkv.api.http.reservations import SMALL_BYTES, MustWait
 from raftkv.api.http.response import problem
 from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
 from raftkv.api.rest import history, kv, leases, locks, ranges, services, terraform, txn, watch
@@ -110,15 +110,18 @@ class Dispatcher:
         record = AuditRecord(client, http.method, http.rel_url.raw_path)
         exchange = Exchange(http, connection, self._budget, record)
         exchange.extra_headers |= self._common_headers
-        response = await self._answer(exchange)
-        if not response.prepared and (response.content_length or 0) <= _DEFERRED_BYTES:
-            # All requests of a batch are answered before any response is sent. That is faster than
-            # alternating between the two.
-            await asyncio.sleep(0)
         try:
-            await exchange.send(response)
-        except ValueError as error:  # a header is invalid, so nothing was sent
-            await exchange.send(response := self._failed(exchange, error))
+            response = await self._answer(exchange)
+            if not response.prepared and (response.content_length or 0) <= _DEFERRED_BYTES:
+                # All requests of a batch are answered before any response is sent. That is faster than
+                # alternating between the two.
+                await asyncio.sleep(0)
+            try:
+                await exchange.send(response)
+            except ValueError as error:  # a header is invalid, so nothing was sent
+                await exchange.send(response := self._failed(exchange, error))
+        finally:
+            exchange.end()
         return response
 
     async def _answer(self, exchange: Exchange) -> web.StreamResponse:
@@ -291,6 +294,13 @@ class Dispatcher:
             if sharding.shards is None and route.group.tag not in _OF_THE_CLUSTER:
                 await self._rule_out_missed_join(request, route)
             if sharding.shards is None or sharding.shards.is_member:
+                try:
+                    return await self._forwarding.handle(request, route)
+                except MustWait as need:
+                    size_bytes = need.size_bytes
+
+                # The exception keeps what the handler has read, so the request waits outside of that block.
+                await request.wait_for_memory(size_bytes)
                 return await self._forwarding.handle(request, route)
             if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
                 sharding.require_member()

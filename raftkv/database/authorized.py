@@ -263,6 +263,9 @@ class UserDatabase:
     async def require_history(self, after: int, deadline: float) -> None:
         await self._all.require_history(after, deadline)
 
+    def result_bytes(self, command: UserCommand) -> int:
+        return self._all.result_bytes(command)
+
     def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
         return self._all.has_applied(idempotency_key, self.session.user)
 

@@ -29,6 +29,7 @@ from raftkv.database.listing import RangeView, item_at, oldest_revision
 from raftkv.database.locks import NodeLocks
 from raftkv.database.node_interface import NodeInterface
 from raftkv.database.rejections import condition_failed
+from raftkv.database.result_sizes import result_bytes
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import NO_LOAD, Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
@@ -326,6 +327,9 @@ class NodeDatabase:
             if isinstance(command, Put | Delete) and isinstance(unmet := failed.result, ConditionNotMet):
                 raise condition_failed(unmet.mod_revision, unmet.revision, command.condition) from None
             raise
+
+    def result_bytes(self, command: UserCommand) -> int:
+        return result_bytes(self._store, command)
 
     def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
         return idempotency_key is not None and self._machine.knows(user, idempotency_key)

@@ -195,6 +195,10 @@ class Database(Executor, Protocol):
         """Raises ``PermissionDenied`` if the user may not apply a command."""
         ...
 
+    def result_bytes(self, command: UserCommand) -> int:
+        """About how much memory the result of a command needs (``result_sizes.py``). Never show it."""
+        ...
+
     # -- the quota, and disk space ---------------------------------------------------------------------------
 
     async def require_room(

@@ -20,6 +20,7 @@ from raftkv.kv.commands.results import (
 )
 
 LARGE_BYTES = 256 << 10
+ARCHIVE_READ_BYTES = 2 << 20  # about the most that one read of the archive returns
 _S_PER_BYTE = 0.004 / (1 << 20)  # about as long as a step takes, on the leader and then on the followers
 _SLICE_S = 0.001
 _BATCH = 32

@@ -12,7 +12,7 @@ from typing import Any, Protocol
 from raftkv.archive.archive import Archive, gone
 from raftkv.archive.records import Former
 from raftkv.database.consistency import compacted
-from raftkv.database.large_requests import let_others_run
+from raftkv.database.large_requests import ARCHIVE_READ_BYTES, let_others_run
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.range_reader import Listing, RangeReader, folder_of
@@ -49,6 +49,11 @@ class RangeView:
         self._start, self._end = start, end
         self._archive = archive if start >= FIRST_KEY else None
         self._view = RangeReader(store, revision, start, end, hides)
+
+    @property
+    def is_in_memory(self) -> bool:
+        """Whether it can be read without the archive now."""
+        return self.revision >= self._store.history.compacted
 
     async def count(self) -> int:
         """How many keys there are."""
@@ -188,11 +193,17 @@ class Readable(Protocol):
     def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
 
 
-async def item_at(database: Readable, key: bytes, revision: int) -> Item | None:
-    """``database.item``, also if only the archive has that revision."""
+async def item_at(
+    database: Readable, key: bytes, revision: int, reserve: Callable[[int], None] = lambda _: None
+) -> Item | None:
+    """``database.item``, also if only the archive has that revision. Then ``reserve`` is first told how many
+    bytes that may need.
+    """
     with suppress(RevisionCompacted):
         return database.item(key, revision)
-    page = await database.view(key, key + b"\0", revision).page(1)
+    view = database.view(key, key + b"\0", revision)
+    reserve(ARCHIVE_READ_BYTES)
+    page = await view.page(1)
     return next((item for _, item in page.items), None)
 
 

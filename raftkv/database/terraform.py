@@ -82,13 +82,14 @@ class TerraformState:
     def _deadline(self) -> float:
         return asyncio.get_running_loop().time() + self._timeout_s
 
-    async def read(self, hold: Callable[[int], None]) -> bytes | None:
-        """``hold``: is told the size of a large state first. It raises an error if there is no memory."""
+    async def read(self, reserve: Callable[[int], None]) -> bytes | None:
+        """``reserve``: is told the size of the state first. It raises an error if there is no memory."""
         item = await self._database.get(self._state, deadline=self._deadline)
         if item is None or item.content_type != _PARTS:
+            reserve(0 if item is None else len(item.value))
             return None if item is None else item.value
         revision, names, data = self._database.revision, dict.fromkeys(item.value.split()), BytesIO()
-        hold(len(names) * PART_BYTES)
+        reserve(len(names) * PART_BYTES)
         for name in names:
             await next_slice()
             if (part := self._database.item(self._parts + name, revision)) is None:

@@ -8,6 +8,7 @@ from collections.abc import Callable
 from operator import itemgetter
 
 from raftkv.archive.archive import Archive
+from raftkv.database.large_requests import ARCHIVE_READ_BYTES
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.store.history import Change, Compacted
 from raftkv.kv.store.row import FIRST_KEY, MAX_REVISION
@@ -61,6 +62,11 @@ class Watch:
     def guard(self, check: Callable[[], None], on_close: Callable[[], None]) -> None:
         """From now on, call ``check`` before each ``pull`` and ``skip``, and ``on_close`` in ``close``."""
         self._check, self._on_close = check, on_close
+
+    @property
+    def load_bytes(self) -> int:
+        """About the most memory that ``load`` needs now."""
+        return ARCHIVE_READ_BYTES if self._archive is not None and self._watcher.is_behind else 0
 
     async def load(self, *, with_previous: bool = True) -> None:
         """If the next changes are no longer in memory, read some from the archive. Call it before ``pull``,

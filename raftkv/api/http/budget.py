@@ -1,26 +1,34 @@
 """Limits the memory that clients can make a node use: bodies that are arriving, responses that they haven't
 read, and events for watches. Small requests and responses aren't counted, since their number is limited.
+
+Large reads also reserve their memory (``reservations.py``). Together they get three quarters of the budget,
+so their unread responses leave room for other requests.
 """
 
 from __future__ import annotations
 
+from raftkv.api.http.reservations import Pool
 from raftkv.database.auth.usage import require_share
 from raftkv.errors import Overloaded
 from raftkv.kv.store.fair_share import FairShares
-
-SMALL_BYTES = 128 << 10  # a response up to this size is sent even if the budget is used up by then
 
 
 class ByteBudget:
     """The budget of one node. Requests in progress may exceed it; new ones are rejected then."""
 
-    __slots__ = ("_limit_bytes", "_shares", "is_used_up", "used_bytes")
+    __slots__ = ("_limit_bytes", "_shares", "for_clients", "for_groups", "is_used_up", "used_bytes")
 
     def __init__(self, limit_bytes: int) -> None:
         self._limit_bytes = limit_bytes
         self._shares = FairShares()  # of what requests hold
         self.used_bytes = 0
         self.is_used_up = False  # NB: an attribute, since every request reads it
+        self.for_clients, self.for_groups = Pool(limit_bytes // 2), Pool(limit_bytes // 4)
+
+    @property
+    def is_awaited(self) -> bool:
+        """Whether large reads wait for memory."""
+        return bool(self.for_clients.waiting or self.for_groups.waiting)
 
     def add(self, change_bytes: int) -> None:
         """Count ``change_bytes`` more. Negative: fewer."""

@@ -45,6 +45,10 @@ _MAX_WAITING_BYTES = 128 << 10
 # like one whose request was still on its way: the request isn't executed.
 _GRACE_S = 0.01
 
+# Before reading resumes, that time passes in several steps. One pass of a busy event loop could use up all of
+# it, although the next request is about to begin.
+_GRACE_STEPS = 5
+
 # A connection that must be closed gets so much more time if a part of a request has arrived.
 _HEAD_GRACE_S = 0.1
 
@@ -240,9 +244,12 @@ class Connection(asyncio.Protocol):
         finally:
             self._answered_s = self._loop.time()
             if self._has_paused and self.transport is not None:
-                self._resume_timer = self._loop.call_later(_GRACE_S, self._resume_reading)
+                self._resume_if_empty(_GRACE_STEPS)
 
     def _begin_request(self, http: web.BaseRequest) -> None:
+        if self._head_bytes > _MAX_HEADER_BYTES:  # further requests may have arrived together with this one
+            body_bytes = http.content.total_raw_bytes if http.body_exists else 0
+            self._pipelined_bytes += max(0, self._head_bytes - _MAX_HEADER_BYTES - body_bytes)
         self._body, self._head_bytes, self._answered_s = http.content, 0, None
         if self._close_timer is not None:
             self._close_timer.cancel()
@@ -254,6 +261,22 @@ class Connection(asyncio.Protocol):
 
         # If the body is incomplete, no other request can be waiting behind it.
         if self._has_paused and (self._is_within_body or self._pipelined_bytes <= _MAX_WAITING_BYTES):
+            self._resume_reading()
+        elif self._has_paused:
+            self.stay_paused()
+
+    def stay_paused(self) -> None:
+        """Call this after reading from a body. aiohttp then resumes reading, whoever has paused it."""
+        if self._has_paused and self.transport is not None and self.transport.is_reading():
+            self.transport.pause_reading()
+
+    def _resume_if_empty(self, steps: int) -> None:
+        """Resume reading unless a request begins within so many steps."""
+        if steps:
+            self._resume_timer = self._loop.call_later(
+                _GRACE_S / _GRACE_STEPS, self._resume_if_empty, steps - 1
+            )
+        else:
             self._resume_reading()
 
     def _count_waiting(self, size_bytes: int) -> None:

@@ -5,7 +5,8 @@ Rules:
 - If there are too many, the ones that were idle for longest are closed. If none is idle, new clients get 503
   (``Refusal``).
 - A client that reads nothing of its response for too long is disconnected. If unread responses use up the
-  byte budget, this happens sooner, and to watching clients first: they can resume.
+  byte budget, or large reads wait for memory, this happens sooner, and to watching clients first: they can
+  resume.
 - Thousands of connections can end at once, as when a proxy restarts. Only a few are cleaned up in each pass
   of the event loop, so that heartbeats go on.
 - Nothing here runs per request. All connections are checked once a second.
@@ -36,6 +37,7 @@ _CHECK_S = 1.0
 _MIN_IDLE_S = 0.5  # a client may be about to send its next request
 _MIN_SILENT_S = 0.02  # or its first one, which follows the handshake at once unless the connection was leaked
 _MIN_STALL_S = 2.0  # when the byte budget is used up
+_PAUSED_BYTES = 16 << 10  # with fewer unread bytes, a transport lets its writer go on
 _CLOSED_AT_ONCE = 64  # idle connections: finding them takes longer than closing them
 _CLEANED_AT_ONCE = 32  # connections that have ended, in one pass of the event loop; each takes up to 0.2 ms
 _CLEANED_SHARE = 128  # or 1/128 of those that wait, if that is more: so cleaning keeps up at any rate
@@ -188,7 +190,7 @@ class Clients:
         limits = self._limits
         for connection, stall in stalls:
             max_s = (limits.max_watch_stall_ms if connection.is_watcher else limits.max_stall_ms) / 1000
-            if self.budget.is_used_up:
+            if self.budget.is_used_up or (self.budget.is_awaited and stall.left_bytes >= _PAUSED_BYTES):
                 max_s = min(max_s, _MIN_STALL_S)
             if now_s - stall.since_s >= max_s:
                 logger.info(

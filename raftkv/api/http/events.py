@@ -56,12 +56,16 @@ class SharedEvents(Generic[T]):
         self._events: dict[Hashable, tuple[T, int]] = {}  # with their sizes
         self._size_bytes = 0
 
-    def get(self, key: Hashable, make: Callable[[], T], size_bytes: int = 0) -> T:
-        """The event with this ``key``, or a new one. ``size_bytes``: its approximate size."""
+    def __contains__(self, key: Hashable) -> bool:
+        return key in self._events
+
+    def get(self, key: Hashable, make: Callable[[], T], size: int | Callable[[T], int]) -> T:
+        """The event with this ``key``, or a new one. ``size``: about its bytes, or what measures them."""
         found = self._events.get(key)
         if found is not None:
             return found[0]
         event = make()
+        size_bytes = size if isinstance(size, int) else size(event)
         self._events[key] = event, size_bytes
         self._size_bytes += size_bytes
         # NB: the newest one stays, however large: the other watches are about to need it.

@@ -9,7 +9,9 @@ from aiohttp import HttpVersion11, web
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.budget import ByteBudget
 from raftkv.api.http.connection import Connection
+from raftkv.api.http.reservations import Reservation
 from raftkv.api.http.response import Headers
+from raftkv.base.cluster_id import FORWARDED
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import RaftkvError
 from raftkv.kv.store.fair_share import NO_USER
@@ -24,6 +26,7 @@ class Exchange:
         "_held_bytes",
         "_holder",
         "_pieces",
+        "_reservation",
         "budget",
         "connection",
         "error",
@@ -44,6 +47,7 @@ class Exchange:
         self._held_bytes = 0
         self._holder = NO_USER  # of these bytes
         self._pieces: tuple[web.StreamResponse, deque[bytes]] | None = None  # see ``in_pieces``
+        self._reservation: Reservation | None = None  # most requests need none
 
     # -- the request ---------------------------------------------------------------------------------------
 
@@ -65,6 +69,21 @@ class Exchange:
             self.budget.release(self._holder, self._held_bytes)
             self._held_bytes = 0
 
+    @property
+    def reservation(self) -> Reservation:
+        """The memory for its response. ``end`` releases it."""
+        if self._reservation is None:
+            is_forwarded = FORWARDED in self.http.headers
+            self._reservation = Reservation(
+                self.budget.for_groups if is_forwarded else self.budget.for_clients
+            )
+        return self._reservation
+
+    def end(self) -> None:
+        """The response was sent, or never will be."""
+        if self._reservation is not None:
+            self._reservation.release()
+
     # -- the response --------------------------------------------------------------------------------------
 
     def in_pieces(self, headers: Headers, pieces: list[bytes]) -> web.StreamResponse:
@@ -82,6 +101,8 @@ class Exchange:
     async def send(self, response: web.StreamResponse) -> None:
         """Send ``response``, or its end if it has begun. Raises as ``begin``."""
         large, self._pieces = self._pieces, None
+        if self._reservation is not None and self._reservation.size_bytes:
+            self._reservation.resize(response.content_length or 0)
         if not response.prepared:
             await self.begin(response)
         if large is not None and large[0] is response and self.http.method != "HEAD":

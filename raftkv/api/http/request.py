@@ -247,6 +247,13 @@ class Request:
         if isinstance(since := moved.extra.pop(_SINCE, None), int):
             self.override(self.signature.in_query[_SINCE], since)
 
+    def end_wait(self) -> None:
+        """The change that it has waited for has happened, so another attempt only reads."""
+        if self.wait_until is not None:
+            self.wait_until, self.deadline = None, asyncio.get_running_loop().time() + self.timeout_s
+            for name in (_WAIT, _SINCE):
+                self.override(self.signature.in_query[name], None)
+
     # -- reading -------------------------------------------------------------------------------------------
 
     async def refresh(self) -> Freshness:
@@ -291,6 +298,28 @@ class Request:
     def hold(self, size_bytes: int) -> None:
         """Count so many bytes towards the byte budget until the response. Raises ``Overloaded``."""
         self.exchange.hold(size_bytes, self.database.user)
+
+    def reserve(self, size_bytes: int) -> None:
+        """Reserve memory until the response is sent. Raises ``MustWait``, after which the handler is called
+        again. So the first call must come before the handler changes anything.
+        """
+        self.exchange.reservation.require(size_bytes)
+
+    def reserve_from_groups(self, size_bytes: int) -> None:
+        """As ``reserve``, for a part of this size from each group that the request may ask."""
+        table = self.database.sharding.table
+        self.reserve(size_bytes * (1 if table is None or self.is_forwarded else len(table.groups)))
+
+    async def wait_for_memory(self, size_bytes: int) -> None:
+        """Prepare another attempt after ``MustWait``. Raises ``Overloaded`` and ``ConnectionError``."""
+        await self.exchange.reservation.take(size_bytes, self.deadline)
+        self.exchange.connection.open_transport()
+        self.exchange.record.commands.clear()
+        self._require_credentials()
+
+    def _require_credentials(self) -> None:
+        if self.database.session is None and self.database.accounts.required:
+            raise Unauthenticated("this cluster has begun to require credentials meanwhile")
 
     def note(self, command: UserCommand) -> None:
         """The request applies ``command``: for the audit log."""
@@ -340,12 +369,12 @@ class Request:
             else:
                 async with asyncio.timeout_at(self.deadline):
                     body = await self._read(max_bytes)
-                if self.database.session is None and self.database.accounts.required:
-                    raise Unauthenticated("this cluster has begun to require credentials meanwhile")
+                self._require_credentials()
         except TimeoutError:
             raise RequestTimeout("the body did not arrive within the request's timeout") from None
         except web.RequestPayloadError as error:
             raise BadRequest(f"the body can't be read: {' '.join(str(error).split())[:200]}") from None
+        self.exchange.connection.stay_paused()
         if len(body) > max_bytes:
             raise TooLarge(f"{name} is larger than {max_bytes} bytes{hint}")
         return body

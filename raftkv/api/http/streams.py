@@ -52,6 +52,7 @@ class CompactedEvent(Document):
 class TakenEvents(NamedTuple):
     events: Iterable[StreamEvent]  # may be made while they are sent: a revision can have gigabytes
     more: bool = False  # there may be others already
+    new_bytes: int = 0  # about the most that the events need at a time, unless other streams have made them
 
 
 class StreamSource(Protocol):
@@ -103,7 +104,9 @@ class States:
         self.watch.skip()
         self.revision = self.watch.position
         at = (self.watch.start, self.revision)
-        event = self._events.get(at, lambda: StreamEvent(self._name, None, self._read()))
+        event = self._events.get(
+            at, lambda: StreamEvent(self._name, None, self._read()), lambda made: len(made.encoded(NDJSON))
+        )
         if (encoded := event.encoded(NDJSON)) == self._last:
             return TakenEvents([])
         self._last = encoded
@@ -158,9 +161,11 @@ class _Sender:
             await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
 
     async def _run(self, source: StreamSource, with_previous: bool) -> None:
-        watch = source.watch
+        watch, reservation = source.watch, self._request.exchange.reservation
         await self._write(source.begin())
         while True:
+            if size_bytes := watch.load_bytes:
+                await reservation.take(size_bytes)
             await watch.load(with_previous=with_previous)
             try:
                 taken = source.take()
@@ -169,11 +174,16 @@ class _Sender:
                 await self._write([StreamEvent("compacted", None, CompactedEvent(error.oldest + 1, end))])
                 return
             why = self._why_it_ends(watch, more=taken.more)  # NB: the shard may move during the write
+            if taken.new_bytes:
+                await reservation.take(taken.new_bytes)
             has_sent = await self._write_all(taken.events)
+            more = taken.more
+            del taken  # its changes may come from the archive
+            reservation.release()
             if why is not None:
                 await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
                 return
-            if taken.more:
+            if more:
                 await asyncio.sleep(0)
                 continue
             if watch.has_beaten() and not has_sent:

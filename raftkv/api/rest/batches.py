@@ -30,6 +30,7 @@ from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.large_requests import TimeSlice, let_others_run, within_read_limit
 from raftkv.errors import BadRequest, CrossShard, Outcome, RaftkvError, ShardMoved, TimedOut
 from raftkv.kv.commands.commands import Single, encode
+from raftkv.kv.commands.cost import MAX_READ_BYTES
 from raftkv.kv.commands.results import (
     BatchResult,
     ClaimResult,
@@ -57,8 +58,11 @@ async def apply_operations(
     """Check and apply a batch, in any store. Raises as ``Parser`` and ``apply_batch``."""
     parser = Parser(limits)
     parts: list[BatchPart] = []
+    size_bytes = 0
     for part in parser.batch(operations):
         request.note(part.command)
+        size_bytes += request.database.result_bytes(part.command)
+        request.reserve(min(size_bytes, MAX_READ_BYTES))
         parts.append(part)
         if len(parts) > 1:
             await let_others_run()
@@ -71,6 +75,8 @@ async def apply_operations(
             idempotency_key=idempotency_key,
         )
         return result, Applied(parser.operations, None)
+    if parser.items and not request.is_forwarded:  # the ranges of other groups have an unknown size
+        request.reserve(min(parser.items * limits.max_value_bytes, MAX_READ_BYTES))
     sharded = ShardedBatch(request, operations, idempotency_key)
     result = await sharded.apply(parts)
     return result, Applied(parser.operations, sharded.moved if request.is_forwarded else None)

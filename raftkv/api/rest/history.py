@@ -24,6 +24,7 @@ from raftkv.api.http.parameters import (
     parse_key,
 )
 from raftkv.api.http.request import Body, Request
+from raftkv.api.http.reservations import PAGE_BYTES
 from raftkv.api.http.routes import Returns, Routes, structured
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.rollback import RolledBack, differs, roll_back, skip_reason
@@ -40,7 +41,6 @@ from raftkv.kv.store.row import FIRST_KEY, client_key
 
 routes = Routes("history", are_large=True)
 
-_MAX_PAGE_BYTES = 4 << 20
 _MAX_QUESTION_BYTES = 64 << 10
 
 _KEY: Parameter[bytes | None] = Parameter(
@@ -235,7 +235,7 @@ async def list_differences(request: Request) -> StreamResponse:
         if differs(changed):
             key, _, (before, after) = changed
             is_late = bool(found) and states.needs_plan(key) and history.is_late
-            if len(found) == limit or size_bytes >= _MAX_PAGE_BYTES or is_late:
+            if len(found) == limit or size_bytes >= PAGE_BYTES or is_late:
                 history.stop_before(key)
                 break
             reason = skip_reason(changed, await states.plan_for(key))
@@ -330,6 +330,7 @@ async def read_part(request: Request) -> Response:
         raise BadRequest(f"not a question about the history: {str(error)[:200]}") from None
     if (question.key if isinstance(question, KeyQuestion) else question.start) < FIRST_KEY:
         raise BadRequest("reserved keys have no history")
+    request.reserve(PAGE_BYTES)
     await database.refresh(LINEARIZABLE, request.deadline)
     part = await (
         database.key_changes(question, request.deadline)

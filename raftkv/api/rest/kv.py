@@ -33,6 +33,7 @@ from raftkv.api.http.parameters import (
     integer,
 )
 from raftkv.api.http.request import Body, Request, check_encoding
+from raftkv.api.http.reservations import SMALL_BYTES
 from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition
@@ -161,7 +162,7 @@ async def get_key(request: Request) -> Response:
         return Response(headers=common_headers(database.service, unchanged_at, None, freshness), status=304)
     revision = request[REVISION]
     if at is None:
-        item = await item_at(database, key, revision) if revision else database.item(key)
+        item = await item_at(database, key, revision, request.reserve) if revision else database.item(key)
     else:
         item = await HistoryRange(request, (key, key + b"\0"), [at]).item()
     if item is None:
@@ -173,6 +174,9 @@ async def get_key(request: Request) -> Response:
         if condition.kind in (ConditionKind.EXISTS, ConditionKind.REVISION_IN):
             raise condition_failed(item.mod_revision, database.revision, condition)
         return Response(headers=headers, status=304)
+    if len(item.value) > SMALL_BYTES:
+        request.end_wait()
+        request.reserve(len(item.value))
     if form is not None:
         headers["Content-Type"] = form.content_type
         return Response(headers=headers, body=form.dump(Envelope.of(key, item)))

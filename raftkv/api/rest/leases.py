@@ -34,6 +34,7 @@ from raftkv.api.http.parameters import (
     ttl_ms,
 )
 from raftkv.api.http.request import Request
+from raftkv.api.http.reservations import ITEM_BYTES
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large
@@ -160,7 +161,9 @@ async def get_lease(request: Request) -> StreamResponse:
     if state is None:
         raise NoSuchLease(f"there is no lease {lease}; it may have expired or been revoked")
     leased = list(database.leased_keys(lease))
-    await pause_if_large(size_bytes := sum(map(len, leased)))
+    size_bytes = sum(map(len, leased))
+    request.reserve(size_bytes + ITEM_BYTES * len(leased))
+    await pause_if_large(size_bytes)
     keys = await TimeSlice().collect(KeyOnly(client_key(key)) for key in leased if key >= FIRST_KEY)
     return await request.respond_large(LeaseWithKeys(*state, keys), database.revision, size_bytes)
 

@@ -40,9 +40,11 @@ from raftkv.api.http.parameters import (
     ttl_ms,
 )
 from raftkv.api.http.request import Request
+from raftkv.api.http.reservations import ITEM_BYTES
 from raftkv.api.http.response import Holder
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream, streamed
+from raftkv.api.rest.pages import read_page
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database import AcquireRequest, prefix_end
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease, NotHolder, TooManyLeases
@@ -349,7 +351,7 @@ async def _list_locks(request: Request, kind: bytes, plural: str) -> tuple[list[
     database = request.database
 
     async def read() -> _Listed:
-        page = await database.view(kind, prefix_end(kind), partial=True).page(_MAX_ENTRIES)
+        page = await read_page(request, database.view(kind, prefix_end(kind), partial=True), _MAX_ENTRIES)
         locks: dict[bytes, list[LockEntry]] = {}
         for key, item in page.items:
             entry = LockEntry(key, item.lease, item.create_revision, item.mod_revision, item.value)
@@ -367,6 +369,7 @@ async def _list_locks(request: Request, kind: bytes, plural: str) -> tuple[list[
     database.sharding.require_range(lock.prefix, lock.end)
     await request.refresh()
     entries = database.locks.entries(lock)
+    request.reserve(entries.size_bytes + ITEM_BYTES * len(entries))
     found = [_named(only, list(islice(entries, _MAX_ENTRIES)))] if entries else []
     return found, len(entries) > _MAX_ENTRIES, database.revision
 

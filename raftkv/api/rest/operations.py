@@ -156,7 +156,7 @@ class Parser:
         self._limits = limits
         self.operations = 0  # and conditions, also nested ones
         self._txn_until: int | None = None  # within a transaction: the number of its last allowed operation
-        self._items = 0
+        self.items = 0  # that its ranges may return
         self.adds_bytes = 0  # of keys and values that it may store
 
     def txn(self, document: Transaction) -> Txn:
@@ -235,8 +235,8 @@ class Parser:
                 raise BadRequest("limit, reverse and keys_only are for a range, not for one key")
             return Get(parse_key(keys, self._limits))
         limit = _DEFAULT_ITEMS if fields.limit is UNSET else fields.limit
-        self._items += limit
-        if self._items > (most := self._limits.max_read_items):
+        self.items += limit
+        if self.items > (most := self._limits.max_read_items):
             raise TooLarge(f"at most {most} items can be read at once: give smaller limits")
         return GetRange(*keys, limit, reverse=fields.reverse is True, keys_only=fields.keys_only is True)
 

@@ -34,11 +34,14 @@ from raftkv.api.http.parameters import (
     text,
 )
 from raftkv.api.http.request import Request
+from raftkv.api.http.reservations import PAGE_BYTES
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.rest.key_ranges import key_range
+from raftkv.api.rest.pages import read_page
 from raftkv.api.sharding.history import HistoryRange
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database.history.moments import Moment
+from raftkv.database.large_requests import ARCHIVE_READ_BYTES
 from raftkv.database.listing import Listing, merged
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import BadRequest, TooLarge
@@ -50,7 +53,6 @@ from raftkv.kv.store.row import client_key, stored_key
 routes = Routes("keys", are_large=True)
 
 _MAX_PAGE_ITEMS = 1_000
-_MAX_PAGE_BYTES = 4 << 20  # of keys and values; a page ends early there, with a cursor for the rest
 
 
 class _Part(NamedTuple):
@@ -142,13 +144,15 @@ async def list_keys(request: Request) -> StreamResponse:
         raise BadRequest(f"the cursor belongs to a listing of revision {cursor.revision}")
     if cursor is not None and cursor.reverse != reverse:
         raise BadRequest("the cursor belongs to a listing in the other direction")
-    max_bytes = None if keys_only else _MAX_PAGE_BYTES
+    max_bytes = None if keys_only else PAGE_BYTES
 
     async def read() -> _Part:
         view = request.database.view(start, end, revision, partial=True)
         found = Listing([], [], None)
         if limit:
-            found = await view.page(
+            found = await read_page(
+                request,
+                view,
                 limit,
                 bound=None if cursor is None else cursor.within(start, end),
                 reverse=reverse,
@@ -157,6 +161,8 @@ async def list_keys(request: Request) -> StreamResponse:
                 max_bytes=max_bytes,
                 keys_only=keys_only,
             )
+        elif not view.is_in_memory:
+            request.reserve(ARCHIVE_READ_BYTES)
         return _Part(found, await view.count() if request[_COUNT] else 0, view.revision, is_kept=True)
 
     if moments := cursor.moments[:1] if cursor and cursor.moments else () if at is None else (at,):

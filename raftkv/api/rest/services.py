@@ -15,9 +15,11 @@ from raftkv.api.http.documents import Deleted, Document, LeaseId, Natural, descr
 from raftkv.api.http.formats import IN_JSON, Form
 from raftkv.api.http.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
 from raftkv.api.http.request import Request
+from raftkv.api.http.reservations import ITEM_BYTES
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream
 from raftkv.api.rest.locks import Leased
+from raftkv.api.rest.pages import read_page
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
@@ -92,7 +94,7 @@ async def list_services(request: Request) -> web.Response:
     async def read() -> tuple[list[bytes], int]:
         view = request.database.view(SERVICE, prefix_end(SERVICE), partial=True)
         # Instances are keys below their service's name, which ends with a NUL byte (``kv/store/locks.py``).
-        folders = (await view.page(None, prefix=SERVICE, delimiter=b"\0")).folders
+        folders = (await read_page(request, view, None, prefix=SERVICE, delimiter=b"\0")).folders
         return [each[len(SERVICE) : -1] for each in folders], view.revision
 
     parts = await read_parts(request, read, lambda part: ([each["name"] for each in part["services"]], 0))
@@ -118,7 +120,9 @@ async def list_instances(request: Request) -> web.StreamResponse:
         return InstancesEvent(service.name, [_instance(service, entry, IN_JSON) for entry in entries])
 
     if not request[_WATCH]:
-        entries, revision = list(request.database.locks.entries(service)), request.database.revision
+        known = request.database.locks.entries(service)
+        request.reserve(known.size_bytes + ITEM_BYTES * len(known))
+        entries, revision = list(known), request.database.revision
         found = await TimeSlice().collect(_instance(service, entry, request.form) for entry in entries)
         return request.respond(Instances(service.name, found, revision), revision)
     with open_watch(request, service.prefix, service.end) as watch:

@@ -48,7 +48,7 @@ _ERRORS = (*WRITE_ERRORS, NotHolder, DiskFull, QuotaExceeded)
 async def get_state(request: Request) -> Response:
     """Read a state."""
     await _require_no_body(request)
-    if (data := await _state(request).read(request.hold)) is None:
+    if (data := await _state(request).read(request.reserve)) is None:
         raise NotFound("there is no such state")
     headers = {"Content-MD5": await _digest(data), "Cache-Control": "no-store"}
     return Response(headers=content_headers(JSON) | headers, body=data)

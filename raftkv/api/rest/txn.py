@@ -31,6 +31,8 @@ routes = Routes("transactions", are_large=True)
 
 _OUTCOMES_AT_ONCE = 200  # other requests need several passes of the event loop, each with such a step
 _OUTCOME_BYTES = 50  # without keys and values
+_MANY_OPERATIONS = 1_000  # a batch with more reserves memory even if it only writes
+_OPERATION_BYTES = 1 << 10  # of memory, from the request to the response
 _FEW_BYTES = 4 << 10
 _NOT_KEPT = (
     "this request was applied at revision {}, but its results were too large to be returned, or stored "
@@ -86,6 +88,7 @@ async def transact(request: Request) -> StreamResponse:
     parser = Parser(limits)
     command = parser.txn(document)
     request.note(command)
+    request.reserve(request.database.result_bytes(command))
     await pause_if_large(parser.adds_bytes)
     try:
         result = await request.database.execute(
@@ -117,6 +120,8 @@ async def batch(request: Request) -> StreamResponse:
     """Run many independent operations."""
     limits = request.limits
     operations = (await request.document(Batch, limits.max_request_bytes)).ops
+    if len(operations) > _MANY_OPERATIONS:
+        request.reserve(_OPERATION_BYTES * len(operations))
     await pause_if_large(request.http.content_length or 0)
     result, applied = await apply_operations(request, operations, request[IDEMPOTENCY_KEY], request.limits)
     moved = UNSET if applied.moved is None else applied.moved

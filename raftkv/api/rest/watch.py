@@ -33,6 +33,7 @@ from raftkv.api.http.parameters import (
     text,
 )
 from raftkv.api.http.request import Request
+from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES
 from raftkv.api.http.routes import Routes
 from raftkv.api.http.streams import CompactedEvent, Progress, TakenEvents, event, open_watch, stream, streamed
 from raftkv.api.rest.key_ranges import key_range
@@ -63,6 +64,7 @@ class Point(NamedTuple):
         return f"{self.revision + 1}.{self.events}" if self.events else str(self.revision)
 
 
+_MEASURED_CHANGES = 100
 _KEY: Parameter[bytes | None] = Parameter(
     "key", "Watch a single key", KEY_SCHEMA, parse_key, None, errors=(TooLarge,), component="WatchedKey"
 )
@@ -184,11 +186,26 @@ class Changes:
         left_at = self._sharding.left_at(self.watch.start, self.watch.end)
         until = MAX_REVISION if left_at is None else left_at
         pulled = self.watch.pull(until)
-        events = self._events_after(self._point, pulled.changes)
+        events, new_bytes = self._events_after(self._point, pulled.changes), self._new_bytes(pulled.changes)
         position = until if left_at is not None and not pulled.more else min(self.watch.position, until)
         if position > self._point.revision:
             self._point = Point(position)
-        return TakenEvents(events, pulled.more and position < until)
+        return TakenEvents(events, pulled.more and position < until, new_bytes)
+
+    def _new_bytes(self, changes: Sequence[Change]) -> int:
+        """See ``TakenEvents``. The first changes stand for all."""
+        size_bytes = sum(map(self._size_of, changes[:_MEASURED_CHANGES]))
+        if size_bytes <= SMALL_BYTES:
+            return 0
+        revision, key, _, _ = changes[0]
+        is_alone = len(changes) == 1 or changes[1][0] != revision
+        point = Point(revision) if is_alone else Point(revision - 1, 1)
+        is_shared = (point.id, key, self._with_prev) in self._events
+        return 0 if is_shared else min(size_bytes, PAGE_BYTES)
+
+    def _size_of(self, change: Change) -> int:
+        _, key, old, new = change
+        return len(key) + len(new or b"") + (len(old or b"") if self._with_prev else 0)
 
     def _events_after(self, point: Point, changes: Sequence[Change]) -> Iterator[StreamEvent]:
         end = 0
@@ -201,11 +218,10 @@ class Changes:
     def _events_of(self, changes: Sequence[Change], indexes: range, skipped: int) -> Iterator[StreamEvent]:
         """``indexes``: of the changes of one revision."""
         for count, at in enumerate(indexes[skipped:], start=skipped + 1):
-            revision, key, old, new = change = changes[at]
+            revision, key, _, _ = change = changes[at]
             point = Point(revision) if count == len(indexes) else Point(revision - 1, count)
-            size_bytes = len(key) + len(new or b"") + (len(old or b"") if self._with_prev else 0)
             make = partial(_event, point.id, change, with_prev=self._with_prev)
-            yield self._events.get((point.id, key, self._with_prev), make, size_bytes)
+            yield self._events.get((point.id, key, self._with_prev), make, self._size_of(change))
 
 
 def _event(event_id: str, change: Change, *, with_prev: bool) -> StreamEvent:

@@ -22,7 +22,6 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
-from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.connection import Connection
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.logins import HEADER as AUTHORIZATION
@@ -38,6 +37,7 @@ from raftkv.api.http.parameters import (
     STATE_NAME,
 )
 from raftkv.api.http.request import Request, check_encoding
+from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES, MustWait
 from raftkv.api.http.routes import Route
 from raftkv.api.http.traffic import Traffic
 from raftkv.base.cluster_id import FORWARDED, HEADER, REQUEST_ID, SENDER
@@ -132,6 +132,11 @@ class Forwarding:
         answer = await self._send(group, sent, request.deadline, urls)
         if answer.error is not None:
             raise answer.error
+        try:
+            _make_room(request, int(answer.headers.get("content-length", 0)))
+        except (MustWait, RaftkvError):
+            answer.close()
+            raise
         data = await answer.read(request.deadline)
         await pause_if_large(len(data))
         form = msgspec.msgpack if answer.headers.get("content-type") == MSGPACK else msgspec.json
@@ -334,6 +339,21 @@ async def _forwarded(request: Request, body: bytes | None = None) -> Forwarded:
         wait_until=request.wait_until,
         steps=1 + len(body) // PART_BYTES if STATE_NAME in signature.in_path else 1,
     )
+
+
+def _make_room(request: Request, size_bytes: int) -> None:
+    """For the unread answer of another group. Raises ``MustWait`` for a read, else ``Overloaded``."""
+    if size_bytes <= SMALL_BYTES:
+        return
+    if _declared_method(request) == "GET":
+        request.reserve_from_groups(max(size_bytes, PAGE_BYTES))
+    elif not request.exchange.reservation.maybe_take(size_bytes):
+        # The other group has executed it, so it can't begin again. Waiting would keep that group's memory.
+        try:
+            request.hold(size_bytes)
+        except RaftkvError as error:
+            error.outcome = Outcome.UNKNOWN
+            raise
 
 
 def _declared_method(request: Request) -> str:

@@ -11,6 +11,7 @@ import msgspec
 
 from raftkv.api.http.cursors import Cursor
 from raftkv.api.http.request import Request
+from raftkv.api.http.reservations import PAGE_BYTES
 from raftkv.api.sharding.forwarding import Attempts
 from raftkv.archive.archive import gone
 from raftkv.database import LINEARIZABLE, prefix_end
@@ -37,6 +38,7 @@ async def _ask_all(
     """The part of each group, the own one first. They are read again unless every shard is in exactly one,
     and has moved at most once meanwhile. Else a group may have had it, and changed it, after it was asked.
     """
+    request.reserve_from_groups(PAGE_BYTES)
     database, attempts = request.database, Attempts(request.deadline)
     seen = [0] * SHARDS  # the epochs of moves that have begun
     while True:

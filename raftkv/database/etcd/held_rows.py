@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
 from raftkv.errors import RaftkvError
@@ -14,6 +14,7 @@ Hold = Callable[[int, int], None]
 """Is told how many more items and bytes a result has. Raises an error if there is no memory for them."""
 
 _REFERENCE_BYTES = 16  # to a key and its row
+_ENCODED_BYTES = 2 << 20  # of a large response, about so much is encoded and unread at a time
 _RECOUNT_S = 1.0
 _RECOUNT_S_PER_PAGE = 0.002  # about ten times as long as it takes
 
@@ -24,10 +25,13 @@ class HeldRows:
     have left both.
     """
 
-    __slots__ = ("_abort", "_copied_bytes", "_hold", "_own_bytes", "_pages", "_task")
+    __slots__ = ("_abort", "_copied_bytes", "_hold", "_own_bytes", "_pages", "_task", "reserve")
 
-    def __init__(self, hold: Hold, abort: Callable[[RaftkvError], None]) -> None:
-        self._hold, self._abort = hold, abort
+    def __init__(
+        self, reserve: Callable[[int], None], hold: Hold, abort: Callable[[RaftkvError], None]
+    ) -> None:
+        """``reserve``: is told how many bytes the result is about to need. It may raise an error."""
+        self.reserve, self._hold, self._abort = reserve, hold, abort
         self._copied_bytes = 0
         self._own_bytes = 0  # of the rows in ``_pages`` that the store doesn't have
         self._pages: list[tuple[RowPage, int]] = []  # each with the revision at which it was read
@@ -37,8 +41,14 @@ class HeldRows:
     def may_copy(self) -> bool:
         return self._copied_bytes <= LARGE_BYTES
 
+    def expect(self, count: int, rows: Sequence[tuple[bytes, bytes]]) -> None:
+        """A range has ``count`` keys, and begins with ``rows``."""
+        size_bytes = sum([len(key) + len(row) for key, row in rows]) * count // len(rows)
+        self.reserve(self._copied_bytes + min(size_bytes, _ENCODED_BYTES) + _REFERENCE_BYTES * count)
+
     def add_copies(self, items: int, size_bytes: int) -> None:
         self._copied_bytes += size_bytes
+        self.reserve(self._copied_bytes)
         self._hold(items, size_bytes)
 
     def add(self, page: RowPage, store: Store, revision: int) -> None:

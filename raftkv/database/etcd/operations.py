@@ -14,7 +14,7 @@ from raftkv.database.etcd import alarms
 from raftkv.database.etcd.held_rows import HeldRows
 from raftkv.database.etcd.versions import Versions
 from raftkv.database.executor import Executor
-from raftkv.database.large_requests import TimeSlice
+from raftkv.database.large_requests import ARCHIVE_READ_BYTES, TimeSlice
 from raftkv.database.listing import RangeView, item_at
 from raftkv.errors import CrossShard
 from raftkv.kv.commands.commands import Etcd, UserCommand
@@ -125,17 +125,22 @@ class EtcdOperations:
             query.end,
         )
         if end == start + b"\0" and held is not None and held.may_copy:
-            item = await item_at(self._keys, start, revision)
+            item = await item_at(self._keys, start, revision, held.reserve)
             if item is None:
                 return EtcdResult(now)
             if not (query.keys_only or query.count_only or query.has_filters):
                 held.add_copies(1, len(item.value))
                 return EtcdResult(now, ((start, item),), 1)
         view, pace = self._keys.view(start, end, revision), TimeSlice()
+        if held is not None and not view.is_in_memory:
+            held.reserve(ARCHIVE_READ_BYTES)
         count, bound = await view.count(), None
         selection = Selection(query)
         while wanted := min(selection.wanted, PAGE_ROWS):
+            is_first = bound is None
             rows, bound = await view.rows(wanted, bound, reverse=selection.is_reversed)
+            if held is not None and is_first and rows:
+                held.expect(min(count, selection.wanted), rows)
             for page in map(selection.add, in_pages(rows)):
                 if held is not None:
                     held.add(page, self._machine.store, view.revision)

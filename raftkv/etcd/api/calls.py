@@ -19,9 +19,9 @@ from typing import Any, TypeVar
 
 from raftkv.api.extension import ClientPort
 from raftkv.api.http.audit import AuditRecord
-from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.events import SharedEvents
 from raftkv.api.http.logins import count
+from raftkv.api.http.reservations import ITEM_BYTES, SMALL_BYTES, Reservation
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage
 from raftkv.database.etcd.held_rows import HeldRows
@@ -36,8 +36,7 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
 _OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
 _FIELDS_BYTES = 4 << 10  # of a request in a stream, besides its two keys
-_ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
-_MESSAGE_BYTES = 64  # the same for a request that waits
+_MESSAGE_BYTES = 64  # of memory for a request that waits, besides its own bytes
 _TINY_BYTES = 4 << 10  # instead of ``SMALL_BYTES``, if the client hasn't read earlier responses
 PART_BYTES = 512 << 10  # of a large message, between two waits for its client
 _KEPT_SHARE = 8  # a message keeps encoded pieces up to an eighth of the byte budget
@@ -133,6 +132,7 @@ class EtcdCall:
     database: Database  # as its user may use it, once that is known
     is_within_message = False  # a part of a response is sent: nothing but its rest may follow
     _rows: HeldRows | None = None
+    _reservation: Reservation | None = None
     _held_bytes = _waiting_bytes = 0
     _waiter: asyncio.Future[None] | None = None
 
@@ -277,9 +277,22 @@ class EtcdCall:
 
     # -- responses -----------------------------------------------------------------------------------------
 
+    @property
+    def reservation(self) -> Reservation:
+        """The memory for its response."""
+        self._reservation = self._reservation or Reservation(self.context.budget.for_clients)
+        return self._reservation
+
+    def reserve(self, size_bytes: int) -> None:
+        """Reserve memory until the call ends. Raises ``MustWait``, after which the handler is called again.
+        So the first call must come before the handler changes anything. Not for a method that ``waits``.
+        """
+        if size_bytes > SMALL_BYTES:
+            self.reservation.require(size_bytes)
+
     def count(self, items: int, size_bytes: int) -> None:
         """The next response has so many more keys and bytes."""
-        size_bytes += items * _ITEM_BYTES
+        size_bytes += items * ITEM_BYTES
         self._held_bytes += size_bytes
         self.context.budget.add(size_bytes)
 
@@ -297,7 +310,7 @@ class EtcdCall:
 
     def held_rows(self) -> HeldRows:
         """For the ranges that the call reads."""
-        self._rows = self._rows or HeldRows(self.hold, self.abort)
+        self._rows = self._rows or HeldRows(self.reserve, self.hold, self.abort)
         return self._rows
 
     def check_written(self) -> None:
@@ -311,7 +324,9 @@ class EtcdCall:
         return self._held_bytes > (_TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES)
 
     def release(self) -> None:
-        """It has ended."""
+        """It has ended, or begins again."""
+        if self._reservation is not None:
+            self._reservation.release()
         if self._rows is not None:
             self._rows.close()
             self._rows = None

@@ -163,6 +163,8 @@ class _HttpCall(EtcdCall):
         self._exchange.ask_for_body()
         most_bytes = _READ_BYTES
         while piece := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
+            if http.content.is_eof():
+                self.connection.stay_paused()
             if is_stream:
                 for request in body.feed(piece):
                     self.feed(request)

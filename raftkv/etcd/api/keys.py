@@ -16,7 +16,7 @@ from raftkv.etcd.api.maintenance import check_alarms, raise_no_space
 from raftkv.etcd.api.status import invalid
 from raftkv.etcd.formats.messages import Fields, Message, Repeated, key_value, key_values, slices
 from raftkv.kv.commands import cost
-from raftkv.kv.commands.commands import Compact
+from raftkv.kv.commands.commands import Compact, Etcd
 from raftkv.kv.commands.etcd import (
     MAX_DEPTH,
     EtcdDelete,
@@ -77,6 +77,8 @@ async def _read(call: EtcdCall, request: Message) -> EtcdResult:
 @method("etcdserverpb.KV.Put", "kv/put")
 async def put(call: EtcdCall, request: Message) -> Fields:
     operation = _put(request, call)
+    if request.prev_kv:
+        _reserve(call, operation)
     result = await write(call, operation, operation.added_bytes)
     header = call.header(result.revision)
     return await _response(call, operation, result, header) if request.prev_kv else {"header": header}
@@ -85,6 +87,7 @@ async def put(call: EtcdCall, request: Message) -> Fields:
 @method("etcdserverpb.KV.DeleteRange", "kv/deleterange")
 async def delete(call: EtcdCall, request: Message) -> Fields:
     operation = call.operation = _delete(request)
+    _reserve(call, operation)
     await check_alarms(call, adds=False)
     result = await _counted(call, await call.database.etcd.write(operation, call.deadline))
     return await _response(call, operation, result, call.header(result.revision))
@@ -96,6 +99,7 @@ async def transact(call: EtcdCall, request: Message) -> Fields:
     operation = call.operation = await parsed.txn(request)
     if parsed.writes:
         call.check_write_size()
+        _reserve(call, operation)
         if parsed.writes > 1:
             if (steps := operation.least_cost) > (budget := call.context.limits.work_budget):
                 raise TooCostly(cost.too_costly(budget, steps))
@@ -134,6 +138,10 @@ async def write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> An
     except QuotaExceeded:
         await raise_no_space(call)
         raise
+
+
+def _reserve(call: EtcdCall, operation: EtcdOperation) -> None:
+    call.reserve(call.database.result_bytes(Etcd(operation)))
 
 
 async def _counted(call: EtcdCall, result: Any) -> Any:

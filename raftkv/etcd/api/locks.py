@@ -70,6 +70,7 @@ async def get_leader(call: EtcdCall, request: Message) -> Fields:
     revision = call.database.revision
     if (leader := await _first(call, _candidates(call, request.name))) is None:
         raise Status(Code.UNKNOWN, "election: no leader")
+    call.reserve(len(leader[1].value))
     return {"header": call.header(revision), "kv": key_value(*leader)}
 
 
@@ -79,17 +80,14 @@ async def observe(call: EtcdCall, request: Message) -> None:
     await call.database.service.barrier(call.deadline)
     query = _candidates(call, request.name)
     with _watch(call, query.start, query.end) as watch, suppress(Compacted):
-        if (leader := await _first(call, query)) is not None:
-            await call.send({"header": call.header(), "kv": key_value(*leader)})
+        leader = await _announce(call, query, None)
         while not call.is_outdated:
             changes, more = watch.pull()
             read_at, pace = 0, TimeSlice()
             for revision, key, _, _ in changes:
                 if revision > read_at and (leader is None or key == leader[0]):
                     read_at = revision
-                    before, leader = leader, await _first(call, replace(query, revision=revision))
-                    if leader is not None and leader != before:
-                        await call.send({"header": call.header(revision), "kv": key_value(*leader)})
+                    leader = await _announce(call, replace(query, revision=revision), leader)
                 await pace.step()
             await (asyncio.sleep(0) if more else watch.wait())
     raise Status(Code.UNAVAILABLE, "raftkv: this stream can't continue: call again")
@@ -160,6 +158,27 @@ async def _wait_for_turn(call: EtcdCall, query: EtcdRange, key: bytes) -> Pair:
                 its.skip()
                 mine.skip()
     raise Status(Code.UNKNOWN, "mutex: session is expired")
+
+
+async def _announce(
+    call: EtcdCall, query: EtcdRange, before: tuple[bytes, int] | None
+) -> tuple[bytes, int] | None:
+    """Send the leader, unless it is as ``before``. Returns its key and ``mod_revision``; None: there is none.
+    An observer doesn't keep the value, which may be large.
+    """
+    try:
+        while (leader := await _first(call, query)) is not None:
+            seen, size_bytes = (leader[0], leader[1].mod_revision), len(leader[1].value)
+            if seen == before:
+                return seen
+            if call.reservation.maybe_take(size_bytes):
+                await call.send({"header": call.header(query.revision), "kv": key_value(*leader)})
+                return seen
+            del leader
+            await call.reservation.take(size_bytes)
+        return None
+    finally:
+        call.reservation.release()
 
 
 def _candidates(call: EtcdCall, name: bytes) -> EtcdRange:

@@ -8,9 +8,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 from raftkv.api.extension import ClientPort
-from raftkv.api.http.budget import SMALL_BYTES
 from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
 from raftkv.api.http.logins import STATE_TIMEOUT_S, count
+from raftkv.api.http.reservations import SMALL_BYTES, MustWait
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
 from raftkv.database.authorized import UserDatabase
@@ -25,7 +25,7 @@ from raftkv.errors import (
     Unauthenticated,
 )
 from raftkv.etcd.api import auth, health, keys, leases, locks, maintenance, members, watch
-from raftkv.etcd.api.calls import PART_BYTES, CallContext, EtcdCall
+from raftkv.etcd.api.calls import CallContext, EtcdCall
 from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
 from raftkv.etcd.formats.messages import Fields, Message
 from raftkv.kv.store.fair_share import FairShares, share_used_up
@@ -82,7 +82,8 @@ class EtcdServer:
             if not method.is_read:
                 call.check_written()
             pieces = [] if response is None else await call.encode(response)
-            if sum(map(len, pieces)) > PART_BYTES:
+            if sum(map(len, pieces)) > SMALL_BYTES:
+                # The call keeps its reservation until the client has read the response.
                 call.record()  # before the client has any of it
                 is_recorded = True
                 await call.write(pieces)
@@ -133,8 +134,20 @@ class EtcdServer:
         if self._audit is not None and not method.is_open:
             call.query = urlencode(_audited(request))[:_MAX_AUDITED_CHARS]
         handling = method.handler(call, request)
-        del request  # see ``Method.has_value``
-        return await handling
+        if method.waits:
+            del request  # see ``Method.has_value``
+            return await handling
+        try:
+            return await handling
+        except MustWait as need:
+            size_bytes = need.size_bytes
+
+        # The exception keeps what the handler has read, so the call waits outside of that block.
+        call.release()
+        await call.reservation.take(size_bytes, call.deadline)
+        if call.is_outdated:
+            raise Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again")
+        return await method.handler(call, request)
 
     async def _receive(self, call: EtcdCall) -> Message:
         if call.method.is_open:

@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
+from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice, next_slice
 from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import PermissionDenied, TooManyRequests, Unauthenticated, UserLimit
@@ -179,10 +180,18 @@ class _Stream:
     async def _pull(
         self, watched: _Watched, earlier: Sequence[Change] = (), until: int = MAX_REVISION
     ) -> None:
+        try:
+            await self._pull_with_memory(watched, earlier, until)
+        finally:
+            self._call.reservation.release()
+
+    async def _pull_with_memory(self, watched: _Watched, earlier: Sequence[Change], until: int) -> None:
         call, opened = self._call, watched.watch
         await self._pace.step()
         while call.is_outdated:  # noqa: ASYNC110 - the server ends it in a moment
             await asyncio.sleep(_PAUSE_S)
+        if size_bytes := opened.load_bytes:
+            await call.reservation.take(size_bytes)
         await opened.load(with_previous=watched.with_previous)
         try:
             changes, more = opened.pull(until)
@@ -216,6 +225,8 @@ class _Stream:
         total_bytes = sum(map(_size_of, changes[: LARGE_BYTES // _EVENT_BYTES + 1]))  # more are large anyway
         if total_bytes > LARGE_BYTES:
             await next_slice()
+        if total_bytes > SMALL_BYTES and _name_of(call, changes[0], with_previous) not in context.events:
+            await call.reservation.take(min(total_bytes, PAGE_BYTES))
         while total_bytes > _SMALL_BYTES and context.budget.is_used_up:
             await asyncio.sleep(_PAUSE_S)
             await next_slice()
@@ -263,11 +274,17 @@ def _size_of(change: Change, *, with_previous: bool = True) -> int:
     return 2 * len(key) + len(old or b"") * with_previous + len(new or b"") + _EVENT_BYTES
 
 
+def _name_of(call: EtcdCall, change: Change, with_previous: bool) -> Hashable:
+    """Of its event, among those that streams share."""
+    revision, key, old, _ = change
+    return type(call.format), revision, key, old is None or not with_previous
+
+
 def _joined(call: EtcdCall, changes: Sequence[Change], *, with_previous: bool) -> bytes:
     events = []
     for revision, key, old, new in changes:
         change = revision, key, old if with_previous else None, new
-        name = type(call.format), revision, key, change[2] is None
+        name = _name_of(call, change, with_previous)
         events.append(call.context.events.get(name, partial(_encoded, call, change), _size_of(change)))
     return call.format.separator.join(events)
 

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import MutableMapping
 from dataclasses import replace
 from typing import Any
 
 import pytest
 
+from raftkv.api.http.connection import Connection as ServerConnection
 from raftkv.errors import ShuttingDown
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.kv.encoded import encode_put
-from tests.support.virtual_time import MemoryLoop
+from tests.support.virtual_time import MemoryLoop, stand_still
 
 
 def prepare(node: RestNode) -> None:
@@ -101,6 +103,48 @@ def test_reading_stays_paused_while_pipelined_requests_wait(
     held.release(0)
     loop.skip(0.1)
     assert not node.connections[0].transport.is_reading()
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+@pytest.mark.parametrize(
+    "first",
+    [
+        request_bytes("PUT", "/v1/kv/a", body=b"v"),
+        request_bytes("POST", "/v3/kv/put", body=b'{"key": "YQ=="}'),
+    ],
+    ids=["REST", "etcd"],
+)
+def test_pipelined_requests_with_bodies_let_no_more_through(
+    node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, first: bytes, is_busy: bool
+) -> None:
+    propose, received = node.service.propose, []
+    data_received = ServerConnection.data_received
+
+    async def slow(command: bytes, deadline: float) -> Any:
+        await asyncio.sleep(0.1)
+        return await propose(command, deadline)
+
+    async def serve_while_busy(connection: ServerConnection, *arguments: Any) -> Any:
+        response = await serve(connection, *arguments)
+        stand_still(20 * is_busy)
+        return response
+
+    serve = ServerConnection.serve
+    monkeypatch.setattr(node.service, "propose", slow)
+    monkeypatch.setattr(ServerConnection, "serve", serve_while_busy)
+    monkeypatch.setattr(
+        ServerConnection,
+        "data_received",
+        lambda own, data: (received.append(len(data)), data_received(own, data)),
+    )
+    loop.sockets.window_bytes = 200_000
+    large = request_bytes("PUT", "/v1/kv/b", body=bytes(200_000))
+    transport, _ = loop.run(loop.create_connection(asyncio.Protocol, port=node.port))
+    loop.call(transport.write, first * 10 + request_bytes("GET", "/v1/kv/c?wait=1m") + large * 15)
+    loop.skip(3)
+    assert len(node.service.commands) >= 10
+    assert sum(received) < 500_000
+    loop.call(transport.abort)
 
 
 def test_several_at_once_are_answered_in_order(node: RestNode, client: Connection) -> None:

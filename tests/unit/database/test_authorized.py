@@ -40,6 +40,7 @@ DATABASE: dict[str, Any] = {
     "execute": (PUT, SOON),
     "get": (b"k", SOON),
     "has_applied": None,
+    "result_bytes": None,
     "item": (b"k",),
     "key_changes": (KeyQuestion(b"k", None, 2), inf),
     "lease": (1,),

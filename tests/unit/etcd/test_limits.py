@@ -8,6 +8,7 @@ from itertools import pairwise
 import ngh2
 import pytest
 
+from raftkv.api.http.reservations import SMALL_BYTES
 from raftkv.database.large_requests import next_slice
 from raftkv.etcd.api.calls import PART_BYTES
 from raftkv.etcd.formats.messages import Protobuf, class_of
@@ -75,8 +76,8 @@ def test_streams_end_in_batches(loop: MemoryLoop, node: RestNode, gateway: Serve
 @pytest.mark.parametrize("node", [{"max_buffer_bytes": 3 * MIB}], indirect=True)
 def test_states_count_while_they_are_read(node: RestNode, gateway: Server) -> None:
     assert gateway.send("/v1/terraform/prod", "1" * 2 * MIB)[0] == 200
-    counted, item = [], node.service.database.item
-    node.service.database.item = lambda *given: counted.append(node.budget.used_bytes) or item(*given)
+    counted, item, pool = [], node.service.database.item, node.budget.for_clients
+    node.service.database.item = lambda *given: counted.append(pool.reserved_bytes) or item(*given)
     with Connection(node) as client:
         client.send(request_bytes("GET", "/v1/terraform/prod"))
         assert len(client.reply().body) == 2 * MIB
@@ -108,7 +109,7 @@ def test_a_campaign_counts_while_it_arrives(node: RestNode, gateway: Server) -> 
 
 
 @pytest.mark.parametrize("node", [{"max_stall_ms": 1}], indirect=True)
-@pytest.mark.parametrize("size_bytes", [PART_BYTES // 2, 2 * PART_BYTES])
+@pytest.mark.parametrize("size_bytes", [SMALL_BYTES - 1000, 2 * PART_BYTES])
 def test_a_client_that_opens_no_window_loses_its_response(node: RestNode, size_bytes: int) -> None:
     node.store.put(b"k", bytes(size_bytes), None)
     client = new_client()
@@ -118,7 +119,7 @@ def test_a_client_that_opens_no_window_loses_its_response(node: RestNode, size_b
         for byte in client.data_to_send(40):
             connection.sendall(bytes([byte]))
         connection.sendall(client.data_to_send())
-        if size_bytes > PART_BYTES:  # the call is still running, so only its stream is reset
+        if size_bytes > SMALL_BYTES:  # the call is still running, so only its stream is reset
             while not any(type(each) is ngh2.StreamClosed for each in client.events()):
                 client.receive_data(connection.recv(1 << 16))
         else:

@@ -1,0 +1,114 @@
+"""Large reads reserve their memory before they use it, and wait for it in turn (decision 85).
+
+A handler calls ``Reservation.require`` as soon as it knows that it needs much memory, and before it has
+changed anything. If there is none, ``MustWait`` unwinds the handler, which frees what it has read. The server
+then waits for the memory, and calls the handler again. Streams wait between their events instead.
+
+Rules:
+
+- Up to ``SMALL_BYTES`` need no reservation, so small requests never wait.
+- A request that has memory never waits for more: its reservation grows, and later requests wait longer.
+- Requests of other groups have their own pool, and never ask a further group. So no wait is circular.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from math import inf
+
+from raftkv.errors import Overloaded
+
+SMALL_BYTES = 128 << 10
+PAGE_BYTES = 4 << 20  # of the keys and values in a page of a list
+ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
+
+_WORKING_SHARE = 0.25  # of its time that is left for a request that has waited
+
+
+class MustWait(Exception):
+    """A handler needs ``size_bytes``, and has changed nothing. It must be called again once it has them."""
+
+    def __init__(self, size_bytes: int) -> None:
+        super().__init__(f"{size_bytes} bytes must be reserved")
+        self.size_bytes = size_bytes
+
+
+class Pool:
+    """Memory that requests get in turn. A request that needs more than all of it runs alone."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self.reserved_bytes = 0
+        self.waiting: OrderedDict[Reservation, tuple[int, asyncio.Future[None]]] = OrderedDict()
+
+    def fits(self, size_bytes: int) -> bool:
+        return not self.reserved_bytes or self.reserved_bytes + size_bytes <= self.limit_bytes
+
+    def serve(self) -> None:
+        """Give memory to the first requests that wait, as far as it lasts."""
+        while self.waiting:
+            reservation, (size_bytes, turn) = next(iter(self.waiting.items()))
+            if not self.fits(size_bytes):
+                return
+            del self.waiting[reservation]
+            if not turn.done():
+                reservation.size_bytes = size_bytes
+                self.reserved_bytes += size_bytes
+                turn.set_result(None)
+
+
+class Reservation:
+    """The memory of one request or stream. Its owner must ``release`` it."""
+
+    __slots__ = ("_pool", "size_bytes")
+
+    def __init__(self, pool: Pool) -> None:
+        self._pool = pool
+        self.size_bytes = 0
+
+    def require(self, size_bytes: int) -> None:
+        """Have at least ``size_bytes`` from now on. Raises ``MustWait``."""
+        if not self.maybe_take(size_bytes):
+            raise MustWait(size_bytes)
+
+    def maybe_take(self, size_bytes: int) -> bool:
+        """As ``require``, but returns whether it has them."""
+        if size_bytes <= max(SMALL_BYTES, self.size_bytes):
+            return True
+        if not self.size_bytes and (self._pool.waiting or not self._pool.fits(size_bytes)):
+            return False
+        self.resize(size_bytes)
+        return True
+
+    async def take(self, size_bytes: int, deadline: float = inf) -> None:
+        """Return once it has at least ``size_bytes``. Raises ``Overloaded`` shortly before ``deadline``."""
+        if self.maybe_take(size_bytes):
+            return
+        pool, loop = self._pool, asyncio.get_running_loop()
+        pool.waiting[self] = size_bytes, (turn := loop.create_future())
+        try:
+            async with asyncio.timeout(
+                None if deadline == inf else (deadline - loop.time()) * (1 - _WORKING_SHARE)
+            ):
+                await turn
+        except TimeoutError:
+            raise Overloaded(
+                f"other large reads use the {pool.limit_bytes} bytes that this node has for them "
+                "(--max-buffer-bytes), so the request wasn't executed: try again in a moment, read less at "
+                "once, or ask another node",
+                retry_after_ms=1000,
+            ) from None
+        finally:
+            pool.waiting.pop(self, None)
+            pool.serve()
+
+    def resize(self, size_bytes: int) -> None:
+        """Have exactly ``size_bytes``, without waiting: for memory that is already in use."""
+        self._pool.reserved_bytes += size_bytes - self.size_bytes
+        self.size_bytes = size_bytes
+        self._pool.serve()
+
+    def release(self) -> None:
+        if self.size_bytes:
+            self.resize(0)

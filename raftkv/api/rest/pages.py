@@ -1,0 +1,27 @@
+"""Reads a page of keys within the node's memory."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkv.api.http.request import Request
+from raftkv.api.http.reservations import ITEM_BYTES, PAGE_BYTES, SMALL_BYTES
+from raftkv.database.listing import Listing, RangeView
+
+_FEW_ITEMS = 1_000
+
+
+async def read_page(
+    request: Request, view: RangeView, limit: int | None, *, max_bytes: int | None = None, **options: Any
+) -> Listing:
+    """As ``view.page``. Raises ``MustWait``, unless the page turns out to be small and in memory."""
+    if view.is_in_memory and not request.exchange.reservation.size_bytes:
+        few = min(limit or _FEW_ITEMS, _FEW_ITEMS)
+        found = await view.page(few, max_bytes=SMALL_BYTES, **options)
+        is_complete = found.rest is None or len(found.items) + len(found.folders) == limit
+        if is_complete and found.size_bytes <= SMALL_BYTES:
+            return found
+    request.reserve_from_groups(PAGE_BYTES)
+    found = await view.page(limit, max_bytes=max_bytes, **options)
+    request.reserve(found.size_bytes + ITEM_BYTES * (len(found.items) + len(found.folders)))
+    return found

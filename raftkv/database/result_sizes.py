@@ -1,0 +1,67 @@
+"""Estimates the memory of a command's result before the command is proposed.
+
+The estimate is of this node's state now. Writes that are applied before the command can make it wrong.
+"""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from raftkv.kv.commands.commands import Batch, Etcd
+from raftkv.kv.commands.cost import MAX_READ_BYTES
+from raftkv.kv.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
+from raftkv.kv.commands.operations import Claim, Get, GetRange, Put, Txn
+from raftkv.kv.store.store import Store
+
+_MAX_VISITED = 2_000  # rows of ranges, for one command. The others count as much as the average of these
+_ROW_BYTES = 100  # of memory, besides the key and the row
+_CLAIM_CANDIDATES = 8
+
+
+def result_bytes(store: Store, command: object) -> int:
+    """About the size of what ``command`` reads. Of a transaction, the larger branch counts."""
+    return min(MAX_READ_BYTES, _Estimate(store).of(command))
+
+
+class _Estimate:
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._left = _MAX_VISITED
+
+    def of(self, command: object) -> int:
+        match command:
+            case Put():
+                return 0
+            case Get(key) | EtcdPut(key, with_previous=True):
+                return len(self._store.row(key) or b"")
+            case Txn() | EtcdTxn():
+                return max(sum(map(self.of, command.then)), sum(map(self.of, command.otherwise)))
+            case Batch():
+                return sum(map(self.of, command.commands))
+            case Etcd():
+                return self.of(command.command)
+            case GetRange():
+                return self._range(command.start, command.end, command.limit, reverse=command.reverse)
+            case Claim(lease=lease) if lease:
+                return max(self._sizes(command.start, command.end, _CLAIM_CANDIDATES), default=0)
+            case EtcdRange(count_only=False):
+                return self._range(command.start, command.end, max(0, command.limit))
+            case EtcdDelete(with_previous=True):
+                return self._range(command.start, command.end, 0)
+            case _:
+                return 0
+
+    def _range(self, start: bytes, end: bytes | None, limit: int, *, reverse: bool = False) -> int:
+        """``limit`` 0: all keys."""
+        most = max(2, self._left)
+        sizes = self._sizes(start, end, min(limit or most, most), reverse=reverse)
+        if len(sizes) < most:
+            return sum(sizes)
+        count = self._store.count(start, end)
+        return sum(sizes) * min(limit or count, count) // most
+
+    def _sizes(self, start: bytes, end: bytes | None, most: int, *, reverse: bool = False) -> list[int]:
+        rows = islice(self._store.rows(start, end, reverse=reverse), most)
+        sizes = [len(key) + len(row) + _ROW_BYTES for key, row in rows]
+        self._left -= len(sizes)
+        return sizes

@@ -1,0 +1,347 @@
+"""Many clients use each route of both APIs at once, and the node stays within its memory.
+
+Every route is either in a table of requests with large responses, or is listed with the reason why it needs
+no reservation. The clients read nothing at first. Meanwhile, small requests must be answered at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import tracemalloc
+from base64 import b64encode
+from collections.abc import Iterator
+from dataclasses import replace
+from math import inf
+from pathlib import Path
+from typing import Any, cast
+
+import msgspec
+import ngh2
+import pytest
+
+from raftkv.api.app import ROUTES
+from raftkv.database.history.moments import Moment
+from raftkv.database.history.reading import PageQuestion
+from raftkv.database.terraform import TerraformState
+from raftkv.etcd.api.calls import GRPC_METHODS, JSON_METHODS
+from raftkv.etcd.formats.messages import class_of
+from raftkv.kv.commands.commands import Grant, Trim, encode
+from raftkv.kv.commands.operations import Put, Txn
+from raftkv.kv.store.locks import ELECTION, LOCK, SERVICE, LockId
+from tests.support.api import groups
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.groups import JSON, Groups
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.etcd.grpc_client import METHODS
+from tests.support.etcd.http2 import begin_call, new_client
+from tests.support.virtual_time import MemoryLoop
+
+CLIENTS = 16
+VALUE = b"v" * 300_000
+LARGE_BYTES = 200_000  # each response has more
+SMALL_NODE = replace(
+    LIMITS, max_key_bytes=4096, max_value_bytes=1 << 20, max_request_bytes=1 << 20, max_buffer_bytes=2 << 20
+)
+LEASE, OLD = 7, 2  # the values of ``old/`` were deleted after this revision, and are only in the archive
+
+RANGE = {"get": {"prefix": "{k}/"}}
+QUESTION = msgspec.msgpack.encode(PageQuestion(b"old/", b"old0", (Moment(revision=OLD),), 5, False, False))
+REST: list[tuple[str, str, Any]] = [
+    ("GET /v1/kv/{key}", "/v1/kv/{k}/0", None),
+    ("GET /v1/kv/{key}", "/v1/kv/{k}/0?wait=1s&since=1", None),
+    ("GET /v1/kv/{key}", f"/v1/kv/old/0?revision={OLD}", None),
+    ("GET /v1/kv", "/v1/kv?prefix={k}/", None),
+    ("GET /v1/kv", "/v1/kv?prefix=leased/&keys_only=true", None),
+    ("GET /v1/kv", f"/v1/kv?prefix=old/&revision={OLD}", None),
+    ("GET /v1/kv", "/v1/kv?prefix={k}/&at=0s", None),
+    ("GET /v1/watch", "/v1/watch?prefix=old/&from=1", None),
+    ("POST /v1/txn", "/v1/txn", {"then": [RANGE]}),
+    ("POST /v1/txn", "/v1/txn", {"then": [{"put": {"key": "a", "value": ""}}, {"get": {"key": "{k}/0"}}]}),
+    ("POST /v1/batch", "/v1/batch", {"ops": [RANGE]}),
+    ("GET /v1/history", "/v1/history?key=old/0", None),
+    ("GET /v1/history/deleted", "/v1/history/deleted?prefix=old/", None),
+    ("GET /v1/diff", f"/v1/diff?prefix=old/&from={OLD}", None),
+    ("POST /v1/rollback", f"/v1/rollback?prefix=old/gone&to={OLD}", None),
+    ("POST /v1/history/part", "/v1/history/part", QUESTION),
+    ("GET /v1/leases/{id}", f"/v1/leases/{LEASE}", None),
+    ("GET /v1/locks", "/v1/locks", None),
+    ("GET /v1/locks", "/v1/locks?name=n", None),
+    ("GET /v1/elections", "/v1/elections", None),
+    ("GET /v1/services", "/v1/services", None),
+    ("GET /v1/services/{name}", "/v1/services/n", None),
+    ("GET /v1/terraform/{name}", "/v1/terraform/state", None),
+]
+SHARDED: list[tuple[str, str, Any]] = [
+    ("GET", "/v1/kv?prefix=", None),
+    ("GET", "/v1/kv?prefix={k}/", None),
+    ("GET", "/v1/kv?prefix=&at=0s", None),
+    ("POST", "/v1/txn", {"then": [RANGE]}),
+    ("POST", "/v1/batch", {"ops": [RANGE]}),
+]
+
+KEYS = {"key": b"{k}/", "range_end": b"{k}0"}
+ETCD: list[tuple[str, dict[str, Any]]] = [
+    ("Range", KEYS),
+    ("Range", {"key": b"{k}/0"}),
+    ("Range", {"key": b"old/", "range_end": b"old0", "revision": OLD}),
+    ("RangeStream", KEYS),
+    ("Txn", {"success": [{"request_range": KEYS}]}),
+    ("Txn", {"success": [{"request_range": KEYS}, {"request_put": {"key": b"a"}}]}),
+    ("Put", {"key": b"each/", "prev_kv": True}),  # each client adds its number to this key
+    ("DeleteRange", {"key": b"each/", "prev_kv": True}),
+    ("LeaseTimeToLive", {"ID": LEASE, "keys": True}),
+    ("LeaseLeases", {}),
+    ("Leader", {"name": b"{k}"}),
+    ("Observe", {"name": b"{k}"}),
+    ("Watch", {"create_request": {"key": b"old/", "range_end": b"old0", "start_revision": 1}}),
+]
+
+WITHOUT_RESERVATION = {
+    "Its response has no keys or values, or only those of one request of at most 4 KiB": """
+        PUT /v1/kv/{key}, DELETE /v1/kv/{key}, DELETE /v1/kv, POST /v1/compact, POST /v1/purge,
+        POST /v1/import, POST /v1/leases, DELETE /v1/leases/{id}, POST /v1/leases/{id}/keepalive,
+        GET /v1/locks/{name}, POST /v1/locks/{name}, DELETE /v1/locks/{name}, GET /v1/elections/{name},
+        POST /v1/elections/{name}, PUT /v1/elections/{name}, DELETE /v1/elections/{name},
+        GET /v1/elections/{name}/observe, POST /v1/services/{name}, DELETE /v1/services/{name}/{id},
+        POST /v1/terraform/{name}, DELETE /v1/terraform/{name}, LOCK /v1/terraform/{name},
+        UNLOCK /v1/terraform/{name}, POST /v1/snapshot, Compact, LeaseGrant, LeaseRevoke, LeaseKeepAlive,
+        Lock, Unlock, Campaign, Proclaim, Resign""",
+    "A page has few entries of a fixed size": "GET /v1/leases",
+    "Only administrators may use it, and it has its own limit of concurrent requests": """
+        GET /v1/snapshot, GET /v1/log, Snapshot, Hash, HashKV""",
+    "Only the home cluster's mover sends it, for one page at a time": "POST /v1/shards/calls",
+    "It is about the node or its cluster": """
+        GET /openapi.json, GET /v1/status, GET /v1/cluster, POST /v1/cluster/leader, GET /livez,
+        GET /livez/serializable_read, GET /readyz, GET /readyz/{check}, GET /v1/cluster/members,
+        POST /v1/cluster/members, PUT /v1/cluster/members/{id}, DELETE /v1/cluster/members/{id},
+        POST /v1/cluster/members/{id}/promote, GET /metrics, GET /v1/shards, POST /v1/groups,
+        DELETE /v1/groups/{name}, POST /v1/moves, PUT /v1/moves/{shard}, DELETE /v1/moves/{shard},
+        POST /v1/shards/confirm, GET /ui, GET /ui/{file}, GET /v1/overview, Status, Defragment, Alarm,
+        MemberList, MemberAdd, MemberRemove, MemberUpdate, MemberPromote, MoveLeader""",
+    "It is about accounts": """
+        GET /v1/users, GET /v1/users/{name}, PUT /v1/users/{name}, DELETE /v1/users/{name},
+        PUT /v1/credentials, GET /v1/roles, GET /v1/roles/{name}, PUT /v1/roles/{name},
+        DELETE /v1/roles/{name}, GET /v1/tokens, POST /v1/tokens, DELETE /v1/tokens/{id}, Authenticate,
+        AuthEnable, AuthDisable, AuthStatus, UserAdd, UserGet, UserList, UserDelete, UserChangePassword,
+        UserGrantRole, UserRevokeRole, RoleAdd, RoleGet, RoleList, RoleDelete, RoleGrantPermission,
+        RoleRevokePermission""",
+}
+SHORT_RESPONSES = ("/v1/history/deleted", "/v1/rollback", "LeaseLeases")  # they need more than they return
+
+
+def test_every_route_is_covered() -> None:
+    """If this fails for a new route that reads keys or history, call ``reserve`` in it, and add a request."""
+    listed = [name.strip() for names in WITHOUT_RESERVATION.values() for name in names.split(",")]
+    tested = {*(route for route, _, _ in REST), *(name for name, _ in ETCD)}
+    methods = [path.decode().rpartition("/")[2] for path, each in GRPC_METHODS.items() if not each.is_probe]
+    assert sorted([*listed, *tested]) == sorted([*(route.name for route in ROUTES), *methods])
+
+
+class Reader(asyncio.Protocol):
+    """A client that only counts what it receives, and reads nothing until it is told to."""
+
+    def __init__(self, request: bytes, http2: ngh2.Connection | None = None) -> None:
+        self.request, self.http2 = request, http2
+        self.head, self.size_bytes = b"", 0
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.transport.pause_reading()
+
+    def data_received(self, data: bytes) -> None:
+        self.head = self.head or data[:300]
+        self.size_bytes += len(data)
+        if self.http2 is not None:
+            self.http2.receive_data(data)
+            self.http2.events()
+            self.transport.write(self.http2.data_to_send())
+
+
+def http_reader(method: str, target: str, body: Any) -> Reader:
+    is_json = isinstance(body, dict)
+    data = json.dumps(body, default=lambda each: b64encode(each).decode()).encode() if is_json else body
+    return Reader(request_bytes(method, target, JSON if is_json else [], data))
+
+
+def grpc_reader(name: str, fields: dict[str, Any]) -> Reader:
+    client, message = new_client(), class_of(METHODS[name].request)(**fields).SerializeToString()
+    stream = begin_call(client, name)
+    client.send_data(stream, b"\0" + len(message).to_bytes(4) + message, end_stream=name != "Watch")
+    return Reader(client.data_to_send(), client)
+
+
+async def fill(node: RestNode, name: str) -> None:
+    """Store what the route or method with this name reads."""
+    database = node.service.database
+
+    async def put(rows: dict[bytes, bytes], lease: int = 0) -> None:
+        puts = [Put(key, value, lease=lease) for key, value in rows.items()]
+        await database.execute(Txn([], puts, []), deadline=inf)
+
+    await put({b"small": b"1"})
+    await put({b"old/0": VALUE, b"old/1": VALUE})
+    await database.execute(Grant(LEASE, 600_000), deadline=inf)
+    await put({b"{k}/0": VALUE, b"{k}/1": VALUE})
+    long = [b"%03d" % number + b"n" * 3000 for number in range(100)]
+    if "lease" in name.lower():
+        await put({b"leased/" + each: b"" for each in long}, LEASE)
+    if name == "LeaseLeases":
+        for _ in range(350):
+            node.service.machine.leases.grant(600_000, 0)
+    if name in ("Put", "DeleteRange"):
+        await put({b"each/%d" % number: VALUE for number in range(CLIENTS)})
+    if "terraform" in name:
+        await TerraformState(database, b"state", 5).write(VALUE * 2, "")
+    for kind, path in ((LOCK, "locks"), (ELECTION, "elections"), (SERVICE, "services")):
+        if path in name:
+            value = json.dumps({"address": "a" * 3000, "meta": {}}).encode()
+            await put({LockId(kind, b"n").key(b"%d" % number): value for number in range(100)}, LEASE)
+            await put({LockId(kind, each).key(b"1"): b"" for each in long}, LEASE)
+
+
+@pytest.fixture
+def node(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
+    loop.sockets.window_bytes = 16 << 10
+    node = RestNode(loop, SMALL_NODE, archive=tmp_path / "archive")
+    yield node
+    node.close()
+
+
+def prepare(node: RestNode, name: str) -> None:
+    node.run(fill(node, name))
+    with Connection(node) as client:
+        assert client.request("DELETE", "/v1/kv?prefix=old/").status == 200
+        assert client.request("GET", "/v1/history?key=old/0").status == 200, "the archive has caught up"
+    node.run(node.service.propose(encode(Trim(node.store.revision))))
+    assert node.store.history.compacted > OLD
+
+
+def crowd(loop: MemoryLoop, nodes: list[RestNode], readers: list[Reader]) -> int:
+    """Have ``readers`` ask ``nodes`` in turn. Returns the most memory that was used before they read."""
+    pools = [pool for node in nodes for pool in (node.budget.for_clients, node.budget.for_groups)]
+    for number, reader in enumerate(readers):
+        loop.run(loop.create_connection(lambda reader=reader: reader, port=nodes[number % len(nodes)].port))
+    tracemalloc.start()
+    try:
+        for reader in readers:
+            loop.call(reader.transport.write, reader.request)
+        loop.skip(0.5)
+        peak_bytes = tracemalloc.get_traced_memory()[1]
+    finally:
+        tracemalloc.stop()
+    began_s = loop.time()
+    with Connection(nodes[0]) as client:
+        assert client.request("PUT", "/v1/kv/small", body=b"2").status in (200, 201)
+        for path in ("/v1/kv/small", "/v1/kv?prefix=small", "/v1/status"):
+            assert client.request("GET", path).status == 200, path
+        assert client.request("POST", f"/v1/leases/{LEASE}/keepalive").status == 200
+        assert client.request("POST", "/v1/txn", JSON, b'{"then": [{"get": {"key": "small"}}]}').status == 200
+    assert loop.time() - began_s < 0.2, "small requests don't wait"
+    for reader in readers:
+        loop.call(reader.transport.resume_reading)
+    loop.skip(3)
+    assert not any(pool.reserved_bytes or pool.waiting for pool in pools)
+    for reader in readers:
+        loop.call(reader.transport.abort)
+    return peak_bytes
+
+
+def check(loop: MemoryLoop, node: RestNode, name: str, readers: list[Reader]) -> None:
+    prepare(node, name)
+    pool, requests = node.budget.for_clients, []
+    fits = pool.fits
+    pool.fits = lambda size_bytes: requests.append(size_bytes) or fits(size_bytes)  # type: ignore[method-assign]
+    assert crowd(loop, [node], readers) < 3 * SMALL_NODE.max_buffer_bytes
+    assert requests, "memory was reserved"
+    for reader in readers:
+        assert reader.http2 or reader.head.startswith(b"HTTP/1.1 200"), reader.head
+        assert name.startswith(SHORT_RESPONSES) or reader.size_bytes > LARGE_BYTES, reader.head
+
+
+@pytest.mark.parametrize(("route", "target", "body"), REST, ids=[target for _, target, _ in REST])
+def test_rest(loop: MemoryLoop, node: RestNode, route: str, target: str, body: Any) -> None:
+    check(loop, node, target, [http_reader(route.split(maxsplit=1)[0], target, body) for _ in range(CLIENTS)])
+
+
+@pytest.mark.parametrize(
+    ("name", "fields", "path"),
+    [
+        pytest.param(name, fields, path, id=f"{name}-{'json' if path else 'grpc'}")
+        for name, fields in ETCD
+        for path in ["", *[path for path, each in JSON_METHODS.items() if each is METHODS[name]][:1]]
+    ],
+)
+def test_etcd(loop: MemoryLoop, node: RestNode, name: str, fields: dict[str, Any], path: str) -> None:
+    def reader(number: int) -> Reader:
+        own = fields | {"key": b"each/%d" % number} if fields.get("key") == b"each/" else fields
+        return http_reader("POST", path, own) if path else grpc_reader(name, own)
+
+    check(loop, node, name, list(map(reader, range(CLIENTS))))
+
+
+@pytest.mark.parametrize(("method", "target", "body"), SHARDED, ids=[target for _, target, _ in SHARDED])
+def test_groups_that_ask_each_other(  # noqa: PLR0917 - fixtures
+    loop: MemoryLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, method: str, target: str, body: Any
+) -> None:
+    loop.sockets.window_bytes = 16 << 10
+    monkeypatch.setattr(groups, "LIMITS", replace(SMALL_NODE, max_buffer_bytes=4 << 20))
+    store = Groups(loop, archives=tmp_path, is_joined=False)
+    loop.run(store.home.service.database.execute(Grant(LEASE, 600_000), deadline=inf))
+    assert (
+        store.ask(store.home, "POST", "/v1/groups", {"name": "g2", "urls": [store.other.url]}).status == 200
+    )
+    store.settle()
+    store.move("g2")
+    for key in ("{k}/0", "a"):
+        assert store.ask(store.home, "PUT", f"/v1/kv/{key}", VALUE).status == 201
+    readers = [http_reader(method, target, body) for _ in range(CLIENTS)]
+    assert crowd(loop, [store.home, store.other], readers) < 8 << 20
+    assert all(each.head.startswith(b"HTTP/1.1 200") and each.size_bytes > LARGE_BYTES for each in readers)
+    store.close()
+
+
+def stalled(loop: MemoryLoop, node: RestNode) -> Reader:
+    """A client that has all memory for large reads."""
+    prepare(node, "")
+    reader = http_reader("GET", "/v1/kv?prefix={k}/", None)
+    loop.run(loop.create_connection(lambda: reader, port=node.port))
+    loop.call(reader.transport.write, reader.request)
+    node.wait(lambda: node.budget.for_clients.reserved_bytes)
+    return reader
+
+
+def test_a_request_that_gets_no_memory_in_time_is_not_applied(loop: MemoryLoop, node: RestNode) -> None:
+    stalled(loop, node)
+    revision, body = node.store.revision, {"then": [RANGE, {"put": {"key": "a", "value": ""}}]}
+    with Connection(node) as client:
+        reply = client.request("POST", "/v1/txn?timeout=500ms", JSON, json.dumps(body).encode())
+    assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "overloaded", "not_applied")
+    assert node.store.revision == revision
+
+
+def test_a_client_that_reads_nothing_loses_its_memory_to_those_that_wait(
+    loop: MemoryLoop, node: RestNode
+) -> None:
+    stalled(loop, node)
+    with Connection(node) as client:
+        assert client.request("GET", "/v1/kv?prefix={k}/").status == 200
+
+
+def test_a_batch_of_many_operations_waits_in_turn(loop: MemoryLoop, node: RestNode) -> None:
+    stalled(loop, node)
+    with Connection(node) as client:
+        for count, status in ((1000, 200), (1001, 503)):
+            body = json.dumps({"ops": [{"delete": {"key": "a"}}] * count}).encode()
+            assert client.request("POST", "/v1/batch?timeout=500ms", JSON, body).status == status
+
+
+def test_states_of_streams_count_with_their_size(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.api.http.events._MAX_SHARED_BYTES", 10_000)
+    watcher, events = Connection(node), node._server._dispatcher._context.events
+    watcher.send(request_bytes("GET", "/v1/services/s?watch=true"))
+    with watcher, Connection(node) as client:
+        for number in range(10):
+            body = json.dumps({"id": "i", "address": f"{number}" * 3000, "ttl": "1m"}).encode()
+            assert client.request("POST", "/v1/services/s", JSON, body).status == 201
+        assert 0 < len(events._events) <= 4
