@@ -54,6 +54,7 @@ from raftkv.kv.store.row import client_key
 _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 OF_THE_HOME_CLUSTER = frozenset({"accounts", "groups"})  # the tags of routes for what it manages
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.005, 0.08
+_PASSING_BYTES = 1 << 20  # of a response that is passed on, in the buffers of both connections
 _LEAVE_S = 60.0  # to remove an entry from a lock that is moving
 # The headers that handlers read, in addition to those that their route declares.
 _SENT = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
@@ -303,12 +304,14 @@ class Forwarding:
                 self._waiting.discard(connection)
 
     async def _returned(self, request: Request, answer: Answer) -> web.StreamResponse:
-        """Return ``answer`` to the client. A large one is passed on piece by piece, so it needs no memory."""
+        """Return ``answer`` to the client. A large one is passed on piece by piece."""
         method, length = request.http.method, answer.headers.get("content-length")
         is_small = length is not None and int(length) <= SMALL_BYTES
         if is_small or method == "HEAD" or answer.status == HTTPStatus.NOT_MODIFIED or answer.error:
             return await _complete(request, answer)
         with closing(answer), self._lasting(request) if length is None else nullcontext():
+            if length is not None and method == "GET" and request.wait_until is None:  # it can be sent again
+                request.reserve(min(int(length), _PASSING_BYTES))
             return await _streamed(request, answer, None if length is None else int(length))
 
 

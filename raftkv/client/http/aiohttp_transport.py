@@ -110,6 +110,8 @@ class AiohttpTransport:
         tracing.on_connection_reuseconn.append(partial(_note_connection, is_reused=True))
         session = self._sessions[reuses] = aiohttp.ClientSession(
             connector=connector,
+            # A node keeps twice as much for each response of another group that its own client doesn't read.
+            read_bufsize=32 << 10,
             timeout=aiohttp.ClientTimeout(),
             cookie_jar=aiohttp.DummyCookieJar(),
             skip_auto_headers=_NO_DEFAULTS,

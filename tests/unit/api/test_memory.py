@@ -301,6 +301,22 @@ def test_groups_that_ask_each_other(  # noqa: PLR0917 - fixtures
     store.close()
 
 
+def test_a_large_response_that_is_passed_on_has_a_reservation(
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    loop.sockets.window_bytes = 16 << 10
+    monkeypatch.setattr(groups, "LIMITS", SMALL_NODE)
+    store, reader = Groups(loop), http_reader("GET", "/v1/kv/{k}/0", None)
+    store.move("g2")
+    assert store.ask(store.home, "PUT", "/v1/kv/{k}/0", VALUE).status == 201
+    loop.run(loop.create_connection(lambda: reader, port=store.home.port))
+    loop.call(reader.transport.write, reader.request)
+    loop.skip(0.5)
+    assert store.home.budget.for_clients.reserved_bytes == len(VALUE)
+    loop.call(reader.transport.abort)
+    store.close()
+
+
 def stalled(loop: MemoryLoop, node: RestNode) -> Reader:
     """A client that has all memory for large reads."""
     prepare(node, "")
