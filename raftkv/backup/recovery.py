@@ -38,13 +38,15 @@ def recover(
     cluster: str,
     bump_revision: int | None,
     dry_run: bool,
+    allow_shortened_log: bool = False,
 ) -> Recovery:
     """Create a cluster in ``new_data_dir`` from the stopped node in ``data_dir``, which isn't changed.
 
-    ``cluster`` must name only ``node_id``. Other arguments are as for ``restore``. Raises ``BackupError``.
+    ``cluster`` must name only ``node_id``. ``allow_shortened_log`` accepts a log that has lost its end, and
+    with it acknowledged writes. Other arguments are as for ``restore``. Raises ``BackupError``.
     """
     with start_errors_translated(), locked(data_dir):
-        survivor = read_survivor(OsFiles(), data_dir)
+        survivor = read_survivor(OsFiles(), data_dir, allow_shortened_log=allow_shortened_log)
         revision = first_revision(survivor.machine.store.revision, bump_revision)
         if not survivor.last.index:
             raise BackupError(f"{data_dir}: the log of this node is empty, so there is nothing to recover")

@@ -17,7 +17,14 @@ from structlog.typing import EventDict
 from raftkv.base.logs import redirected
 from raftkv.server.background import TASK_FAILED
 from raftkv.server.monitors.history import ARCHIVE_NAME
-from raftkv.sim.faults.swarm import BOOTSTRAP_FAULT, DISK_REPLACEMENTS, GRAY_FAULTS, MEMBER_CHANGE, TRIALS
+from raftkv.sim.faults.swarm import (
+    BOOTSTRAP_FAULT,
+    DISK_REPLACEMENTS,
+    GRAY_FAULTS,
+    LOST_LOG_ENDS,
+    MEMBER_CHANGE,
+    TRIALS,
+)
 from raftkv.sim.history.plan import HISTORY_FAULTS
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
@@ -64,7 +71,14 @@ PROBES = (
     *HISTORY_PROBES,
     *(
         f"fault {kind}"
-        for kind in (*FAULTS, *GRAY_FAULTS, *DISK_REPLACEMENTS, BOOTSTRAP_FAULT, MEMBER_CHANGE)
+        for kind in (
+            *FAULTS,
+            *GRAY_FAULTS,
+            *DISK_REPLACEMENTS,
+            *LOST_LOG_ENDS,
+            BOOTSTRAP_FAULT,
+            MEMBER_CHANGE,
+        )
     ),
     *("fault compact", "fault stale_leader", "fault strike_in_slice"),
     *("crash between slices", "snapshot requested between slices"),
@@ -86,6 +100,7 @@ PROBES = (
     "copy from before a known start",
     "copy from before an acknowledgement",
     "damage refused",
+    "damage repaired",
     "disk failure stopped a node",
     "duplicate batch dropped",
     "fault after an election or commit",
@@ -106,6 +121,8 @@ PROBES = (
     "lease ended",
     "lease read requested",
     "link full",
+    "log lost its end after a crash",
+    "log lost its end after an orderly stop",
     "log used without its snapshot",
     "lost disk rejected",
     "member replaced",

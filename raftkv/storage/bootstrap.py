@@ -38,9 +38,11 @@ from raftkv.storage.identity import (
     StartingData,
     random_id,
     read_identity,
+    replacement,
     write_identity,
 )
-from raftkv.storage.recovery import NO_HARD_STATE, recover
+from raftkv.storage.manifest import MANIFEST_NAME, find_manifest
+from raftkv.storage.recovery import NO_HARD_STATE, Recovery
 from raftkv.storage.segment import (
     EXIT_CONFIG,
     EXIT_DAMAGED,
@@ -52,7 +54,8 @@ from raftkv.storage.segment import (
     segment_paths,
 )
 from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.wal import Wal
+from raftkv.storage.start import recover_whole
+from raftkv.storage.wal import SEGMENT_BYTES, Wal
 
 STARTING_DATA_NAME = "restored"
 
@@ -76,7 +79,7 @@ def open_identity(files: Files, directory: Path, node_id: NodeId) -> NodeIdentit
     is none. Raises ``StartError``: 65 for damage or an incomplete restore, 73 or 74 if the disk fails, 78 if
     the directory belongs to another node or was written by a release without this file.
     """
-    identity = read_identity(files, directory)
+    identity = read_own_identity(files, directory, node_id)
     if identity is None:
         _check_unused(files, directory)
     elif identity.node_id == node_id:
@@ -90,6 +93,24 @@ def open_identity(files: Files, directory: Path, node_id: NodeId) -> NodeIdentit
     data = None if identity is None else identity.starting_data
     identity = NodeIdentity(node_id, random_id(files), starting_data=data)
     write_identity(files, directory, identity)
+    return identity
+
+
+def read_own_identity(files: Files, directory: Path, node_id: NodeId) -> NodeIdentity | None:
+    """Like ``read_identity``, but a file that is missing or has no cluster is damage if a member has run in
+    ``directory``. Otherwise ``begin_log`` would replace that member's log.
+    """
+    identity = read_identity(files, directory)
+    if identity is not None and identity.cluster_id:
+        return identity
+    manifest, _ = find_manifest(files, directory, None)
+    # The creation of the log counts as the first start.
+    if manifest is not None and manifest.incarnation > 1:
+        raise StartError(
+            f"{directory}: a member has used this directory, but its {IDENTITY_NAME} file is missing or an "
+            f"older copy. Nothing was changed. {replacement(node_id)}",
+            EXIT_DAMAGED,
+        )
     return identity
 
 
@@ -166,19 +187,21 @@ def begin_log(
         identity, cluster_id=beginning.cluster_id, contacts=dict(beginning.contacts), starting_data=None
     )
     snapshots = SnapshotFiles(files, directory, member.owner)
-    _remove(files, [*segment_paths(directory, _names(files, directory)), *snapshots.paths()])
+    names = _names(files, directory)
+    manifest = [directory / MANIFEST_NAME] if MANIFEST_NAME in names else []
+    _remove(files, [*manifest, *segment_paths(directory, names), *snapshots.paths()])
     data = identity.starting_data if beginning.entries else None
     last = NO_SNAPSHOT if data is None else data.last
     if data is not None:
         restored = SnapshotFiles(files, directory / STARTING_DATA_NAME, None)
         with restored.open(last) as reader:
             _write_snapshot(snapshots, last, convert(reader))
-    wal, _ = Wal.open(files, directory, member.cluster_id, member.node_id)
+    wal = Wal.resume(files, directory, member.owner, Recovery(), SEGMENT_BYTES, has_manifest=True)
     try:
         if beginning.entries:
             wal.commit([_first_write(last, beginning)])
     finally:
-        wal.close()
+        wal.stop()
     write_identity(files, directory, member)
     if identity.starting_data is not None:
         _remove(files, SnapshotFiles(files, directory / STARTING_DATA_NAME, None).paths())
@@ -191,7 +214,7 @@ def has_empty_log(files: Files, directory: Path, identity: NodeIdentity) -> bool
     if len(numbered_segments(names)) != 1 or SnapshotFiles(files, directory, identity.owner).paths():
         return False
     try:
-        log = recover(files, directory, identity.owner).log
+        log = recover_whole(files, directory, identity.owner)[0].log
     except DamageError:  # the start repairs or reports it
         return False
     return not log.entries and log.hard_state == NO_HARD_STATE

@@ -106,7 +106,7 @@ class Disk:
             self._queue.put((index, then))
 
     def close(self) -> None:
-        """Complete the queued writes and close the log. Can be called repeatedly.
+        """Complete the queued writes and stop the log (``Wal.stop``). Can be called repeatedly.
 
         Blocks for at most ``CLOSE_DEADLINE_S``, so that a hung disk can't keep the process from stopping.
         Writes that aren't completed by then were never acknowledged.
@@ -138,6 +138,7 @@ class Disk:
                 return
             self._statistics.writes += len(writes)
             self._try_post(_all_of(thens))
+        self._wal.stop()
 
     def _wait_for_space(self) -> bool:
         """The disk is full: try to free space. Returns whether to retry the write; False once closed."""
@@ -220,14 +221,23 @@ class OsAppendFile:
     Synced data is dropped from the page cache: it is seldom read, and the next appends can reuse its memory.
     """
 
-    __slots__ = ("_ahead_bytes", "_cached_from", "_fd", "_file_bytes", "_size_bytes", "_zeroed_bytes")
+    __slots__ = (
+        "_ahead_bytes",
+        "_cached_from",
+        "_extended_bytes",
+        "_fd",
+        "_file_bytes",
+        "_size_bytes",
+        "_zeroed_bytes",
+    )
 
     def __init__(self, path: Path, ahead_bytes: int = 0, *, is_new: bool = True) -> None:
         flags = os.O_CREAT | os.O_TRUNC if is_new else 0
         self._fd = os.open(path, os.O_WRONLY | os.O_CLOEXEC | flags, 0o600)
         self._ahead_bytes = ahead_bytes if hasattr(os, "posix_fallocate") else 0
         self._size_bytes = 0  # appended data
-        self._file_bytes = 0
+        self._file_bytes = 0  # the end of the allocated space
+        self._extended_bytes = 0  # the least size of the file, after ``resize``
         self._zeroed_bytes = 0  # the end of the zeros
         self._cached_from = 0
 
@@ -247,10 +257,14 @@ class OsAppendFile:
                 if not is_out_of_space(error):
                     raise
 
-    def cut(self, size_bytes: int) -> None:
-        os.ftruncate(self._fd, size_bytes)
+    def rewind(self, size_bytes: int) -> None:
         os.lseek(self._fd, size_bytes, os.SEEK_SET)
-        self._size_bytes = self._file_bytes = self._zeroed_bytes = size_bytes
+        self._size_bytes = size_bytes
+
+    def resize(self, file_bytes: int) -> None:
+        os.ftruncate(self._fd, file_bytes)
+        self._file_bytes = self._zeroed_bytes = self._size_bytes
+        self._extended_bytes = file_bytes
 
     def sync(self) -> None:
         _sync(self._fd)
@@ -263,7 +277,7 @@ class OsAppendFile:
     def close(self) -> None:
         if self._fd >= 0:
             fd, self._fd = self._fd, -1
-            if self._file_bytes > self._size_bytes:
+            if self._file_bytes > self._size_bytes and not self._extended_bytes:
                 with suppress(OSError):  # then the zeros stay
                     os.ftruncate(fd, self._size_bytes)
             os.close(fd)
@@ -275,7 +289,7 @@ class OsAppendFile:
         except OSError:  # not supported, or the disk is nearly full: the write will show
             self._ahead_bytes = 0
             with suppress(OSError):  # a part may have been allocated
-                os.ftruncate(self._fd, self._size_bytes)
+                os.ftruncate(self._fd, max(self._size_bytes, self._extended_bytes))
 
 
 class OsLock:
@@ -346,7 +360,6 @@ class OsFiles:
         file = OsAppendFile(path, is_new=False)
         try:
             file.append(data)
-            file.cut(len(data))
         except OSError:
             file.close()
             raise

@@ -32,11 +32,17 @@ class AppendFile(Protocol):
     """An open file that only grows."""
 
     def append(self, data: bytes) -> None:
-        """NB: after an error, any part may have been written. On a full disk, ``cut`` that off and retry."""
+        """NB: after an error, any part may have been written. On a full disk, ``rewind`` and retry."""
         ...
 
-    def cut(self, size_bytes: int) -> None:
-        """Remove everything after ``size_bytes``, none of which was synced."""
+    def rewind(self, size_bytes: int) -> None:
+        """Continue appending at ``size_bytes``, over what follows. The file keeps its size."""
+        ...
+
+    def resize(self, file_bytes: int) -> None:
+        """Set the size of the file, to no less than its data. It grows by zeros that need no space, and that
+        appends overwrite. NB: durable only after ``sync``.
+        """
         ...
 
     def sync(self) -> None:
@@ -44,7 +50,7 @@ class AppendFile(Protocol):
         ...
 
     def close(self) -> None:
-        """Also frees space that was allocated in advance."""
+        """Also frees space that was allocated in advance, unless the file was resized."""
         ...
 
 
@@ -104,9 +110,8 @@ class Files(Protocol):
         ...
 
     def rewrite(self, path: Path, data: bytes) -> AppendFile:
-        """Overwrite the file at ``path`` with ``data``, with which it already begins, cut off the rest, and
-        continue appending. This needs no space, and the file never has less than ``data``. NB: durable only
-        after ``sync``.
+        """Overwrite the beginning of the file at ``path`` with ``data``, and continue appending after that.
+        This needs no space, and the file doesn't become shorter. NB: durable only after ``sync``.
         """
         ...
 

@@ -14,9 +14,11 @@ from typing import Any
 
 from raftkv.consensus.types import NO_SNAPSHOT, SnapshotMeta
 from raftkv.errors import StartError
+from raftkv.storage.bootstrap import read_own_identity
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import Files
 from raftkv.storage.identity import read_identity
+from raftkv.storage.manifest import Manifest, ShortenedLogError, check_end, find_manifest
 from raftkv.storage.record import (
     Record,
     RecordType,
@@ -31,6 +33,7 @@ from raftkv.storage.record import (
 from raftkv.storage.recovery import RecoveredLog, Recovery, scans
 from raftkv.storage.repair import plan_repair
 from raftkv.storage.salvage import NotRepairable
+from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import DamageError, FileOwner, disk_errors, newer
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import choose_snapshot
@@ -54,11 +57,29 @@ class RecordLine:
 
 def dump(directory: Path, files: Files | None = None) -> Iterator[RecordLine]:
     """Every record of every committed batch, in order. Raises ``StartError`` at the first damage."""
+    files = files or OsFiles()
+    last: SegmentScan | None = None
+    incarnation = 0
     with disk_errors(directory, "reading the log"):
-        for scan in scans(files or OsFiles(), directory, None):
-            for batch in scan.batches():
+        manifest, _ = find_manifest(files, directory, None)
+        for last in scans(files, directory, None):
+            for batch in last.batches():
                 for record in (*batch.records, batch.commit):
-                    yield _line(scan.path, batch.number, record)
+                    yield _line(last.path, batch.number, record)
+                    if record.type == RecordType.BOOT:
+                        incarnation = decode_boot(record)
+        _check_end(files, directory, manifest, last, incarnation)
+
+
+def _check_end(
+    files: Files, directory: Path, manifest: Manifest | None, last: SegmentScan | None, incarnation: int
+) -> None:
+    """Like ``check_end``. ``manifest`` was read before the log, and a running node may have replaced it."""
+    try:
+        check_end(directory, manifest, last, incarnation)
+    except ShortenedLogError:
+        if find_manifest(files, directory, None)[0] == manifest:
+            raise
 
 
 def _line(path: Path, batch: int, record: Record) -> RecordLine:
@@ -103,7 +124,7 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
 
     ``damage`` is the first problem that prevents a start: file, offset, problem, and what to do. A damaged
     snapshot isn't one if an older snapshot can be used. ``repairable`` is the same without the advice, if a
-    start would repair it.
+    start would repair it. ``manifest_damage`` doesn't prevent a start, which replaces that file.
     """
     files = files or OsFiles()
     recovery = Recovery()
@@ -111,14 +132,20 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
     used: SnapshotMeta | None = None
     damage: str | None = None
     repairable: str | None = None
+    manifest_damage = ""
+    is_shortened = False
     try:
         with disk_errors(directory, "reading the log"):
+            manifest, manifest_damage = find_manifest(files, directory, None)
             for scan in scans(files, directory, None):
                 owner = scan.header.owner
                 recovery.read(scan)
+            _check_end(files, directory, manifest, recovery.last, recovery.incarnation)
             used = choose_snapshot(SnapshotFiles(files, directory, owner), recovery).snapshot
+            if owner is not None:
+                read_own_identity(files, directory, owner.node_id)
     except StartError as error:
-        damage = str(error)
+        damage, is_shortened = str(error), isinstance(error, ShortenedLogError)
         if isinstance(error, DamageError) and _can_be_repaired(files, directory):
             repairable = error.finding
     snapshots = SnapshotFiles(files, directory, owner)
@@ -136,8 +163,9 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
         "total_bytes": recovery.total_bytes,
         "log": _log(recovery.log),
         "snapshots": [_snapshot(snapshots, path, used) for path in paths],
-        "torn_tail_bytes": recovery.torn_tail_bytes,
-        "torn_tail": recovery.torn_tail or None,
+        "torn_tail_bytes": 0 if is_shortened else recovery.torn_tail_bytes,
+        "torn_tail": None if is_shortened else recovery.torn_tail or None,
+        "manifest_damage": manifest_damage if manifest_damage and recovery.segments else None,
         "damage": damage,
         "repairable": repairable,
         "repairing": recovery.log.is_repairing,

@@ -5,10 +5,10 @@ the lost entries (``consensus/election.py``). ``docs/internals/wal.md`` has the 
 
 - **A later term**, without a vote. So the node never votes twice in a term, and no leader continues to rely
   on what it acknowledged. For that, its last term must be known: an intact record of it must follow all
-  damage. Otherwise there is no repair.
+  damage, or the manifest must limit it. Otherwise there is no repair.
 - **The newest intact snapshot**, and the most up-to-date entries that are known to continue it.
 - **The lost end**: the last entry of the old log. If no record after the damage tells it, the latest entry
-  that is possible in the last term.
+  that is possible in the last term. If the end of the log is gone, the limit in the manifest.
 
 The new log begins with a segment whose number leaves a gap, and the old segments are renamed last. So after a
 crash at any step, the next start finds either the new log, or damage that it repairs in the same way.
@@ -37,6 +37,7 @@ from raftkv.consensus.types import (
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity
+from raftkv.storage.manifest import Manifest, ShortenedLogError, check_end, find_manifest
 from raftkv.storage.recovery import Recovery
 from raftkv.storage.salvage import NotRepairable, Piece, read_pieces
 from raftkv.storage.segment import FileOwner, disk_errors, numbered_segments
@@ -71,25 +72,48 @@ def plan_repair(files: Files, directory: Path, identity: NodeIdentity) -> Repair
     """Read-only. Raises ``NotRepairable``, and ``StartError``: 73, 74, or 78 for another node's files."""
     with disk_errors(directory, "reading the log"):
         pieces = read_pieces(files, directory, identity.owner)
-    last = pieces[-1]
-    if last.hard_state is None:
-        raise NotRepairable("no intact record after the damage tells in which terms this node has voted")
-    if last.incarnation is not None and last.incarnation < identity.run.number:
-        raise NotRepairable("the log is an older copy")
+    manifest, _ = find_manifest(files, directory, identity.owner)
+    term, end = _promises(directory, identity, manifest, pieces[-1])
     snapshot, members = _newest_intact(SnapshotFiles(files, directory, identity.owner))
-    term = last.hard_state.current_term
-    end = LogEnd(term, Index(MAX_NUMBER)) if last.tail is None else LogEnd.at(last.tail)
+    starts = [manifest.incarnation if manifest else 0, *(piece.incarnation or 0 for piece in pieces)]
     continuations = [entries for piece in pieces if (entries := piece.after(snapshot))]
     repair = Repair(
-        incarnation=max(identity.run.number, *(piece.incarnation or 0 for piece in pieces)),
+        incarnation=max(identity.run.number, *starts),
         term=Term(max(term, snapshot.term) + 1),
         snapshot=snapshot,
         entries=max(continuations, key=lambda entries: LogEnd.at(entries[-1]), default=()),
-        lost_end=max(end, last.lost_end),
+        lost_end=end,
     )
     if repair.needs_peers and not _has_other_voters(identity, pieces, snapshot, members):
         raise NotRepairable("there is no other voter from which this node could get the lost entries")
     return repair
+
+
+def _promises(
+    directory: Path, identity: NodeIdentity, manifest: Manifest | None, last: Piece
+) -> tuple[Term, LogEnd]:
+    """The latest term in which the node may have voted, and the latest entry that it may have acknowledged.
+    ``last`` is the last piece of its log. Raises ``NotRepairable``.
+    """
+    term = Term(0) if last.hard_state is None else last.hard_state.current_term
+    end = max(LogEnd.at(last.tail or NO_SNAPSHOT), last.lost_end)
+    if last.hard_state is not None and not _is_shortened(directory, manifest, last):
+        if last.incarnation is not None and last.incarnation < identity.run.number:
+            raise NotRepairable("the log is an older copy")
+        return term, max(end, LogEnd(term, Index(MAX_NUMBER))) if last.tail is None else end
+    if manifest is None:
+        raise NotRepairable("no intact record after the damage tells in which terms this node has voted")
+    if manifest.incarnation < identity.run.number:
+        raise NotRepairable("the manifest is an older copy")
+    return max(term, manifest.max_term), max(end, manifest.max_end)
+
+
+def _is_shortened(directory: Path, manifest: Manifest | None, last: Piece) -> bool:
+    try:
+        check_end(directory, manifest, last.scan, last.incarnation or 0)
+    except ShortenedLogError:
+        return True
+    return False
 
 
 def _newest_intact(snapshots: SnapshotFiles) -> tuple[SnapshotMeta, bytes | None]:
@@ -129,9 +153,17 @@ def carry_out(
         log = recovery.log
         log.hard_state, log.lost_end = HardState(repair.term, None), repair.lost_end
         log.begin_at(repair.snapshot)
-        first = old[-1][0] + 2
+        manifest, _ = find_manifest(files, directory, owner)
+        first = max([manifest.segment if manifest else 0, *(number for number, _ in old)]) + 2
         wal = Wal.resume(
-            files, directory, owner, recovery, segment_bytes, repeats_state=True, first_segment=first
+            files,
+            directory,
+            owner,
+            recovery,
+            segment_bytes,
+            repeats_state=True,
+            has_manifest=True,
+            first_segment=first,
         )
         wal.wait_for_space = Reserve(files, directory).release
         try:

@@ -46,6 +46,7 @@ class Piece:
     lost_end: LogEnd = NOTHING_LOST  # of an earlier repair; known if ``hard_state`` is
     boundary: SnapshotMeta | None = None  # the entry before ``entries``
     entries: list[Entry] = field(default_factory=list)  # consecutive, up to the end of the log
+    scan: SegmentScan | None = None  # of the segment in which it ends
 
     @property
     def tail(self) -> Entry | SnapshotMeta | None:
@@ -106,16 +107,22 @@ def read_pieces(files: Files, directory: Path, owner: FileOwner) -> list[Piece]:
         for records in _batches(files, directory, owner):
             if isinstance(records, Piece):
                 pieces.append(records)
-                continue
-            for record in records:
-                pieces[-1].apply(record)
+            elif isinstance(records, SegmentScan):
+                pieces[-1].scan = records
+            else:
+                for record in records:
+                    pieces[-1].apply(record)
     except UnknownFormatError as unknown:
         raise NotRepairable(f"this version doesn't know {unknown}") from None
     return pieces
 
 
-def _batches(files: Files, directory: Path, owner: FileOwner) -> Iterator[Sequence[Record] | Piece]:
-    """The intact records of complete batches, with a new piece wherever some may be missing."""
+def _batches(
+    files: Files, directory: Path, owner: FileOwner
+) -> Iterator[Sequence[Record] | Piece | SegmentScan]:
+    """The intact records of complete batches, with a new piece wherever some may be missing, and with the
+    scan of each segment after its records.
+    """
     segments = numbered_segments(files.names(directory))
     if len(dict(segments)) < len(segments):
         raise NotRepairable("two segments have the same number")
@@ -133,6 +140,7 @@ def _batches(files: Files, directory: Path, owner: FileOwner) -> Iterator[Sequen
             yield Piece(boundary=NO_SNAPSHOT if header.first_index == 1 else None)
         scan = SegmentScan(path, data, header, is_last=name == segments[-1][1])
         yield from _batches_of(scan)
+        yield scan
         expected = number + 1, scan.next_batch
 
 

@@ -14,7 +14,8 @@ decides:
    torn, else damaged. A value may have been made to defeat the mask. So if the batch's COMMIT is intact, it
    is torn only if more sectors are zeros now than had at most one nonzero byte when it was written.
 
-Space is allocated before it is used (files.py), so a segment may end with zeros. This module only reads.
+Space is allocated before it is used (files.py), so a segment may end with zeros. This module only reads, and
+sees one file: whether the log has lost its end is decided afterwards (manifest.py).
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftkv.storage.record import (
+    ALIGNMENT_BYTES,
     SECTOR_BYTES,
     BadRecordError,
     Commit,
@@ -63,7 +65,16 @@ class SegmentScan:
 
     @property
     def torn_bytes(self) -> int:
-        return len(self.data) - self.valid_bytes if self.torn else 0
+        if not self.torn:
+            return 0
+        return len(self.data if self.ends_in_data else self.data.rstrip(b"\0")) - self.valid_bytes
+
+    @property
+    def ends_in_data(self) -> bool:
+        """Whether the file ends within a batch or right after one, instead of with unused space."""
+        if self.torn:
+            return self.torn.problem in _CUT
+        return len(self.data) - self.valid_bytes < ALIGNMENT_BYTES
 
     def batches(self) -> Iterator[Batch]:
         """The complete batches in order. Raises ``StartError`` for damage, and stops at a torn batch."""

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from raftkv.errors import StartError
 from raftkv.storage.files import Files
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
+from raftkv.storage.manifest import MANIFEST_NAME, find_manifest, read_manifest
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
     HEADER_BYTES,
@@ -42,6 +43,7 @@ def scrub(files: Files, snapshots: SnapshotFiles, durable: tuple[Path, int]) -> 
     directory = last.parent
     checks: dict[Path, Callable[[], Iterator[int]]] = {}
     checks[directory / IDENTITY_NAME] = partial(_check_identity, files, directory)
+    checks[directory / MANIFEST_NAME] = partial(_check_manifest, files, directory)
     segments = [directory / name for _, name in numbered_segments(_names(files, directory))]
     for path, following in pairwise(segments):
         if path < last:
@@ -70,7 +72,15 @@ def _names(files: Files, directory: Path) -> list[str]:
 
 
 def _check_identity(files: Files, directory: Path) -> Iterator[int]:
-    read_identity(files, directory)
+    if read_identity(files, directory) is None:
+        raise damaged(directory / IDENTITY_NAME, 0, "the file is missing")
+    yield 0
+
+
+def _check_manifest(files: Files, directory: Path) -> Iterator[int]:
+    # The log's thread may have been overwriting the file, so only a second failure counts.
+    if find_manifest(files, directory, None)[0] is None:
+        read_manifest(files, directory, None)
     yield 0
 
 
@@ -91,6 +101,9 @@ def _check_full_segment(files: Files, path: Path, following: Path) -> Iterator[i
 
 
 def _check_last_segment(files: Files, path: Path, size_bytes: int) -> Iterator[int]:
+    # A segment is only removed when there is a later one.
+    if all(name < path.name for _, name in numbered_segments(files.names(path.parent))):
+        raise damaged(path, 0, "the newest segment is missing")
     data = files.read(path)[:size_bytes]
     scan = SegmentScan(path, data, decode_header(data, path), is_last=False)  # nothing in it is torn
     yield from _steps(scan)

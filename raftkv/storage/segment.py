@@ -59,7 +59,11 @@ class SegmentHeader:
 
     @property
     def name(self) -> str:
-        return f"wal-{self.number:010}-{self.first_index:020}.log"
+        return segment_name(self.number, self.first_index)
+
+
+def segment_name(number: int, first_index: int) -> str:
+    return f"wal-{number:010}-{first_index:020}.log"
 
 
 def encode_header(header: SegmentHeader) -> bytes:
@@ -159,13 +163,14 @@ def temporary_names(names: Sequence[str]) -> list[str]:
 class DamageError(StartError):
     """A file isn't as it was written (65). ``finding`` says where and how, without advice."""
 
+    advice = (
+        "Replace this member (raftkv member replace). Don't restore an older copy of this disk: it lacks "
+        "data acknowledged since then. If this is the only member, restore a backup (raftkv restore)"
+    )
+
     def __init__(self, path: Path, offset: int, what: str) -> None:
         self.finding = f"{path}: damaged at byte {offset}: {what}"
-        super().__init__(
-            f"{self.finding}. Nothing was changed. Replace this member (raftkv member replace). Don't "
-            "restore an older copy of this disk: it lacks data acknowledged since then",
-            EXIT_DAMAGED,
-        )
+        super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_DAMAGED)
         self.path = path
         self.offset = offset  # of the bad record, or 0 for the header
         self.what = what

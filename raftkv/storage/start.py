@@ -6,6 +6,7 @@
 - A log that doesn't have the snapshot's last entry counts as empty after it. Either it ends earlier, because
   a node may apply committed entries before its own disk has them; or it has another entry there, which was
   never committed.
+- The log must reach as far as the manifest says (``manifest.py``).
 - Nothing is changed until everything has been found intact.
 """
 
@@ -19,6 +20,7 @@ from raftkv.consensus.types import HardState, NodeId, SnapshotMeta, Write
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, is_out_of_space
+from raftkv.storage.manifest import check_end, find_manifest
 from raftkv.storage.recovery import Recovery, recover
 from raftkv.storage.segment import FileOwner, damaged
 from raftkv.storage.snapshot import DamagedSnapshotError
@@ -46,6 +48,7 @@ class OpenedStorage:
     snapshots: SnapshotFiles
     snapshot: SnapshotMeta | None  # the state machine is restored from it; None: it starts empty
     set_aside: tuple[str, ...]  # damaged snapshots that aren't needed: file, offset and problem
+    manifest_damage: str  # what was wrong with the manifest, which has been replaced; usually ""
 
 
 def open_storage(
@@ -64,13 +67,21 @@ def open_storage(
     ``wal.py``.
     """
     owner = FileOwner(cluster_id, node_id)
-    recovery = recover(files, directory, owner)
+    recovery, manifest_damage = recover_whole(files, directory, owner)
     snapshots = SnapshotFiles(files, directory, owner)
     choice = choose_snapshot(snapshots, recovery)
     snapshots.remove_temporary()  # first: a disk may be full of them
     while True:
         try:
-            wal = Wal.resume(files, directory, owner, recovery, segment_bytes, repeats_state=repeats_state)
+            wal = Wal.resume(
+                files,
+                directory,
+                owner,
+                recovery,
+                segment_bytes,
+                repeats_state=repeats_state,
+                has_manifest=True,
+            )
             break
         except StartError as error:
             if not (is_out_of_space(error) and _make_room(files, directory, snapshots, choice)):
@@ -80,7 +91,17 @@ def open_storage(
     for bad in choice.damaged:
         snapshots.set_aside(bad.path)
     set_aside = tuple(f"{bad.path}: byte {bad.offset}: {bad.what}" for bad in choice.damaged)
-    return OpenedStorage(wal, recovery, snapshots, choice.snapshot, set_aside)
+    return OpenedStorage(wal, recovery, snapshots, choice.snapshot, set_aside, manifest_damage)
+
+
+def recover_whole(files: Files, directory: Path, owner: FileOwner) -> tuple[Recovery, str]:
+    """Like ``recover``, but also raises ``ShortenedLogError`` if the log has lost its end. The second value
+    says what is wrong with the manifest, or is "".
+    """
+    recovery = recover(files, directory, owner)
+    manifest, damage = find_manifest(files, directory, owner)
+    check_end(directory, manifest, recovery.last, recovery.incarnation)
+    return recovery, damage if recovery.segments else ""
 
 
 def _make_room(files: Files, directory: Path, snapshots: SnapshotFiles, choice: SnapshotChoice) -> bool:

@@ -9,6 +9,8 @@
 - Segments are created and removed in order. A new one is created only when all earlier data is durable.
 - With ``repeats_state``, each batch ends with the term and vote, so that a repair finds them after any damage
   (``repair.py``).
+- With ``has_manifest``, a start can tell whether the log has lost its end (``manifest.py``). For that, the
+  last segment has its full size from the beginning, and a batch that doesn't fit goes to a new segment.
 
 It doesn't know threads or clocks: ``disk.Disk`` calls it from its thread, and the simulator directly.
 """
@@ -16,13 +18,16 @@ It doesn't know threads or clocks: ``disk.Disk`` calls it from its thread, and t
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
-from raftkv.consensus.types import NOTHING_LOST, Index, LogEnd, NodeId, Write
+from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, NodeId, Term, Write
 from raftkv.errors import StartError
 from raftkv.storage.files import AppendFile, Files, is_out_of_space
+from raftkv.storage.manifest import MANIFEST_NAME, Manifest, write_manifest
 from raftkv.storage.record import (
+    ALIGNMENT_BYTES,
     Commit,
     encode_boot,
     encode_boundary,
@@ -51,6 +56,12 @@ AHEAD_BYTES = 1 << 20
 _AHEAD_SHARE = 16  # allocate at most this fraction of the free space in advance (1/16)
 _SEGMENT_SHARE = 32  # a segment has at most this fraction of the disk (1/32), as the last can't be removed
 _MIN_SEGMENT_BYTES = 4096
+_SPARE_BYTES = 4096  # a file is so much larger than a full segment, for the batch that fills it
+_ENTRY_BYTES = 80  # at most, that an entry needs besides its data
+_WRITE_BYTES = 256  # at most, for a write's other records, or for the end of a batch and the zeros after it
+
+# The manifest allows so many further terms, so that elections don't have to write it.
+TERMS_AHEAD = 100
 
 
 class Wal:
@@ -68,6 +79,9 @@ class Wal:
         self._summary = recovery.log.summary
         self._lost_end = recovery.log.lost_end
         self._repeats_state = False
+        self._has_manifest = False
+        self._max_term = Term(0)  # in the manifest
+        self._file_bytes = 0  # of the last segment, if there is a manifest
         self._older = recovery.segments.copy()  # all segments but the last
         self._current = self._older.pop() if self._older else None
         self._next_batch = recovery.last.next_batch if recovery.last else 1
@@ -89,7 +103,7 @@ class Wal:
         On return, everything in ``Recovery`` and this start itself are durable. Raises ``StartError``: 65 for
         damage, 73 or 74 if the disk fails, 78 if the directory belongs to another node.
 
-        NB: this ignores snapshots. Use ``start`` to open a log that doesn't begin with its first entry.
+        NB: this ignores snapshots and the manifest. Use ``start`` to open the log of a node.
         """
         owner = FileOwner(cluster_id, node_id)
         recovery = recover(files, directory, owner)
@@ -104,6 +118,7 @@ class Wal:
         segment_bytes: int,
         *,
         repeats_state: bool = False,
+        has_manifest: bool = False,
         first_segment: int = 1,
     ) -> Wal:
         """The second half of ``open``: continue from the result of ``recover``. Raises like ``open``.
@@ -118,11 +133,12 @@ class Wal:
                 files.unlink(directory / name)
         except OSError as error:
             raise disk_failed(directory, "removing a temporary file", error) from error
-        wal._repeats_state = repeats_state
+        wal._repeats_state, wal._has_manifest = repeats_state, has_manifest
         if recovery.last is None:
             wal._begin_segment(first_segment)
         else:
             wal._rewrite(recovery.last)
+            wal._write_manifest()
         wal.durable = wal._path, wal._size_bytes
         return wal
 
@@ -152,12 +168,12 @@ class Wal:
         try:
             if self._is_dirty:
                 self.sync()  # a torn batch before a complete one would look like damage (scan.py, rule 1)
-            if self._size_bytes >= self._segment_bytes or (self._retired and self._retired == self._path):
-                assert self._header is not None
-                self.close()
-                self._begin_segment(self._header.number + 1)
-                self.durable = self._path, self._size_bytes
+            room_bytes = _room_for(writes)
+            if self._needs_segment(room_bytes):
+                self._next_segment(room_bytes)
             batch = self._encode(self._checked(writes))
+            if self._hard_state.current_term > self._max_term:
+                self._write_manifest()
         except BaseException:
             self.close()
             raise
@@ -198,7 +214,8 @@ class Wal:
             path = self._older.pop(0).path
             try:
                 # One by one: a missing segment in the middle would be damage.
-                self._files.unlink(path)
+                with suppress(FileNotFoundError):  # scrubbing has found that it is missing
+                    self._files.unlink(path)
                 self._files.sync_directory(self._directory)
             except OSError as error:
                 self.close()
@@ -211,6 +228,22 @@ class Wal:
         assert following is not None
         position = following.position
         return position is not None and position.index <= index
+
+    def stop(self) -> bool:
+        """Close the log in an orderly way, so that the next start notices any change of its end. Returns
+        False if the log is closed already or the disk fails: then the stop counts as a crash.
+        """
+        try:
+            if self._is_dirty:
+                self.sync()
+            file = self._open_file()
+            self._write_manifest(is_open=False)
+            file.resize(self._size_bytes)
+        except (StartError, OSError):
+            return False
+        finally:
+            self.close()
+        return True
 
     def close(self) -> None:
         """Can be called repeatedly. Data that wasn't synced may or may not be there afterwards."""
@@ -303,14 +336,55 @@ class Wal:
                 if not self._may_retry(error):
                     self.close()
                     raise disk_failed(self._path, "writing", error) from error
-                file.cut(self._size_bytes)
+                file.rewind(self._size_bytes)
         self._size_bytes += len(batch)
         self._is_dirty = True
 
     def _may_retry(self, error: OSError) -> bool:
         return is_out_of_space(error) and self.wait_for_space()
 
-    def _begin_segment(self, number: int) -> None:
+    def _write_manifest(self, *, is_open: bool = True) -> None:
+        """Record how far the log goes, all of which must be durable, and how far it may go."""
+        if not self._has_manifest:
+            return
+        header, term = self._header, self._hard_state.current_term
+        assert header is not None
+        if is_open:
+            term = Term(min(term + TERMS_AHEAD, MAX_NUMBER))
+            end = LogEnd(term, Index(MAX_NUMBER))
+        else:
+            end = max(LogEnd.at(self._summary.tail), self._lost_end)
+        manifest = Manifest(
+            self.incarnation, header.number, header.first_index, self._size_bytes, is_open, term, end
+        )
+        while True:
+            try:
+                write_manifest(self._files, self._directory, self._owner, manifest)
+                break
+            except OSError as error:
+                # Each attempt writes the whole file again, so it doesn't rely on a sync that has failed.
+                if not self._may_retry(error):
+                    self.close()
+                    raise disk_failed(self._directory / MANIFEST_NAME, "writing", error) from error
+        self._max_term = term
+
+    def _needs_segment(self, room_bytes: int) -> bool:
+        """Whether a batch that needs ``room_bytes`` must go to a new segment."""
+        if self._has_manifest and self._size_bytes + room_bytes > self._file_bytes:
+            return True
+        return self._size_bytes >= self._segment_bytes or self._retired == self._path
+
+    def _next_segment(self, room_bytes: int) -> None:
+        assert self._header is not None
+        if self._has_manifest:
+            # Free the unused space. Without any zeros at its end, the segment would look shortened.
+            with suppress(OSError):
+                self._open_file().resize(self._size_bytes + ALIGNMENT_BYTES)
+        self.close()
+        self._begin_segment(self._header.number + 1, room_bytes)
+        self.durable = self._path, self._size_bytes
+
+    def _begin_segment(self, number: int, room_bytes: int = 0) -> None:
         """Create a segment with its first batch, which has what recovery needs if older ones are removed."""
         last = self._summary.last
         salt = int.from_bytes(self._files.random_bytes(4), "little")
@@ -321,7 +395,8 @@ class Wal:
             records += self._encode_state()
         if last.index:
             records.append(encode_position(salt, last))
-        self._replace(encode_header(self._header) + self._batch(records, HEADER_BYTES))
+        self._replace(encode_header(self._header) + self._batch(records, HEADER_BYTES), room_bytes)
+        self._write_manifest()
         # NB: only now, as the last segment must not be removed before the new one exists.
         if self._current is not None:
             self._older.append(self._current)
@@ -338,23 +413,28 @@ class Wal:
         except StartError as error:
             if not is_out_of_space(error):
                 raise
-            self._rewrite_in_place(valid, boot)
+            self._rewrite_in_place(valid, last.torn_bytes, boot)
 
-    def _rewrite_in_place(self, valid: bytes, boot: bytes) -> None:
+    def _rewrite_in_place(self, valid: bytes, torn_bytes: int, boot: bytes) -> None:
         """Like ``_replace``, if there is no space for a second file."""
         try:
             if self._temporary.name in self._files.names(self._directory):
                 self._files.unlink(self._temporary)
-            self._file = self._files.rewrite(self._path, valid)
-            self._file.sync()  # NB: the torn tail must be gone before anything is written in its place
+            self._file = self._files.rewrite(self._path, valid + bytes(torn_bytes))
+            self._file.rewind(len(valid))
+            self._file.sync()  # NB: the torn tail must be gone before it is cut or overwritten
+            self._extend(len(valid) + len(boot))
+            self._file.sync()
             self._file.append(boot)
             self._file.sync()
+            # The previous process may have ended before the name of this segment was durable.
+            self._files.sync_directory(self._directory)
         except OSError as error:
             self.close()
             raise disk_failed(self._path, "writing the last segment again", error) from error
         self._size_bytes = len(valid) + len(boot)
 
-    def _replace(self, content: bytes) -> None:
+    def _replace(self, content: bytes, room_bytes: int = 0) -> None:
         """Atomically and durably replace the file at ``_path`` by ``content``, and open it for appending."""
         temporary = self._temporary
         while True:
@@ -362,6 +442,7 @@ class Wal:
                 free_bytes = self._files.space(self._directory).free_bytes
                 ahead_bytes = min(AHEAD_BYTES, free_bytes // _AHEAD_SHARE)
                 self._file = self._files.create(temporary, ahead_bytes=ahead_bytes)
+                self._extend(len(content), room_bytes)
                 self._file.append(content)
                 break
             except OSError as error:
@@ -377,6 +458,18 @@ class Wal:
             raise disk_failed(temporary, "writing a new segment", error) from error
         self._size_bytes = len(content)
 
+    def _extend(self, size_bytes: int, room_bytes: int = 0) -> None:
+        """Give the open file its final size: enough for ``size_bytes``, and a batch of ``room_bytes``."""
+        if self._has_manifest:
+            self._file_bytes = max(self._segment_bytes, size_bytes + room_bytes) + _SPARE_BYTES
+            self._open_file().resize(self._file_bytes)
+
     @property
     def _temporary(self) -> Path:
         return self._path.with_name(self._path.name + TEMPORARY_SUFFIX)
+
+
+def _room_for(writes: Sequence[Write]) -> int:
+    """An upper limit of the bytes that ``writes`` need as a batch, with the zeros that must follow it."""
+    sizes = [len(entry.data) for write in writes for entry in write.entries]
+    return sum(sizes) + _ENTRY_BYTES * len(sizes) + _WRITE_BYTES * (len(writes) + 1)

@@ -2,24 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from pathlib import Path
 
 from raftkv.consensus.core import Core
 from raftkv.consensus.election import RaftElection
-from raftkv.consensus.types import NOTHING_LOST, AddLearner, Remove, Term
+from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, AddLearner, Remove, Term
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.operations import Put
 from raftkv.server.bootstrap import start
 from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.world.files import Tear
-from raftkv.storage import wal
+from raftkv.sim.world.files import SECTOR_BYTES, Tear
+from raftkv.storage import manifest, wal
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity
+from raftkv.storage.manifest import Manifest
 from raftkv.storage.repair import Repair, plan_repair
 from raftkv.storage.scan import SegmentScan
+from raftkv.storage.segment import FileOwner
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
 
@@ -196,7 +198,66 @@ def damage_while_all_run(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.nodes, 5)
 
 
+def stop_in_order(cluster: ScriptedCluster, *servers: SimServer) -> None:
+    for server in servers:
+        server.stop()
+    cluster.wait_until(lambda: not any(each.is_up for each in servers), "the nodes don't stop")
+
+
+def lose_from(server: SimServer, number: int, *, leaves_zeros: bool = False) -> None:
+    """Lose the end of the last segment, from the sector with a value that was written."""
+    path, _ = server.files.last_segment
+    at = server.files.read(path).rindex(value(number))
+    server.files.lose_end(path, at - at % SECTOR_BYTES, leaves_zeros=leaves_zeros)
+
+
+def meet_lagging_node(
+    cluster: ScriptedCluster, end: Callable[..., None], lose: Callable[[SimServer], None]
+) -> None:
+    """Two nodes commit entries and ``end``. One loses them, and meets the third, which never had them."""
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    stop(cluster, lagging)
+    write(cluster, range(12))
+    end(cluster, damaged, intact)
+    lose(damaged)
+    cluster.heal([lagging, damaged])
+    expect_no_leader(cluster)
+    assert is_repairing(damaged)
+    expect_all_data(cluster, cluster.nodes, 11)
+
+
+@checked_scenario(repairs=True)
+def shortened_after_a_crash(cluster: ScriptedCluster) -> None:
+    meet_lagging_node(cluster, stop, lambda server: lose_from(server, 5))
+
+
+@checked_scenario(repairs=True)
+def zeros_after_a_stop(cluster: ScriptedCluster) -> None:
+    meet_lagging_node(cluster, stop_in_order, lambda server: lose_from(server, 5, leaves_zeros=True))
+
+
+@checked_scenario(repairs=True, segment_bytes=2_000)
+def newest_segment_is_missing(cluster: ScriptedCluster) -> None:
+    meet_lagging_node(cluster, stop, lambda server: server.files.lose_last_segment())
+
+
+@checked_scenario(repairs=True)
+def votes_are_lost(cluster: ScriptedCluster) -> None:
+    """The nodes lose the ends of their logs in turn. Each repair takes all of them to a much later term, and
+    the next node loses its records of that term.
+    """
+    for number, server in enumerate(cluster.nodes):
+        write(cluster, range(number, number + 1))
+        stop(cluster, server)
+        lose_from(server, 0)
+        expect_all_data(cluster, cluster.nodes, number)
+
+
 SCENARIOS = {
+    "a log is shortened after a crash": shortened_after_a_crash,
+    "a log ends with zeros after a stop": zeros_after_a_stop,
+    "the newest segment is missing": newest_segment_is_missing,
+    "votes are lost": votes_are_lost,
     "damage that snapshots cover": damage_that_snapshots_cover,
     "the only intact copy is down": only_intact_copy_is_down,
     "the damaged node is ahead": damaged_node_is_ahead,
@@ -222,11 +283,69 @@ def _lost_end_in_memory_only() -> Patch:
     return wal.Wal, "_rewrite", rewrite
 
 
+def _with_manifest(change: Callable[[Manifest], Manifest]) -> Patch:
+    def write_manifest(files: Files, directory: Path, owner: FileOwner, written: Manifest) -> None:
+        manifest.write_manifest(files, directory, owner, change(written))
+
+    return wal, "write_manifest", write_manifest
+
+
+def _not_extended(self: wal.Wal, size_bytes: int, room_bytes: int = 0) -> None:
+    self._file_bytes = MAX_NUMBER
+
+
+def _term_limit_never_raised() -> Patch:
+    original = wal.Wal._write_manifest
+
+    def write_manifest(self: wal.Wal, *, is_open: bool = True) -> None:
+        original(self, is_open=is_open)
+        self._max_term = Term(MAX_NUMBER)
+
+    return wal.Wal, "_write_manifest", write_manifest
+
+
+def _new_segments_not_recorded() -> Patch:
+    original = wal.Wal._write_manifest
+
+    def write_manifest(self: wal.Wal, *, is_open: bool = True) -> None:
+        if not self._max_term:
+            original(self, is_open=is_open)
+
+    return wal.Wal, "_write_manifest", write_manifest
+
+
 async def _nothing(self: DamageMonitor) -> None:
     pass
 
 
 ALL = (
+    Mutant(
+        "a shortened segment counts as an incomplete write",
+        ((SegmentScan, "ends_in_data", property(lambda self: False)),),
+        scenario=shortened_after_a_crash,
+    ),
+    Mutant(
+        "an orderly stop counts as a crash",
+        ((wal.Wal, "stop", lambda self: True),),
+        scenario=zeros_after_a_stop,
+    ),
+    Mutant(
+        "the manifest doesn't name new segments",
+        (_new_segments_not_recorded(),),
+        scenario=newest_segment_is_missing,
+    ),
+    Mutant(
+        "a shortened log answers only for what is left",
+        (_with_manifest(lambda written: replace(written, max_end=NOTHING_LOST)),),
+        scenario=shortened_after_a_crash,
+    ),
+    Mutant(
+        "a shortened log continues after the last term that is left",
+        (_with_manifest(lambda written: replace(written, max_term=Term(0))),),
+        scenario=votes_are_lost,
+    ),
+    Mutant("terms may exceed the manifest's limit", (_term_limit_never_raised(),), scenario=votes_are_lost),
+    Mutant("segments grow with their batches", ((wal.Wal, "_extend", _not_extended),)),
     Mutant(
         "a damaged node votes by what is left of its log",
         ((RaftElection, "_may_lack_lost_entries", lambda self, request: False),),

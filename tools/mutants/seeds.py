@@ -23,6 +23,12 @@ QUICK = {
     "a restart forgets what a damaged node has lost": 0,
     "a damaged node stays in its term": 0,
     "scrubbing replaces no files": 0,
+    "a shortened segment counts as an incomplete write": 0,
+    "an orderly stop counts as a crash": 0,
+    "the manifest doesn't name new segments": 0,
+    "a shortened log answers only for what is left": 0,
+    "a shortened log continues after the last term that is left": 0,
+    "terms may exceed the manifest's limit": 0,
 }
 IN_DEPTH = {
     "an age goes by a clock that was set back": 0,
@@ -35,6 +41,7 @@ IN_DEPTH = {
     "the archive's indexes have no checksums": 0,
     "jobs push out the history of settings": 0,
     "keys give way without a gap": 0,
+    "segments grow with their batches": 0,
     "slices change the rows that readers see": 8,
     "slices change the leases that readers see": 14,
     "a key's lease is visible without it": 14,

@@ -43,6 +43,11 @@ Recovery replaces {node}'s cluster with a new one. Use it only if the majority i
     is_flag=True,
     help="Create the cluster. Without this option, only show what the node has.",
 )
+@click.option(
+    "--allow-shortened-log",
+    is_flag=True,
+    help="Use the node although its log has lost its end. The writes in the lost part are gone.",
+)
 @output_option
 @backup_errors_reported()
 def recover(
@@ -53,6 +58,7 @@ def recover(
     cluster: str,
     bump_revision: int | None,
     force_new_cluster: bool,
+    allow_shortened_log: bool,
     output: str,
 ) -> None:
     """Create a new cluster from one node, if the majority is lost.
@@ -73,6 +79,7 @@ def recover(
         cluster=cluster,
         bump_revision=bump_revision,
         dry_run=not force_new_cluster,
+        allow_shortened_log=allow_shortened_log,
     )
     last, shards = survivor.last, survivor.machine.shards
     warning = WARNING.format(node=survivor.owner.node_id, index=last.index, term=last.term)

@@ -103,6 +103,8 @@ def _print_report(document: Mapping[str, Any]) -> None:
     if document["torn_tail"]:
         tail = f"{document['torn_tail_bytes']:,} bytes at the end were never acknowledged"
         click.echo(f"{tail}; the next start drops them: {document['torn_tail']}")
+    if document["manifest_damage"]:
+        click.secho(f"the next start replaces the manifest: {document['manifest_damage']}", fg="yellow")
     if document["repairing"]:
         click.secho("a repair isn't complete: the node needs entries from the other nodes", fg="yellow")
     if document["damage"] is None:

@@ -21,7 +21,7 @@ from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover
 from raftkv.storage.segment import EXIT_CONFIG, EXIT_DAMAGED, FileOwner
 from raftkv.storage.snapshot_files import SnapshotFiles
-from raftkv.storage.start import choose_snapshot
+from raftkv.storage.start import choose_snapshot, recover_whole
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,12 +33,13 @@ class Survivor:
     current_term: Term  # if it is above ``last.term``, there were elections after the last entry
 
 
-def read_survivor(files: Files, directory: Path) -> Survivor:
+def read_survivor(files: Files, directory: Path, *, allow_shortened_log: bool = False) -> Survivor:
     """Read a data directory that the caller has locked. Raises ``StartError``: 65 for damage, 73 or 74,
-    and 78 for a cluster with a state machine of its own.
+    and 78 for a cluster with a state machine of its own. With ``allow_shortened_log``, a log that has lost
+    its end doesn't count as damaged.
     """
     try:
-        return _read(files, directory)
+        return _read(files, directory, allow_shortened_log)
     except HasGuest:
         raise StartError(
             f"{directory}: this cluster has a state machine of its own, and recoveries only support keys. "
@@ -47,13 +48,16 @@ def read_survivor(files: Files, directory: Path) -> Survivor:
         ) from None
 
 
-def _read(files: Files, directory: Path) -> Survivor:
+def _read(files: Files, directory: Path, allow_shortened_log: bool) -> Survivor:
     identity = read_identity(files, directory)
     if identity is None or not identity.cluster_id:
         what = f"no member of a cluster has used it (there is no {IDENTITY_NAME} with one)"
         raise StartError(f"{directory}: {what}", EXIT_DAMAGED)
     owner = identity.owner
-    recovery = recover(files, directory, owner)
+    if allow_shortened_log:
+        recovery = recover(files, directory, owner)
+    else:
+        recovery, _ = recover_whole(files, directory, owner)
     snapshots = SnapshotFiles(files, directory, owner)
     log = recovery.log
     if log.is_repairing:

@@ -30,6 +30,7 @@ from raftkv.kv.machine.snapshot import UnknownVersion
 from raftkv.server.environment import Environment
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, replacement, started
+from raftkv.storage.manifest import find_manifest
 from raftkv.storage.repair import carry_out, plan_repair
 from raftkv.storage.salvage import NotRepairable
 from raftkv.storage.segment import EXIT_DAMAGED, DamageError, damaged, newer, numbered_segments
@@ -65,7 +66,7 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     for a million keys, so don't block an event loop. Raises ``StartError``.
     """
     directory, owner = config.data_dir, identity.owner
-    if not numbered_segments(files.names(directory)):
+    if not numbered_segments(files.names(directory)) and find_manifest(files, directory, owner)[0] is None:
         raise StartError(
             f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "
             f"{replacement(owner.node_id)}",
@@ -74,6 +75,10 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     opened, repaired = _open(config, files, identity)
     for where in opened.set_aside:
         logger.error("Snapshot is damaged: renamed it, using an older one", where=where)
+    findings = (repaired,) if repaired else opened.set_aside
+    if opened.manifest_damage:
+        logger.error("The manifest is damaged: replaced it. Check the disk", where=opened.manifest_damage)
+        findings += (opened.manifest_damage,)
     machine = KvMachine() if machine is None else machine
     machine.work_limit = config.work_limit
     applied = opened.snapshot or NO_SNAPSHOT
@@ -111,7 +116,7 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
         membership=membership,
         snapshot_bytes=size_bytes,
         lost_end=durable.lost_end,
-        findings=(repaired,) if repaired else opened.set_aside,
+        findings=findings,
     )
 
 

@@ -19,6 +19,7 @@ from raftkv.server.environment import NodeCore, Worker
 from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.server.snapshots.throttle import TokenBucket
 from raftkv.storage.identity import IDENTITY_NAME, write_identity
+from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.repair import remove_replaced_segments
 from raftkv.storage.scrub import Finding, scrub
 from raftkv.storage.segment import disk_errors
@@ -111,11 +112,15 @@ class DamageMonitor:
         for path in paths:
             if path.name == IDENTITY_NAME:
                 await self._worker.do(lambda: write_identity(files, directory, self._core.identity))
+            elif path.name == MANIFEST_NAME:
+                # Only the log's thread writes the manifest, and it does so with each new segment.
+                self._wal.retire(self._wal.durable[0])
+                await self._wait_for_disk()
             elif path not in segments:
                 await self._snapshots.set_aside(path)
         if segments:
             await self._discard(segments[-1])
-        elif any(path.name != IDENTITY_NAME for path in paths):
+        elif any(path.suffix == ".snap" for path in paths):
             await self._snapshots.take()
         names = await self._worker.do(self._names)
         self._damaged = {path for path in segments if path.name in names}

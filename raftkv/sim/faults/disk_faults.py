@@ -7,10 +7,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
+from random import Random
 
 from raftkv.sim.faults.injector import Injector, NoEffect
 from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.files import Tear
 from raftkv.sim.world.network import Link
+from raftkv.storage.record import COMMIT_RECORD_BYTES
 
 FREE_BYTES = (0, 1_000, 100_000, 1_000_000)  # of full disks. NB: a leader needs more than any of them
 
@@ -24,6 +27,7 @@ class DiskFaults:
         self._lost_disks = lost_disks
         self._snapshots_fail_until_ms = float("-inf")
         self._snapshot_failures = 0.0  # share of the steps of taking one
+        self._after_stop: dict[SimServer, Callable[[], None]] = {}  # what happens to a stopping node's log
 
     def slow_disk(self) -> None:
         server = self._injector.random.choice(self._injector.servers)
@@ -68,13 +72,62 @@ class DiskFaults:
 
     def _flip(self, server: SimServer, what: str | None = None) -> bool:
         """Flip a synced bit. The node must then refuse to start, repair it, or use an older snapshot."""
-        changes_members = self._plan.spares or self._plan.replaces_members
-        if changes_members or server.is_damaged or self._lost_disks() >= (self._plan.size - 1) // 2:
-            return False
-        if server.durable.is_blank:
+        if not self._may_damage(server):
             return False
         self._world.note(f"{server.name} disk flips {server.files.flip_bit(what)}")
         return True
+
+    def _may_damage(self, server: SimServer) -> bool:
+        changes_members = self._plan.spares or self._plan.replaces_members
+        if changes_members or server.is_damaged or server.durable.is_blank:
+            return False
+        return self._lost_disks() < (self._plan.size - 1) // 2
+
+    def shortened_segment(self) -> None:
+        self._end_process(self._shorten, may_crash=True)
+
+    def missing_segment(self) -> None:
+        self._end_process(self._remove_last_segment, may_crash=True)
+
+    def zeros_after_stop(self) -> None:
+        """After a crash, no node could tell such zeros from unused space."""
+        self._end_process(partial(self._shorten, leaves_zeros=True), may_crash=False)
+
+    def _end_process(self, damage: Callable[[SimServer, Random], None], *, may_crash: bool) -> None:
+        """Stop a node or let it crash, and ``damage`` its log before it starts again."""
+        server, random = self._injector.pick(), self._injector.random
+        if server.node is None or server.is_stopping or not self._may_damage(server):
+            raise NoEffect
+        assert server.disk is not None
+        if server.disk.statistics().failed:
+            raise NoEffect
+        if may_crash and random.random() < 0.6:
+            server.power_cut(random.choice(list(Tear)))
+            damage(server, random)
+            self._world.probes["log lost its end after a crash"] += 1
+        else:
+            self._after_stop[server] = partial(damage, server, random)
+            server.stop()
+
+    def server_ended(self, server: SimServer) -> None:
+        """Called when a process ends for any reason."""
+        damage = self._after_stop.pop(server, None)
+        is_stopped = server.disk is not None and server.disk.is_stopped
+        if damage is not None and is_stopped and not self._injector.stopped and self._may_damage(server):
+            damage()
+            self._world.probes["log lost its end after an orderly stop"] += 1
+
+    def _shorten(self, server: SimServer, random: Random, *, leaves_zeros: bool = False) -> None:
+        """Records begin at multiples of a COMMIT record's size, so some cuts leave only whole batches."""
+        path, synced_bytes = server.files.last_segment
+        step = random.choice((1, COMMIT_RECORD_BYTES))
+        at = random.randrange(0, synced_bytes - COMMIT_RECORD_BYTES + 1, step)
+        self._world.note(f"{server.name} disk loses {path.name} from byte {at} on")
+        server.files.lose_end(path, at, leaves_zeros=leaves_zeros)
+
+    def _remove_last_segment(self, server: SimServer, random: Random) -> None:
+        self._world.note(f"{server.name} disk loses {server.files.last_segment[0].name}")
+        server.files.lose_last_segment()
 
     def snapshot(self) -> None:
         """Take a snapshot. Sometimes the node's connections break soon after: then it must resume with

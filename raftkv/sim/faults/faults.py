@@ -70,6 +70,7 @@ class Faults:
     def server_ended(self, server: SimServer) -> None:
         """Called when a process ends for any reason. Some peers notice it, and it is restarted later."""
         injector = self._injector
+        self.disks.server_ended(server)
         for other in injector.others(server):
             notified = [other.name] if injector.random.random() < 0.7 else []
             injector.network.disconnect(server.name, other.name, notified)

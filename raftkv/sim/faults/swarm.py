@@ -23,6 +23,7 @@ SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 # Kinds of faults besides ``plan.FAULTS``.
 GRAY_FAULTS = ("hung_disk", "limit_bandwidth")
 DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
+LOST_LOG_ENDS = ("shortened_segment", "missing_segment", "zeros_after_stop")
 BOOTSTRAP_FAULT = "fail_initial_member"
 MEMBER_CHANGE = "change_members"
 
@@ -48,6 +49,7 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = with_gray_failures(plan, Random(f"gray failures of {seed}"))
     pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
     plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms))
+    plan = with_lost_log_ends(plan, Random(f"ends of logs of {seed}"))
     plan = with_features(plan, Random(f"machine of {seed}"))
     return plan if consensus == "raft" else with_forks(plan, Random(f"forks of {seed}"))
 
@@ -193,6 +195,15 @@ def with_disk_replacements(plan: Plan, random: Random) -> Plan:
         others = _without_damage(plan)
     faults = (*others, *((kind, per_second) for kind in kinds))
     return replace(plan, faults=faults, replaces_members=replaces_members)
+
+
+def with_lost_log_ends(plan: Plan, random: Random) -> Plan:
+    """Logs that lose their ends while their nodes are down (``disk_faults.py``). Most nodes repair that."""
+    if plan.spares or plan.replaces_members or plan.size < 3 or random.random() >= 0.2:
+        return plan
+    per_second = _rate(random, plan.timing, 0.05, 0.3)
+    faults = (*plan.faults, *((kind, per_second) for kind in LOST_LOG_ENDS))
+    return replace(plan, faults=faults, repairs=random.random() < 0.8)
 
 
 def with_bootstrap(plan: Plan, random: Random) -> Plan:

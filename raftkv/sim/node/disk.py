@@ -39,6 +39,7 @@ class SimDisk:
         self._syncing: tuple[list[Call], Index | None] | None = None
         self.is_busy = False  # writing, or waiting for an fsync
         self._closed = False  # or failed
+        self.is_stopped = False  # in an orderly way
         self._is_full = False
         self._removable = Index(0)  # segments up to here can be removed
         self._reserve = Reserve(host.files, wal.path.parent)
@@ -67,7 +68,9 @@ class SimDisk:
         while self._queue and not self._closed:
             self._begin(then_sync=False)
             self._finish()
-        self._closed = True
+        if not self._closed:
+            self._closed = True
+            self.is_stopped = self._wal.stop()
 
     def statistics(self) -> DiskStatistics:
         return DiskStatistics(waiting=len(self._queue), failed=self._closed, is_full=self._is_full)

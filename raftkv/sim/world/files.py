@@ -4,7 +4,7 @@ Appended bytes are only in the page cache until ``sync``, and names until ``sync
 
 - ``kill`` ends the process: the page cache survives.
 - ``crash`` cuts the power: each 512-byte sector of unsynced data is there or reads as zeros, and the file may
-  end anywhere. Zeros may follow if space was allocated in advance.
+  end anywhere after its synced size. Zeros may follow if space was allocated in advance.
 - A failed ``sync`` marks its pages clean (ext4, XFS): they can be read until the power fails, but no later
   sync writes them.
 """
@@ -48,9 +48,19 @@ class Inode:
     dirty: list[tuple[int, int]] = field(default_factory=list)  # ranges that the next sync writes
     synced_bytes: int = 0
     ahead_bytes: int = 0  # zeros at the end, allocated in advance; invisible while the file is open
-    is_flipped: bool = False  # a bit of the synced data
+    extended_bytes: int = 0  # the file is at least so long, with zeros that need no space
+    durable_extended_bytes: int = 0
+    is_damaged: bool = False  # its synced data
     empty_bytes: int = 0  # allocated space without content
     writer: int | None = None  # the process that has it open
+
+    @property
+    def content(self) -> bytes:
+        return bytes(self.cached).ljust(self.extended_bytes, b"\0")
+
+    @property
+    def durable_content(self) -> bytes:
+        return bytes(self.durable).ljust(self.durable_extended_bytes, b"\0")
 
     def write_back(self, ranges: list[tuple[int, int]]) -> None:
         for start, end in ranges:
@@ -59,6 +69,10 @@ class Inode:
 
     def crash(self, tear: Tear, random: Random) -> None:
         before = len(self.durable)
+        # The size of the file reaches the disk independently of its data.
+        if tear in (Tear.KEPT, Tear.CUT):
+            self.durable_extended_bytes = self.extended_bytes
+        self.extended_bytes = self.durable_extended_bytes
         if tear is Tear.KEPT:
             self.write_back(self.dirty)
         elif tear is not Tear.LOST:
@@ -70,7 +84,9 @@ class Inode:
                 self.durable.extend(bytes(max(0, len(self.cached) - len(self.durable))))
             else:
                 cut = random.randint(before, max(before, len(self.durable)))
-                if self.ahead_bytes:  # the file's size was durable before, so no sector is cut
+                if (
+                    self.ahead_bytes or self.extended_bytes
+                ):  # the file's size was durable before, so no sector is cut
                     cut = max(before, cut - cut % SECTOR_BYTES)
                 del self.durable[cut:]
         self.cached = bytearray(self.durable)
@@ -104,6 +120,8 @@ class SimFile:
         if error:
             data = data[: files.random.randint(0, min(len(data), files.free_bytes))]
             inode.ahead_bytes = 0
+            if inode.extended_bytes:  # within a file's size, a write fails between two blocks
+                data = data[: max(0, len(data) - (len(inode.cached) + len(data)) % SECTOR_BYTES)]
         if data:
             inode.dirty.append((len(inode.cached), len(inode.cached) + len(data)))
             inode.cached += data
@@ -117,9 +135,13 @@ class SimFile:
         _raise(self._files.sync_error())
         inode.write_back(dirty)
         del inode.durable[len(inode.cached) :]  # it may have been cut
-        inode.synced_bytes = len(inode.durable)
+        inode.synced_bytes, inode.durable_extended_bytes = len(inode.durable), inode.extended_bytes
 
-    def cut(self, size_bytes: int) -> None:
+    def resize(self, file_bytes: int) -> None:
+        self._use()
+        self._inode.extended_bytes, self._inode.ahead_bytes = file_bytes, 0
+
+    def rewind(self, size_bytes: int) -> None:
         self._use()
         inode = self._inode
         del inode.cached[size_bytes:]
@@ -178,6 +200,7 @@ class SimFiles:
         self._limit_bytes = TOTAL_BYTES  # for its files; another program may use the rest
         self.total_bytes = TOTAL_BYTES
         self.was_filled = False
+        self._missing: Path | None = None  # the segment that ``lose_last_segment`` has removed
         self.written_twice: Path | None = None  # created while it was open: a real file would mix both
         self._locked: set[Path] = set()
         self._names: dict[Path, Inode] = {}
@@ -210,11 +233,12 @@ class SimFiles:
 
     def copy(self) -> dict[Path, bytes]:
         """What is durable now: a backup of the disk."""
-        return {path: bytes(inode.durable) for path, inode in self._durable_names.items()}
+        return {path: inode.durable_content for path, inode in self._durable_names.items()}
 
     def replace(self, copy: Mapping[Path, bytes]) -> None:
         """Replace the disk by one with the content ``copy``. No process may run."""
         self._names, self._durable_names, self._changes = {}, {}, []
+        self._missing = None
         for path, content in copy.items():
             self.put(path, content)
 
@@ -238,19 +262,46 @@ class SimFiles:
     def flip_bit_at(self, path: Path, at: int, bit: int) -> str:
         """Flip a bit of the synced byte ``at``. Returns where."""
         inode = self._durable_names[path]
-        inode.is_flipped = True
+        inode.is_damaged = True
         inode.durable[at] ^= 1 << bit
         inode.cached[at] ^= 1 << bit
         return f"bit {bit} of byte {at} of {path.name}"
 
     @property
+    def last_segment(self) -> tuple[Path, int]:
+        """The newest segment, and how many of its bytes are synced."""
+        path = max(path for path in self._durable_names if path.suffix == ".log")
+        return path, self._durable_names[path].synced_bytes
+
+    def lose_end(self, path: Path, at: int, *, leaves_zeros: bool = False) -> None:
+        """Lose a file's data from the synced byte ``at`` on. No process may run."""
+        content = self._inode(path).content
+        self.put(path, content[:at].ljust(len(content) if leaves_zeros else 0, b"\0"))
+        self._inode(path).is_damaged = True
+
+    def lose_last_segment(self) -> None:
+        """No process may run."""
+        self._missing, _ = self.last_segment
+        for names in self._possible_names():
+            names.pop(self._missing, None)
+
+    @property
     def has_damage(self) -> bool:
         """Whether a file is damaged that exists, or may exist again after a crash."""
-        return any(map(_damaged, self._possible_names()))
+        return any(map(self._damaged, self._possible_names()))
 
     def damaged_names(self) -> list[str]:
         """The damaged segments and snapshots that a new process would find."""
-        return _damaged(self._names)
+        return self._damaged(self._names)
+
+    def _damaged(self, names: dict[Path, Inode]) -> list[str]:
+        """Damaged segments and snapshots. Renamed ones are no longer used, so they don't count. A missing
+        segment counts until a repair has created a later one.
+        """
+        paths = [path for path, inode in names.items() if inode.is_damaged]
+        if self._missing and all(path < self._missing for path in names if path.suffix == ".log"):
+            paths.append(self._missing)
+        return sorted(path.name for path in paths if path.suffix in (".log", ".snap"))
 
     def repair(self) -> None:
         """End all faults."""
@@ -316,7 +367,7 @@ class SimFiles:
 
     def read(self, path: Path) -> bytes:
         self.check_read()
-        return bytes(self._inode(path).cached)
+        return self._inode(path).content
 
     def open(self, path: Path) -> SimReadFile:
         return SimReadFile(self, self._inode(path))
@@ -345,6 +396,8 @@ class SimFiles:
     def rewrite(self, path: Path, data: bytes) -> SimFile:
         self.step()
         inode = self._inode(path)
+        if len(inode.cached) > len(data):
+            inode.extended_bytes = max(inode.extended_bytes, len(inode.cached))
         inode.cached[:] = data
         inode.dirty = [(0, len(data))]
         return SimFile(self, inode)
@@ -385,9 +438,3 @@ class SimFiles:
     def _change(self, names: dict[Path, Inode]) -> None:
         self._names = names
         self._changes.append(names)
-
-
-def _damaged(names: dict[Path, Inode]) -> list[str]:
-    """Damaged segments and snapshots. Renamed ones are no longer used, so they don't count."""
-    flipped = [path for path, inode in names.items() if inode.is_flipped]
-    return sorted(path.name for path in flipped if path.suffix in (".log", ".snap"))

@@ -112,7 +112,7 @@ class Plan:
     trial: str = ""  # the gray failure that the run ends with, if any
     intervals: Intervals = Intervals()
     former_ids: tuple[str, ...] = ()  # of the clusters that it was restored from
-    # Not in the trace, because no seed draws them:
+    # Not in the trace, because few seeds or none draw them:
     repairs: bool = field(default=False, repr=False)  # nodes repair damage when they start
     scrub_ms: float = field(default=0.0, repr=False)  # pause between checks of the files; 0: none
     # The size limits of the servers' archives, by name; 0: none. Without any, there are no wall clocks.

@@ -21,10 +21,13 @@ def limit_file_size(node: Node, more_bytes: int) -> Callable[[], None]:
     """
     if not hasattr(resource, "prlimit"):
         pytest.skip("NOT TESTED: this system has no prlimit")
-    largest = max(path.stat().st_size for path in (*node.data_dir.glob("*.log"), node.log_path))
+    # The last segment has its final size, so its data counts. Limits are whole blocks, as with ``ulimit``.
+    paths = (*node.data_dir.glob("*.log"), node.log_path)
+    limit_bytes = max(len(path.read_bytes().rstrip(b"\0")) for path in paths) + more_bytes
+    limit_bytes += -limit_bytes % 512
     pid = node.pid
     _, hard = resource.prlimit(pid, resource.RLIMIT_FSIZE)
-    resource.prlimit(pid, resource.RLIMIT_FSIZE, (largest + more_bytes, hard))
+    resource.prlimit(pid, resource.RLIMIT_FSIZE, (limit_bytes, hard))
 
     def lift() -> None:
         resource.prlimit(pid, resource.RLIMIT_FSIZE, (hard, hard))
@@ -55,8 +58,8 @@ def fill(directory: Path) -> None:
 def strace(directory: Path, fault: str) -> list[str]:
     """A command prefix for ``Node.start`` that injects ``fault`` into the node's fdatasync calls.
 
-    strace counts calls by thread: the first is in the main thread, which rewrites the log at the start, the
-    others are in the disk thread.
+    strace counts calls by thread: a start makes three, for the log, the manifest and the identity file.
+    Later numbers only occur in the disk thread.
     """
     if why := why_no_strace(directory):
         pytest.skip(f"NOT TESTED: {why}")

@@ -122,7 +122,7 @@ async def test_a_failing_fsync_of_the_leader(tmp_path: Path) -> None:
     """It exits at the first failed fsync. The others continue, and it can start again."""
     async with running(tmp_path) as cluster:
         writes = Writes()
-        for failing in (3, 20):
+        for failing in (4, 20):
             node = await cluster.leader()
             await node.terminate()
             node.start(strace(tmp_path, f"error=EIO:when={failing}"))
@@ -164,7 +164,7 @@ async def test_kill_during_an_fsync(tmp_path: Path, size: int) -> None:
     async with running(tmp_path, size) as cluster:
         writes = Writes()
         node = cluster.nodes[0]
-        for number in (1, 2, 5) if size == 1 else (2, 5):
+        for number in (1, 2, 3, 5) if size == 1 else (2, 5):
             await node.terminate()
             node.start(strace(tmp_path, f"signal=KILL:when={number}"))
             await cluster.until_serving(node)

@@ -96,6 +96,23 @@ async def test_recover_from_one_survivor(tmp_path: Path) -> None:
         assert (await cluster.items(n4, "")).keys() == {*held, "after"}
 
 
+async def test_a_shortened_log_is_used_only_on_request(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        for key in ("kept", "lost"):
+            assert (await cluster.put(n1, key, f"the {key} value")).status == 201
+        n1.kill()
+        (log,) = n1.data_dir.glob("wal-*.log")
+        data = log.read_bytes()
+        log.write_bytes(data[: data.index(b"the lost value")])
+        new = new_node(cluster, "n1")
+        code, _, error = await recover(n1, new)
+        assert code == 1
+        assert "the file was shortened" in error
+        code, output, _ = await recover(n1, new, "--allow-shortened-log")
+        assert (code, output["keys"]) == (0, 1)
+
+
 async def test_a_running_node_is_rejected(tmp_path: Path) -> None:
     async with running(tmp_path, size=1) as cluster:
         (n1,) = cluster.nodes

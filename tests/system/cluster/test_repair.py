@@ -64,6 +64,19 @@ async def test_damage_is_repaired_from_the_other_nodes(tmp_path: Path) -> None:
         assert (await cluster.running_status(other))["damage"]["found"] == 1
 
 
+async def test_zeros_at_the_end_of_a_stopped_log_are_repaired(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        await put_all(cluster, range(20))
+        follower = cluster.others(await cluster.leader())[0]
+        await follower.terminate()
+        log = max(follower.data_dir.glob("wal-*.log"))
+        data = log.read_bytes()
+        log.write_bytes(data[:1024].ljust(len(data), b"\0"))
+        follower.start()
+        await expect_all(cluster, 20)
+        assert (await cluster.running_status(follower))["damage"]["found"] == 1
+
+
 async def is_repairing(cluster: Cluster, node: Node) -> bool:
     status = await cluster.status(node)
     return status is not None and bool(status["repairing"])
@@ -75,11 +88,17 @@ async def test_a_single_node_replaces_damaged_files_only_while_it_runs(tmp_path:
         await put_all(cluster, range(10))
         damage(node, 9)
 
-        async def is_replaced() -> bool:
+        async def is_replaced(count: int = 1) -> bool:
             found = (await cluster.running_status(node))["damage"]
-            return bool(found["found"] == 1 and not found["files"])
+            return bool(found["found"] == count and not found["files"])
 
         await cluster.until(is_replaced, "a new log")
+        manifest, last = node.data_dir / "MANIFEST", max(node.data_dir.glob("wal-*.log"))
+        last.unlink()
+        await cluster.until(lambda: is_replaced(2), "a new log")
+        manifest.unlink()
+        await cluster.until(lambda: is_replaced(3), "a new manifest")
+        assert manifest.exists()
         node.kill()
         node.start()
         await put_all(cluster, range(10, 20))

@@ -29,6 +29,7 @@ from raftkv.kv.commands.commands import BatchId, Command, Purge, Trim, encode, e
 from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
 from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.storage.disk import OsFiles
+from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.start import open_storage
 from raftkv.storage.wal import Wal
 from tests.support.kv.encoded import (
@@ -74,11 +75,12 @@ def directory(tmp_path: Path) -> Path:
     batch = encode_batch(BatchId("n2", 3, 5, 1), commands)
     path = tmp_path / "n1"
     path.mkdir()
-    wal, _ = Wal.open(OsFiles(), path, "0123456789abcdef", NodeId("n1"), segment_bytes=1 << 20)
+    write_identity(OsFiles(), path, NodeIdentity(NodeId("n1"), "a" * 16, "0123456789abcdef"))
+    wal = open_storage(OsFiles(), path, "0123456789abcdef", NodeId("n1"), segment_bytes=1 << 20).wal
     hard_state = HardState(Term(2), NodeId("n2"))
     entries = (entry(1, b"", EntryKind.NOOP), entry(2, batch), entry(3, b"?"))
     wal.commit([Write(hard_state, entries)])
-    wal.close()
+    wal.stop()
     return path
 
 
@@ -210,9 +212,28 @@ def test_damage_is_1_and_says_where(directory: Path) -> None:
     assert json.loads(run("verify", directory, "--output", "json").stdout)["damage"]
 
 
-def test_a_torn_tail_is_no_damage(directory: Path) -> None:
+def test_a_shortened_log_is_damage(directory: Path) -> None:
     (segment,) = directory.glob("wal-*.log")
     segment.write_bytes(segment.read_bytes()[:-40])
+    result = run("verify", directory)
+    assert result.exit_code == 1
+    assert "the node would not start" in result.stderr
+    assert "never acknowledged" not in result.stdout
+
+
+def test_verify_names_a_missing_manifest(directory: Path) -> None:
+    (directory / "MANIFEST").unlink()
+    result = run("verify", directory)
+    assert result.exit_code == 0
+    assert "the next start replaces the manifest" in result.stdout
+
+
+def test_a_torn_tail_is_no_damage(directory: Path) -> None:
+    (segment,) = directory.glob("wal-*.log")
+    opened = open_storage(OsFiles(), directory, "0123456789abcdef", NodeId("n1"), segment_bytes=4096)
+    opened.wal.commit([Write(None, (Entry(Index(4), Term(2), EntryKind.NOOP, 40, b"x" * 900),))])
+    opened.wal.close()
+    segment.write_bytes(segment.read_bytes()[:1536] + bytes(1024))
     result = run("verify", directory)
     assert result.exit_code == 0
     assert "at the end were never acknowledged" in result.stdout

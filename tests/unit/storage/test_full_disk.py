@@ -77,14 +77,18 @@ def test_the_file_system_below(tmp_path: Path) -> None:
     file = files.create(path, ahead_bytes=4096)
     file.append(b"one, ")
     file.append(b"half of")
-    file.cut(5)
+    file.rewind(5)
     file.append(b"two")
     file.close()
     assert path.read_bytes() == b"one, two"
     again = files.rewrite(path, b"one")
     again.append(b"!")
+    assert path.read_bytes() == b"one! two"
+    again.resize(10)
+    again.rewind(3)
+    again.append(b"?")
     again.close()
-    assert path.read_bytes() == b"one!"
+    assert path.read_bytes() == b"one? two\0\0"
     space = files.space(tmp_path)
     assert 0 <= space.free_bytes <= space.total_bytes
 

@@ -69,13 +69,17 @@ def test_verify_a_sound_log(directory: Path) -> None:
 
 def test_verify_a_torn_tail(directory: Path) -> None:
     last = max(directory.iterdir())
-    last.write_bytes(last.read_bytes()[:-1])
+    # Only the first sector of the last batch was written.
+    wal, _ = open_wal(OsFiles(), directory)
+    wal.commit([write(entry(3, b"x" * 600, term=2))])
+    wal.close()
+    last.write_bytes(last.read_bytes()[:1024] + bytes(1024))
     report = verify(directory)
-    assert (report["damage"], report["batches"]) == (None, 5)
-    assert report["torn_tail_bytes"] == 95
+    assert (report["damage"], report["batches"]) == (None, 7)
+    assert report["torn_tail_bytes"] == 96
     assert report["torn_tail"] is not None
     assert report["torn_tail"].startswith(f"{last}: byte ")
-    assert len(list(dump(directory))) == 13
+    assert len(list(dump(directory))) == 17
 
 
 def test_verify_reports_the_first_damage_in_the_words_of_a_refused_start(directory: Path) -> None:

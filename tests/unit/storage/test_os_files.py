@@ -21,7 +21,7 @@ def test_they_never_replace_data(tmp_path: Path) -> None:
         for _ in range(200):
             if random.random() < 0.1:
                 expected = expected[: random.randint(0, len(expected))]
-                file.cut(len(expected))
+                file.rewind(len(expected))
             file.append(data := random.randbytes(random.choice((1, 3_000, 16_000, 150_000))))
             expected += data
     assert path.read_bytes() == expected

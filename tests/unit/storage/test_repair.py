@@ -16,6 +16,7 @@ from raftkv.consensus.types import NO_MEMBERS, Entry, HardState, Index, LogEnd, 
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify
+from raftkv.storage.manifest import MANIFEST_NAME
 from raftkv.storage.repair import carry_out, plan_repair, remove_replaced_segments
 from raftkv.storage.salvage import NotRepairable
 from raftkv.storage.scrub import Finding, scrub
@@ -49,9 +50,10 @@ def start(files: SimFiles, identity: NodeIdentity = IDENTITY) -> OpenedStorage:
 
 
 def written() -> tuple[SimFiles, OpenedStorage]:
-    """Two segments. Entries are replaced, and the last vote is in a term without entries."""
+    """Several segments. Entries are replaced, and the last vote is in a term without entries."""
     files = SimFiles(Random(0))
     opened = start(files)
+    write_identity(files, DIRECTORY, IDENTITY)
     opened.wal.commit([write(term=1, vote="n2")])
     for each in ENTRIES[:5]:
         opened.wal.commit([write(each)])
@@ -65,7 +67,11 @@ def written() -> tuple[SimFiles, OpenedStorage]:
 
 @cache
 def intact() -> Mapping[Path, bytes]:
-    return written()[0].copy()
+    """The segments, without a manifest and without unused space."""
+    files, opened = written()
+    opened.wal.stop()
+    *full, last = sorted(path for path in files.copy() if path.suffix == ".log")
+    return {path: files.read(path)[:-32] for path in full} | {last: files.read(last)}
 
 
 def disk(contents: Mapping[Path, bytes], seed: int = 0) -> SimFiles:
@@ -154,11 +160,13 @@ def test_a_copy_of_the_log_in_a_value_is_not_taken_for_records() -> None:
     files, opened = written()
     opened.wal.retire(opened.wal.path)
     opened.wal.commit([write(term=6)])
-    copy = files.read(opened.wal.path)[512:]
-    at = len(files.read(opened.wal.path))
+    _, at = opened.wal.durable
+    copy = files.read(opened.wal.path)[512:at]
     opened.wal.commit([write(entry(11, bytes(19) + copy, 7), term=7)])  # its records are aligned
     files.flip_bit_at(opened.wal.path, at + 32, 0)  # the entry's header
-    files.flip_bit_at(opened.wal.path, len(files.read(opened.wal.path)) - 40, 0)  # the repeated term
+    files.flip_bit_at(opened.wal.path, opened.wal.durable[1] - 40, 0)  # the repeated term
+    files.unlink(DIRECTORY / MANIFEST_NAME)
+    files.sync_directory(DIRECTORY)
     with pytest.raises(NotRepairable, match="voted"):
         start(disk(files.copy()))
 
@@ -172,7 +180,7 @@ def test_the_lost_end_lasts_until_the_log_reaches_it() -> None:
         opened.wal.commit([write(each)])
     assert not start(disk(files.copy())).recovery.log.is_repairing
     remove_replaced_segments(files, DIRECTORY)
-    assert all(name.endswith(".log") for name in files.names(DIRECTORY))
+    assert all(name.endswith(".log") or name == MANIFEST_NAME for name in files.names(DIRECTORY))
 
 
 @pytest.mark.parametrize("tear", Tear)
@@ -213,10 +221,14 @@ def found_in(steps: Iterator[int | Finding]) -> list[Path]:
 def test_scrubbing_finds_any_flipped_bit() -> None:
     files, opened = written()
     take(opened.snapshots, position(2), ENTRIES[:2])
-    write_identity(files, DIRECTORY, IDENTITY)
     (snapshot,) = opened.snapshots.paths()
     identity = DIRECTORY / "IDENTITY"
-    for path, at in [*places(), (snapshot, 550), (identity, files.read(identity).index(b"aaaa"))]:
+    for path, at in [
+        *places(),
+        (snapshot, 550),
+        (DIRECTORY / MANIFEST_NAME, 30),
+        (identity, files.read(identity).index(b"aaaa")),
+    ]:
         files.flip_bit_at(path, at, at % 8)
         assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [path]
         files.flip_bit_at(path, at, at % 8)
@@ -229,8 +241,10 @@ def test_scrubbing_finds_lost_batches_and_unreadable_files() -> None:
         files.put(path, data[:-128] + bytes(128))
         assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [path]
     files, opened = written()
+    steps = scrub(files, opened.snapshots, opened.wal.durable)
+    assert [next(steps), next(steps)] == [0, 0], "the identity file and the manifest"
     files.fail_reads = 1
-    assert found_in(scrub(files, opened.snapshots, opened.wal.durable)) == [min(intact())]
+    assert found_in(steps) == [min(intact())]
 
 
 def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:

@@ -162,6 +162,8 @@ def test_a_snapshot_without_its_log_is_refused() -> None:
     files = node(4, 3, drop=3)
     for name in names(files, "wal-"):
         files.unlink(DIRECTORY / name)
+    assert "the newest segment is missing" in str(refusal(files))
+    files.unlink(DIRECTORY / "MANIFEST")
     error = refusal(files)
     assert error.exit_code == 65
     assert "the log of this snapshot is missing, and with it the node's votes" in str(error)

@@ -18,11 +18,12 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, SnapshotMeta, Term, Write
 from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify
 from raftkv.storage.recovery import NO_HARD_STATE
 from tests.support.scale import examples
 from tests.support.storage.machine import all_of, start, take
-from tests.support.storage.samples import DIRECTORY, entry
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry
 
 SIZES = st.sampled_from([1, 1, 200, 700])
 TEARS = st.sampled_from(Tear)
@@ -36,6 +37,7 @@ class StorageModel(RuleBasedStateMachine):
         self.hard_state = NO_HARD_STATE
         self.entries: list[Entry] = []  # what is acknowledged
         self.final = 0  # committed up to here: never replaced
+        write_identity(self.files, DIRECTORY, NodeIdentity(NODE, "a" * 16, CLUSTER))
         self.start([])
 
     def start(self, under_way: list[tuple[HardState, list[Entry]]]) -> None:
@@ -177,6 +179,13 @@ class StorageModel(RuleBasedStateMachine):
         self.files.calls_until_power_cut = calls
         with suppress(PowerCut):
             start(self.files, self.segment_bytes)
+        self.crash(tear, [])
+
+    @rule(calls=st.integers(0, 5), tear=st.none() | TEARS)
+    def lose_power_while_stopping(self, calls: int, tear: Tear | None) -> None:
+        self.files.calls_until_power_cut = calls
+        with suppress(PowerCut):
+            self.wal.stop()
         self.crash(tear, [])
 
     @rule(tear=st.none() | TEARS)

@@ -1,0 +1,510 @@
+"""A log that has lost its end is noticed and repaired, and no crash is mistaken for that."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from itertools import count
+from pathlib import Path
+from random import Random
+
+import pytest
+
+from raftkv.consensus.membership import encode_membership
+from raftkv.consensus.types import NO_MEMBERS, Entry, Index, LogEnd, NodeId, Term
+from raftkv.errors import StartError
+from raftkv.server.bootstrap.force_new_cluster import read_survivor
+from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, open_identity
+from raftkv.storage.disk import OsFiles
+from raftkv.storage.files import Files
+from raftkv.storage.identity import IDENTITY_NAME, read_identity, started, write_identity
+from raftkv.storage.inspect import dump, verify
+from raftkv.storage.manifest import MANIFEST_NAME, ShortenedLogError
+from raftkv.storage.repair import carry_out, plan_repair
+from raftkv.storage.salvage import NotRepairable
+from raftkv.storage.scrub import Finding, scrub
+from raftkv.storage.segment import DamageError
+from raftkv.storage.start import OpenedStorage, open_storage
+from raftkv.storage.wal import TERMS_AHEAD
+from tests.support.scale import scaled
+from tests.support.storage.faulty_files import FaultyFiles
+from tests.support.storage.machine import all_of, take
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, position, write
+
+MANIFEST, IDENTITY = DIRECTORY / MANIFEST_NAME, DIRECTORY / IDENTITY_NAME
+SEGMENT_BYTES = 1_500
+LATE_TERM = 2 * TERMS_AHEAD
+ENDS = [*Tear, None]  # None: the process is killed
+
+
+@dataclass
+class Node:
+    """Uses its disk as a node does, and remembers what it has promised."""
+
+    files: Files = field(default_factory=FaultyFiles)
+    directory: Path = DIRECTORY
+    term: int = 0
+    entries: list[Entry] = field(default_factory=list)
+    was_repaired: bool = False
+    opened: OpenedStorage = field(init=False)
+
+    def start(self, *, repairs: bool = False) -> OpenedStorage:
+        files, directory = self.files, self.directory
+        identity = open_identity(files, directory, NODE)
+        if not identity.cluster_id:
+            identity = begin_log(files, directory, identity, NewCluster(CLUSTER, {NodeId("n2"): "n2:1"}))
+        try:
+            self._open()
+        except DamageError:
+            if not repairs:
+                raise
+            carry_out(
+                files, directory, identity.owner, plan_repair(files, directory, identity), SEGMENT_BYTES
+            )
+            self.was_repaired = True
+            self._open()
+        started(files, directory, identity, self.opened.wal.incarnation)
+        return self.opened
+
+    def _open(self) -> None:
+        self.opened = open_storage(
+            self.files, self.directory, CLUSTER, NODE, segment_bytes=SEGMENT_BYTES, repeats_state=True
+        )
+
+    def vote(self, term: int) -> None:
+        self.opened.wal.commit([write(term=term, vote="n2")])
+        self.term = term
+
+    def append(self, *sizes_bytes: int) -> None:
+        for size_bytes in sizes_bytes:
+            new = entry(len(self.entries) + 1, b"v" * size_bytes, self.term)
+            self.opened.wal.commit([write(new)])
+            self.entries.append(new)
+
+    def snapshot(self) -> None:
+        last = position(len(self.entries), self.entries[-1].term)
+        take(self.opened.snapshots, last, self.entries, encode_membership(NO_MEMBERS))
+
+    def on(self, contents: Mapping[Path, bytes], seed: int = 0) -> Node:
+        """The same node on a disk with ``contents``."""
+        files = FaultyFiles(seed)
+        files.replace(contents)
+        return Node(files, DIRECTORY, self.term, list(self.entries))
+
+    @property
+    def disk(self) -> FaultyFiles:
+        assert isinstance(self.files, FaultyFiles)
+        return self.files
+
+    @property
+    def contents(self) -> dict[Path, bytes]:
+        return SimFiles.copy(self.disk)
+
+    def end(self, tear: Tear | None) -> None:
+        if tear is None:
+            self.disk.kill()
+        else:
+            self.disk.crash(tear)
+        self.disk.repair()
+
+    def check_intact(self) -> None:
+        opened = self.start()
+        assert not opened.manifest_damage
+        assert opened.recovery.log.hard_state.current_term >= self.term
+        assert all_of(opened)[: len(self.entries)] == self.entries
+
+    def check_keeps_promises(self) -> None:
+        """Either nothing is lost, or the node answers for it."""
+        opened = self.start(repairs=True)
+        log = opened.recovery.log
+        assert log.hard_state.current_term >= self.term + self.was_repaired
+        if all_of(opened)[: len(self.entries)] != self.entries:
+            assert log.is_repairing
+            assert log.lost_end >= LogEnd.at(self.entries[-1])
+
+
+def written(*, is_stopped: bool) -> Node:
+    """Two segments. The last vote is in a term without entries, beyond the first limit of the manifest."""
+    node = Node()
+    node.start()
+    node.vote(1)
+    node.append(400, 400, 10, 10)
+    node.vote(LATE_TERM)
+    if is_stopped:
+        assert node.opened.wal.stop()
+    return node
+
+
+def last_segment(contents: Mapping[Path, bytes]) -> Path:
+    return max(path for path in contents if path.suffix == ".log")
+
+
+def without(contents: Mapping[Path, bytes], *paths: Path) -> dict[Path, bytes]:
+    return {path: data for path, data in contents.items() if path not in paths}
+
+
+def places(size_bytes: int) -> list[int]:
+    """The beginnings of all possible records, and other bytes: all of them at full scale."""
+    others = Random(0).sample(range(size_bytes), min(size_bytes, scaled(200)))
+    return sorted({*range(0, size_bytes, 32), *others})
+
+
+def lost_ends(node: Node) -> Iterator[dict[Path, bytes]]:
+    """A shortened newest segment, a missing one, and no segment at all."""
+    contents = node.contents
+    last = last_segment(contents)
+    yield {**contents, last: contents[last][: len(contents[last].rstrip(b"\0")) * 3 // 4]}
+    yield without(contents, last)
+    yield without(contents, *(path for path in contents if path.suffix == ".log"))
+
+
+# -- damage is noticed -------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_segment_that_is_cut_anywhere_is_repaired(is_stopped: bool) -> None:
+    node = written(is_stopped=is_stopped)
+    contents, (last, size_bytes) = node.contents, node.opened.wal.durable
+    for at in places(size_bytes):
+        damaged = node.on({**contents, last: contents[last][:at]})
+        damaged.check_keeps_promises()
+        assert damaged.was_repaired, at
+
+
+def test_zeros_at_the_end_are_repaired_after_an_orderly_stop() -> None:
+    node = written(is_stopped=True)
+    contents, (last, size_bytes) = node.contents, node.opened.wal.durable
+    for at in places(len(contents[last].rstrip(b"\0"))):
+        damaged = node.on({**contents, last: contents[last][:at] + bytes(size_bytes - at)})
+        damaged.check_keeps_promises()
+        assert damaged.was_repaired, at
+
+
+def test_a_flipped_bit_that_hides_the_last_vote_is_repaired() -> None:
+    node = written(is_stopped=False)
+    last, size_bytes = node.opened.wal.durable
+    for at in (10, size_bytes - 40, size_bytes - 10):
+        damaged = node.on(node.contents)
+        damaged.disk.flip_bit_at(last, at, 0)
+        damaged.check_keeps_promises()
+        assert damaged.was_repaired
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_missing_segments_are_repaired(is_stopped: bool) -> None:
+    node = written(is_stopped=is_stopped)
+    for contents in lost_ends(node):
+        damaged = node.on(contents)
+        damaged.check_keeps_promises()
+        assert damaged.was_repaired
+
+
+def test_after_an_orderly_stop_a_repair_knows_the_exact_term_and_end() -> None:
+    node = written(is_stopped=True)
+    log = node.on(next(lost_ends(node))).start(repairs=True).recovery.log
+    assert (log.hard_state.current_term, log.lost_end) == (LATE_TERM + 1, LogEnd(Term(1), Index(4)))
+
+
+def test_an_orderly_stop_during_a_repair_keeps_the_lost_end() -> None:
+    node = written(is_stopped=True)
+    node = node.on(next(lost_ends(node)))
+    node.start(repairs=True).wal.stop()
+    for contents in lost_ends(node):
+        node.on(contents).check_keeps_promises()
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_segment_from_before_the_last_start_or_stop_is_repaired(is_stopped: bool) -> None:
+    node = written(is_stopped=False)
+    last = node.opened.wal.path
+    older = node.contents[last]
+    if not is_stopped:
+        node.end(None)
+        node.start()
+    node.append(10)
+    if is_stopped:
+        node.opened.wal.stop()
+    assert node.opened.wal.path == last
+    damaged = node.on({**node.contents, last: older})
+    damaged.check_keeps_promises()
+    assert damaged.was_repaired
+
+
+def test_losing_only_unused_space_is_no_damage() -> None:
+    node = written(is_stopped=False)
+    contents, (last, size_bytes) = node.contents, node.opened.wal.durable
+    node.on({**contents, last: contents[last][: size_bytes + 32]}).check_intact()
+
+
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_no_single_file_takes_a_promise_with_it(is_stopped: bool) -> None:
+    """Each file is missing, shortened, or replaced by a copy from an earlier start."""
+    node = Node()
+    open_identity(node.files, DIRECTORY, NODE)
+    copies = [node.contents]
+    for term in (1, 2, 3):
+        node.start()
+        node.vote(term)
+        node.append(400, 400)
+        node.snapshot()
+        node.opened.wal.drop_before(Index(len(node.entries) - 2))
+        node.append(10)
+        copies.append(node.contents)
+        if is_stopped:
+            node.opened.wal.stop()
+        node.end(None)
+    contents = node.contents
+    for path, data in contents.items():
+        older = [copy[path] for copy in copies[:-1] if path in copy]
+        changed = [{**contents, path: each} for each in (b"", data[: len(data.rstrip(b"\0")) // 2], *older)]
+        for damaged in (without(contents, path), *changed):
+            other = node.on(damaged)
+            try:
+                other.check_keeps_promises()
+            except StartError:
+                assert path == IDENTITY
+                assert other.contents == damaged
+                assert verify(DIRECTORY, other.files)["damage"]
+
+
+def test_a_damaged_manifest_is_replaced() -> None:
+    node = written(is_stopped=False)
+    for contents in (without(node.contents, MANIFEST), {**node.contents, MANIFEST: bytes(512)}):
+        damaged = node.on(contents)
+        report = verify(DIRECTORY, damaged.files)
+        assert report["damage"] is None
+        assert damaged.start().manifest_damage == report["manifest_damage"]
+        damaged.end(None)
+        damaged.check_intact()
+
+
+def test_a_shortened_log_is_not_repaired_without_its_current_manifest() -> None:
+    node = written(is_stopped=False)
+    older = node.contents[MANIFEST]
+    node.end(None)
+    node.start()
+    last = node.opened.wal.path
+    contents = {**node.contents, last: node.contents[last][:700]}
+    for damaged in (without(contents, MANIFEST), {**contents, MANIFEST: older}):
+        with pytest.raises(NotRepairable):
+            node.on(damaged).start(repairs=True)
+
+
+# -- all readers agree -------------------------------------------------------------------------------------
+
+
+def test_the_tools_agree_with_a_start() -> None:
+    node = written(is_stopped=True)
+    for contents in lost_ends(node):
+        damaged = node.on(contents)
+        with pytest.raises(ShortenedLogError) as refused:
+            damaged.start()
+        report = verify(DIRECTORY, damaged.files)
+        assert (report["damage"], report["repairable"]) == (str(refused.value), refused.value.finding)
+        assert report["torn_tail"] is None
+        with pytest.raises(ShortenedLogError):
+            list(dump(DIRECTORY, damaged.files))
+        with pytest.raises(ShortenedLogError):
+            read_survivor(damaged.files, DIRECTORY)
+        assert damaged.contents == contents
+
+
+def test_a_log_that_has_lost_all_entries_is_not_a_new_one() -> None:
+    node = Node()
+    last, size_bytes = node.start().wal.durable
+    node.vote(1)
+    node.disk.lose_end(last, size_bytes)
+    identity = read_identity(node.files, DIRECTORY)
+    assert identity is not None
+    assert not has_empty_log(node.files, DIRECTORY, identity)
+
+
+def test_the_only_member_refuses_and_names_the_remedies() -> None:
+    node = written(is_stopped=True)
+    node = node.on(next(lost_ends(node)))
+    identity = read_identity(node.files, DIRECTORY)
+    assert identity is not None
+    write_identity(node.files, DIRECTORY, replace(identity, contacts={}))
+    with pytest.raises(NotRepairable, match="no other voter"):
+        node.start(repairs=True)
+    with pytest.raises(DamageError, match=r"only member, restore a backup .* --allow-shortened-log"):
+        node.start()
+
+
+def test_scrubbing_finds_what_a_start_would() -> None:
+    def found(node: Node) -> list[Path]:
+        steps = scrub(node.files, node.opened.snapshots, node.opened.wal.durable)
+        return [step.path for step in steps if isinstance(step, Finding)]
+
+    last, size_bytes = written(is_stopped=False).opened.wal.durable
+    for path in (last, MANIFEST, IDENTITY):
+        node = written(is_stopped=False)
+        assert found(node) == []
+        node.disk.lose_end(path, size_bytes - 32 if path == last else 100)
+        assert found(node) == [path]
+        node.files.unlink(path)
+        assert found(node) == [path]
+
+
+# -- no crash looks like damage ----------------------------------------------------------------------------
+
+
+def live(node: Node) -> None:
+    """Everything that writes the manifest, or changes the size of a segment."""
+    node.start()
+    node.vote(1)
+    node.append(400, 400, 6_000, 10)
+    node.vote(LATE_TERM)
+    node.snapshot()
+    node.opened.wal.drop_before(Index(3))
+    node.opened.wal.stop()
+    node.start()
+    node.append(700)
+    node.opened.wal.stop()
+
+
+def live_on_a_full_disk(node: Node) -> None:
+    """Starts have no space for a second file, and writes have to wait for space."""
+
+    def make_room() -> bool:
+        node.disk.fill(node.disk.free_bytes + 700)
+        return True
+
+    node.start()
+    node.vote(1)
+    for ends_in_order in (False, True):
+        node.append(1_200)
+        if ends_in_order:
+            node.opened.wal.stop()
+        else:
+            node.opened.wal.close()
+        node.disk.fill(700)
+        node.start().wal.wait_for_space = make_room
+        node.append(900)
+    node.disk.fill(0)
+    assert node.opened.wal.stop()
+
+
+def interrupted(script: Callable[[Node], object], make: Callable[[int], Node]) -> Iterator[Node]:
+    """A node from ``make`` for each call of the file system at which ``script`` can be interrupted."""
+    for calls in count():
+        node = make(calls)
+        node.disk.calls_until_power_cut = calls
+        with suppress(PowerCut):
+            script(node)
+            return
+        yield node
+
+
+def new_node(seed: int) -> Node:
+    return Node(FaultyFiles(seed))
+
+
+@pytest.mark.parametrize("script", [live, live_on_a_full_disk])
+@pytest.mark.parametrize(
+    "tear",
+    [Tear.BOTH, *(pytest.param(each, marks=pytest.mark.deep) for each in ENDS if each is not Tear.BOTH)],
+)
+def test_a_crash_at_any_call_is_no_damage(script: Callable[[Node], None], tear: Tear | None) -> None:
+    for node in interrupted(script, new_node):
+        node.end(tear)
+        node.check_intact()
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(("script", "is_full"), [(live, False), (live_on_a_full_disk, True)])
+@pytest.mark.parametrize("first", [None, Tear.SECTORS])
+def test_a_second_crash_at_any_call_of_the_next_start_is_no_damage(
+    script: Callable[[Node], None], is_full: bool, first: Tear | None
+) -> None:
+    def start(node: Node) -> None:
+        if is_full:
+            node.disk.fill(700)
+        with suppress(StartError):
+            node.start()
+
+    for calls, _ in enumerate(interrupted(script, new_node)):
+
+        def crashed(seed: int, calls: int = calls) -> Node:
+            node = new_node(seed)
+            node.disk.calls_until_power_cut = calls
+            with suppress(PowerCut):
+                script(node)
+            node.end(first)
+            return node
+
+        for node in interrupted(start, crashed):
+            node.end(node.disk.random.choice(list(Tear)))
+            node.check_intact()
+
+
+@pytest.mark.parametrize("call", ["write", "sync"])
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_failure_of_any_call_is_no_damage(call: str, restarts: bool) -> None:
+    """After a failed sync, a restart finds data in the page cache that a power cut then takes away."""
+    complete = Node()
+    live(complete)
+    for number in range(1, getattr(complete.disk, f"{call}s") + 1):
+        node = new_node(number)
+        setattr(node.disk, f"fail_{call}_at", number)
+        with suppress(StartError):
+            live(node)
+        if restarts:
+            node.end(None)
+            node.check_intact()
+        node.end(Tear.LOST)
+        node.check_intact()
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("script", [live, live_on_a_full_disk])
+@pytest.mark.parametrize("tear", Tear)
+def test_the_end_may_be_lost_after_a_crash_at_any_call(script: Callable[[Node], None], tear: Tear) -> None:
+    for node in interrupted(script, new_node):
+        node.end(tear)
+        if node.entries:
+            for contents in lost_ends(node):
+                node.on(contents).check_keeps_promises()
+
+
+@pytest.mark.parametrize("tear", Tear)
+def test_a_crash_at_any_call_of_a_repair_forgets_nothing(tear: Tear) -> None:
+    whole = written(is_stopped=tear is Tear.LOST)
+    for contents in lost_ends(whole):
+        for node in interrupted(lambda node: node.start(repairs=True), lambda seed: whole.on(contents, seed)):  # noqa: B023
+            node.end(tear)
+            node.check_keeps_promises()
+            assert node.opened.recovery.log.hard_state.current_term > LATE_TERM
+
+
+# -- costs, and real files ---------------------------------------------------------------------------------
+
+
+def test_a_write_and_a_vote_need_one_sync_each() -> None:
+    node = Node()
+    node.start()
+    before = node.disk.sync_calls
+    node.vote(TERMS_AHEAD)
+    node.append(10, 10)
+    assert node.disk.sync_calls == before + 3
+
+
+def test_a_real_segment_has_unused_space_until_it_is_full_or_stopped(tmp_path: Path) -> None:
+    node = Node(OsFiles(), tmp_path)
+    wal = node.start().wal
+    first = wal.path
+    node.vote(1)
+    node.append(400)
+    assert first.stat().st_size > SEGMENT_BYTES
+    _, size_bytes = wal.durable
+    node.append(6_000)
+    assert first.stat().st_size == size_bytes + 32
+    wal.close()
+    node.check_intact()
+    last, size_bytes = node.opened.wal.durable
+    assert node.opened.wal.stop()
+    assert last.stat().st_size == size_bytes
+    node.check_intact()
+    node.opened.wal.close()
