@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any, NamedTuple
 
 TOLERANCE_MS = 2_000  # the stamps of two nodes with good clocks may differ by so much
-CONFIRMED_MS = 10_000  # stamps that stay behind for so long aren't just those of late batches
+CONFIRMED_MS = 3_000  # stamps that stay behind for so long aren't just those of late batches
 MAX_SETBACKS = 12  # the oldest ones are joined
 
 
@@ -111,11 +111,14 @@ class Timeline:
         return behind_ms if behind_ms > TOLERANCE_MS else 0
 
     def needs_stamp(self, wall_now_ms: int, cluster_ms: int) -> bool:
-        """Whether the log needs a batch now, even without writes: to date the beginning, or a setback."""
+        """Whether the log needs a batch now, even without writes: to date the beginning, or to settle
+        whether the clocks were set back.
+        """
         if self.is_undated or not wall_now_ms:
             return bool(wall_now_ms)
-        is_due = not self.behind_cluster_ms or cluster_ms - self.behind_cluster_ms >= CONFIRMED_MS
-        return is_due and self.behind_ms(wall_now_ms, cluster_ms) > 0
+        if not self.behind_ms(wall_now_ms, cluster_ms):
+            return self.behind_cluster_ms > 0  # a batch was late, and a second one must not confirm that
+        return not self.behind_cluster_ms or cluster_ms - self.behind_cluster_ms >= CONFIRMED_MS
 
     def period_of(self, wall_ms: int, wall_now_ms: int, cluster_ms: int, *, is_age: bool) -> Period:
         """What a wall time means. ``is_age``: it was counted back from ``wall_now_ms``, and not read from a

@@ -52,9 +52,10 @@ def test_a_late_batch_is_no_setback() -> None:
     ]:
         timeline.advance(stamp_ms, cluster_ms)
         assert (timeline.now_ms, timeline.setbacks) == (expected_ms, ())
+    assert timeline.needs_stamp(START + 20_001, 20_003)
 
 
-@pytest.mark.parametrize("seconds_since", [1, 5, 11, 60])
+@pytest.mark.parametrize("seconds_since", [1, 3, 4, 60])
 @pytest.mark.parametrize("step_ms", [3_000, 30_000, YEAR])
 def test_an_age_is_exact_across_a_setback(step_ms: int, seconds_since: int) -> None:
     clocks = Clocks(step_ms)
@@ -64,7 +65,7 @@ def test_an_age_is_exact_across_a_setback(step_ms: int, seconds_since: int) -> N
     now_ms = clocks.run(seconds_since)
     assert clocks.age((5 + seconds_since) * 1000) == (then_ms, then_ms)
     assert clocks.timeline.wall_ms(then_ms) == START + 5000 + step_ms
-    assert (clocks.timeline.wall_ms(now_ms) == clocks.wall_ms) == (seconds_since > 10)
+    assert (clocks.timeline.wall_ms(now_ms) == clocks.wall_ms) == (seconds_since > 3)
 
 
 def test_a_time_before_a_setback_may_be_of_either_clock() -> None:
@@ -99,8 +100,8 @@ def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
         if clocks.timeline.needs_stamp(clocks.wall_ms, clocks.true_ms):
             clocks.timeline.advance(clocks.wall_ms, clocks.true_ms)
             stamped.append(clocks.true_ms)
-    assert stamped == [2000, 12_000]
-    assert clocks.timeline.setbacks == (Setback(START + 42_000, 30_000, START + 31_000),)
+    assert stamped == [2000, 5000]
+    assert clocks.timeline.setbacks == (Setback(START + 35_000, 30_000, START + 31_000),)
 
 
 def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
