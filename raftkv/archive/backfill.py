@@ -94,6 +94,8 @@ async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> b
         except (OSError, DecodeError) as error:
             logger.debug("Can't fetch history", peer=node, reason=str(error))
             have_all_answered = False
+    if archive.timeline.purged != purged:
+        return True  # The answer may have keys of a prefix that was purged meanwhile. Ask again.
     goes_on = older is not None or have_all_answered
     if goes_on and archive.timeline.purged == purged:  # else the page may have what was purged meanwhile
         await archive.add_older(older, span)

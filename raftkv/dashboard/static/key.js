@@ -22,7 +22,7 @@ import { historyPanel } from "./history.js";
 import { cluster, may } from "./model.js";
 import { difference, formatted, jsonError, valueBlock } from "./values.js";
 
-const TERRAFORM_LOCK = /^terraform\/\{.*\}\/lock$/s;
+const TERRAFORM = /^terraform\/\{.*\}\/(lock$|state$|parts\/)/s;
 
 // Edits that aren't saved, by user and key. They outlast the view, as when a token expires.
 const drafts = new Map();
@@ -172,9 +172,9 @@ export function keyPanel(place, key, onChanged) {
     area.focus();
   }
 
-  /** As in a rollback, what belongs to a lease or a lock is neither revived nor replaced. */
+  /** What belongs to a lease or a lock is neither revived nor replaced. A Terraform state needs a rollback. */
   function revertOf(seen, old) {
-    const isHeld = seen.lease || old.lease || TERRAFORM_LOCK.test(key);
+    const isHeld = seen.lease || old.lease || TERRAFORM.test(key);
     if (isHeld || old.mod_revision === seen.mod_revision || !may("write", key)) return null;
     return async () => {
       const question = `Revert ${readable(key)} to revision ${old.mod_revision}?`;

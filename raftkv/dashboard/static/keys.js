@@ -21,6 +21,7 @@ import {
 import { deletedPanel } from "./history.js";
 import { keyPanel, newKeyPanel } from "./key.js";
 import { cluster, may, permitted } from "./model.js";
+import { rollbackPanel } from "./rollback.js";
 
 const SHOWN = 200; // more with each click
 const SEARCHED = 50_000;
@@ -47,22 +48,23 @@ export function keysView(place, signal, { prefix = "", key, search = "" }) {
     button("Refresh", refresh),
   );
   const mayCreate = permitted("write").length > 0;
+  const mayRollBack = mayReadAll && may("write", prefix, prefixEnd(prefix));
   const browser = card(
     "Keys",
     row(link("All keys", {}), path),
     finder,
     listing,
-    key && mayCreate && row(link("New key", { prefix })),
+    key && mayCreate && row(link("New key", { prefix }), mayRollBack && link("Roll back this folder", { prefix })),
   );
   const changes = may("watch", prefix, prefixEnd(prefix)) && watchPanel(prefix, signal);
   fill(place, columns(h("div", { class: "stack" }, browser, changes, mayReadAll && deleted), panel));
   refresh();
-  if (key) keyPanel(panel, key, refresh);
-  else if (mayCreate)
-    fill(
-      panel,
-      newKeyPanel(prefix, (key) => go({ key })),
-    );
+  if (key) return keyPanel(panel, key, refresh);
+  fill(
+    panel,
+    mayCreate && newKeyPanel(prefix, (key) => go({ key })),
+    mayRollBack && rollbackPanel(prefix, refresh),
+  );
 }
 
 /** Pages with `names` of keys and folders. A user who may not read the whole prefix gets the permitted parts. */

@@ -354,3 +354,20 @@ def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
         page.get_by_label("Token").fill(token.read_text())
         click(page, "Use token")
         see(page, "Transfer leadership")
+
+
+def test_the_page_warns_of_the_same_as_raftkv_status(page: Page, tmp_path: Path, check_access: Check) -> None:
+    with LocalCluster(nodes=1, directory=tmp_path, options=["--quota-bytes=10000"]) as cluster:
+        url = cluster.nodes[0].url
+        page.goto(f"{url}/ui")
+        expect(page.locator("#health .notice.good")).to_be_visible()
+        with cluster.client(timeout=DEADLINE_S) as client:
+            client.put("large", "v" * 9500)
+        status = subprocess.run(
+            [*PROGRAM, "status", "--endpoints", url], capture_output=True, text=True, check=True
+        )
+        assert "of its quota" in status.stderr
+        expect(page.locator("#health .notice.warn p")).to_have_text(
+            [f"{line}." for line in status.stderr.splitlines()]
+        )
+        check_access()

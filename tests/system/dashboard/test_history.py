@@ -84,3 +84,69 @@ def test_a_deleted_key_comes_back(page: Page, ada: Client, check_access: Callabl
     assert ada.get(b"app/\xff").value == b"\0\xfe"
     click(page, "Show deleted keys")
     see(page, "The history has none here.")
+
+
+def preview(page: Page, moment: object) -> None:
+    page.get_by_label("Return to").fill(str(moment))
+    click(page, "Preview")
+
+
+def roll_back(page: Page) -> None:
+    click(page, "Roll back")
+    click(page, "Confirm")
+
+
+def values_of(client: Client) -> dict[str, str]:
+    return {item.key: item.text for item in client.scan("app/")}
+
+
+def test_a_prefix_is_rolled_back_and_that_is_undone(
+    page: Page, ada: Client, check_access: Callable[[], None]
+) -> None:
+    good = max(ada.put(f"app/{name}", "good").revision for name in ("changed", "conflict", "deleted"))
+    for name in ("changed", "conflict", *(f"junk/{number}" for number in range(25))):
+        ada.put(f"app/{name}", "bad")
+    ada.delete("app/deleted")
+    ada.put("app/leased", "held", ttl=3600)
+    bad = values_of(ada)
+    preview(page, good)
+    see(page, "3 keys to restore, 25 to delete, 1 to skip")
+    see(page, "And 8 more keys")
+    expect(page.get_by_role("article").first).to_contain_text("Restore app/changed- bad+ good")
+    skipped = page.get_by_role("group", name="Skipped keys").locator("tbody tr")
+    expect(skipped).to_contain_text(["app/leasedIt belongs to a lease"])
+    check_access()
+    assert values_of(ada) == bad
+
+    ada.put("app/conflict", "fixed")
+    roll_back(page)
+    see(page, "Some keys were not rolled back. Restored 2 keys, deleted 25, skipped 2.")
+    expect(skipped).to_contain_text(["app/conflictConflict", "app/leased"])
+    assert list(values_of(ada).values()) == ["good", "fixed", "good", "held"]
+    check_access()
+
+    click(page, "Preview the undo")
+    roll_back(page)
+    see(page, "Restored 27 keys, deleted 1, skipped 0.")
+    assert values_of(ada) == bad
+
+
+def test_an_interrupted_rollback_is_continued(page: Page, ada: Client) -> None:
+    good = ada.put("app/k", "good").revision
+    ada.put("app/k", "bad")
+    preview(page, "soon")
+    see(page, "is not a moment")
+    preview(page, good)
+    page.route("**/v1/rollback*", lambda route: route.abort(), times=1)
+    roll_back(page)
+    see(page, "The rollback may be incomplete")
+    click(page, "Continue")
+    see(page, "Restored 1 key")
+    assert values_of(ada) == {"app/k": "good"}
+
+
+def test_a_time_is_in_the_zone_of_the_browser(page: Page, ada: Client) -> None:
+    page.context.new_cdp_session(page).send("Emulation.setTimezoneOverride", {"timezoneId": "Asia/Tokyo"})
+    with page.expect_request("**/v1/diff*") as asked:
+        preview(page, "2020-01-02 09:00")
+    assert "from=2020-01-02T00%3a00%3a00" in asked.value.url

@@ -1,0 +1,50 @@
+"""``raftkv status`` and the dashboard warn of the same conditions, because the nodes name them."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+import raftkv
+from raftkv.server import warnings
+
+PACKAGE = Path(raftkv.__file__).parent
+CONDITIONS: dict[str, dict[str, Any]] = {
+    "n1/repairing": {"repairing": True},
+    "n1/waiting_for/n2": {"waiting_for": {"n2": "it is down"}},
+    "n1/rejected_by/n2": {"rejected_by": {"n2": "an older copy"}},
+    "n1/damage": {"damage": {"found": 1, "files": []}},
+    "n1/disk_full": {"disk_full": True},
+    "n1/alarm": {"alarm": "the data differs"},
+    "etcd_alarms/NOSPACE": {"etcd_alarms": {"NOSPACE": "Alarm NOSPACE"}},
+    "quota": {"store_bytes": 91, "quota_bytes": 100},
+}
+
+# A warning that needs another field belongs in server/warnings.py. These fields are for the columns and the
+# line about the leader.
+READ_BY_BOTH = {"warnings", "leader", "term", "log_stuck"}
+READ_BY_STATUS = {
+    *("node", "archive", "url", "role", "links", "consensus", "commit_index", "last_applied", "last_index", "revision"),
+}
+READ_BY_DASHBOARD = {"name", "isUp", "votes", "unheard", "disk_full"}
+
+
+@pytest.mark.parametrize("name", CONDITIONS)
+def test_each_condition_has_one_warning(name: str) -> None:
+    assert list(warnings.warnings_of({"node": "n1", **CONDITIONS[name]})) == [name]
+
+
+def test_raftkv_status_has_no_warnings_of_its_own() -> None:
+    files = ("status.py", "status_table.py", "observation.py")
+    code = "".join((PACKAGE / "cli/admin" / name).read_text() for name in files)
+    read = set(re.findall(r'(?:report\.get\(|report\[|\.number\()"(\w+)"', code))
+    assert READ_BY_BOTH <= read <= READ_BY_BOTH | READ_BY_STATUS
+
+
+def test_the_dashboard_has_no_warnings_of_its_own() -> None:
+    code = (PACKAGE / "dashboard/static/health.js").read_text()
+    read = set(re.findall(r"\b(?:node|leader|one)\??\.(\w+)", code))
+    assert READ_BY_BOTH - {"leader"} <= read <= READ_BY_BOTH | READ_BY_DASHBOARD
