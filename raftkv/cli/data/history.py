@@ -219,7 +219,8 @@ def rollback(
         _print_plan(plan.changes, None if dry_run else _SHOWN_KEYS)
     if dry_run:
         return
-    if asks and any(each.reversible for each in plan.changes):
+    # NB: the member that does the rollback may still have a version that the preview lacks.
+    if asks and any(each.reason not in _HARMLESS for each in plan.changes):
         click.confirm("Roll back?", abort=True, err=True)
     command = f"raftkv rollback{endpoints_argument(client.endpoints)} --to"
     selection = f"-- {_quoted(key)}" if prefix is None else f"--prefix={_quoted(prefix)}"

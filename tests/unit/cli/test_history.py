@@ -147,6 +147,12 @@ def test_purge(shell: Shell, mistake: str) -> None:
     assert "purged" in shell.run("export --at 5m", code=1).stderr
 
 
+@single
+def test_a_rollback_asks_even_if_its_preview_lacks_all_versions(shell: Shell, mistake: str) -> None:
+    shell.run("purge c/db")
+    assert "Roll back?" in shell.run("rollback c/db --to 5m", "n\n", code=1).stderr
+
+
 def test_a_prefix_or_a_typo_is_not_taken_for_a_key_without_changes(shell: Shell, mistake: str) -> None:
     for line in ("history c/", "diff c/ --from 5m", "rollback c/ --to 5m --yes"):
         assert "--prefix=c/" in shell.run(line, code=1).stderr

@@ -27,7 +27,18 @@ CONDITIONS: dict[str, dict[str, Any]] = {
 # line about the leader.
 READ_BY_BOTH = {"warnings", "leader", "term", "log_stuck"}
 READ_BY_STATUS = {
-    *("node", "archive", "url", "role", "links", "consensus", "commit_index", "last_applied", "last_index", "revision"),
+    *(
+        "node",
+        "archive",
+        "url",
+        "role",
+        "links",
+        "consensus",
+        "commit_index",
+        "last_applied",
+        "last_index",
+        "revision",
+    ),
 }
 READ_BY_DASHBOARD = {"name", "isUp", "votes", "unheard", "disk_full"}
 
