@@ -58,6 +58,7 @@ plugins:
           paths: [.]
           options:
             docstring_style: google
+            docstring_options: {returns_multiple_items: false}
             docstring_section_style: list
             extensions: [docs/wrapped_methods.py]
             filters: ["!^_"]

@@ -24,7 +24,10 @@ class WrappedMethods(griffe.Extension):
                     cls.set_member(name, _function(cls, name, method))
                 function = cls.members[name]
                 function.docstring = function.docstring or griffe.Docstring(
-                    method.__doc__, parent=function, parser=loader.docstring_parser
+                    method.__doc__,
+                    parent=function,
+                    parser=loader.docstring_parser,
+                    parser_options=loader.docstring_options,
                 )
 
 
