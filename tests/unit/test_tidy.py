@@ -33,6 +33,7 @@ IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input"
 # Tests wait on conditions, not on time. Where a real process or disk is waited for, one poll with a deadline
 # does it: that place is named here, "file::function" -> why.
 SLEEPS = {
+    "tests/system/programs/test_sandbox.py::block": "the simulation must refuse this sleep",
     "tests/support/etcd/servers.py::until": "real processes are polled, with a deadline",
     "tests/support/cluster/harness.py::until": "real processes are polled, with a deadline",
     "tests/support/waiting.py::until": "conditions are polled, with a deadline",

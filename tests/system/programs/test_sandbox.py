@@ -44,6 +44,10 @@ async def test_a_notebook_with_its_event_loop_and_threads_is_not_affected() -> N
     assert state() == before
 
 
+def block() -> None:
+    time.sleep(1)
+
+
 def spin() -> None:
     while time.monotonic() < 100:
         pass
@@ -52,7 +56,7 @@ def spin() -> None:
 @pytest.mark.parametrize(
     ("act", "told"),
     [
-        (lambda: time.sleep(1), r"time.sleep\(\).*asyncio.sleep"),
+        (block, r"time.sleep\(\).*asyncio.sleep"),
         (spin, "waits for the clock"),
         (Path(os.devnull).read_bytes, r"open\(.*sim.service"),
         (lambda: sqlite3.connect(os.devnull), "sqlite3.connect"),

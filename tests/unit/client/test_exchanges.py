@@ -16,7 +16,7 @@ from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub
 
 
 @pytest.mark.parametrize(
-    "step", [HANGS, Slow(Answer({"key": "long enough"}), body_s=20)], ids=["head", "body"]
+    "step", [HANGS, Slow(Answer({"key": "long enough"}), head_s=5, body_s=20)], ids=["head", "body"]
 )
 async def test_the_timeout_is_for_the_whole_response(step: Step) -> None:
     exchanges = Exchanges(EventLoopRuntime(), SimulatedTransport(), ssl.create_default_context)
