@@ -26,10 +26,16 @@ def is_private(name: str) -> bool:
     return name.startswith("_") and not name.endswith("__") and name not in DOCUMENTED
 
 
+@cache
+def nodes_of(tree: ast.AST) -> list[ast.AST]:
+    """Walking the trees takes most of the time, so each is walked only once."""
+    return list(ast.walk(tree))
+
+
 def defined(tree: ast.AST) -> set[str]:
     """The names of its functions, classes and variables, and of the attributes that it sets on ``self``."""
     names = set()
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         match node:
             case ast.FunctionDef(name) | ast.AsyncFunctionDef(name) | ast.ClassDef(name):
                 names.add(name)
@@ -61,29 +67,31 @@ def inherited(node: ast.ClassDef, imported: dict[str, str]) -> set[str]:
 
 def foreign_names(tree: ast.Module, own: set[str]) -> Iterator[str]:
     imported = {}
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         if isinstance(node, ast.Import | ast.ImportFrom):
             for alias in node.names:
                 path = f"{node.module}.{alias.name}" if isinstance(node, ast.ImportFrom) else alias.name
                 if not path.startswith("raftkv"):
                     imported[alias.asname or alias.name] = path
                     yield from filter(is_private, path.split("."))
-    for node in ast.walk(tree):
+    for node in nodes_of(tree):
         match node:
             case ast.Attribute(owner, name) | ast.Call(
                 ast.Name("getattr" | "setattr" | "hasattr" | "delattr"), [owner, ast.Constant(str(name)), *_]
             ):
                 if is_private(name) and (name not in own or ast.unparse(owner).partition(".")[0] in imported):
                     yield name
-            case ast.ClassDef():
-                used = {each.attr for each in ast.walk(node) if isinstance(each, ast.Attribute)}
-                yield from filter(is_private, (used | defined(node)) & inherited(node, imported))
+            case ast.ClassDef() if theirs := set(filter(is_private, inherited(node, imported))):
+                used = {each.attr for each in nodes_of(node) if isinstance(each, ast.Attribute)}
+                yield from (used | defined(node)) & theirs
 
 
 def test_the_package_uses_no_private_names_of_others() -> None:
     trees = {path: ast.parse(path.read_bytes()) for path in PACKAGE.rglob("*.py") if path != EXEMPT}
     own = set().union(*map(defined, trees.values()))
-    assert {f"{path}: {name}" for path, tree in trees.items() for name in foreign_names(tree, own)} == set()
+    found = {f"{path}: {name}" for path, tree in trees.items() for name in foreign_names(tree, own)}
+    nodes_of.cache_clear()
+    assert found == set()
 
 
 @pytest.mark.parametrize(

@@ -30,18 +30,11 @@ PURE_LIBRARIES = {"consensus": frozenset({"msgspec"}), "kv": frozenset({"msgpack
 # Builtins that bring in the world, or differ from process to process (law 10).
 IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"})
 
-# Tests wait on conditions, not on time. Where a real process or disk is waited for, one poll with a deadline
-# does it: that place is named here, "file::function" -> why.
+# System tests wait for conditions, not for time. Only these helpers may sleep, for the reasons given.
 SLEEPS = {
-    "tests/system/programs/test_sandbox.py::block": "the simulation must refuse this sleep",
-    "tests/support/etcd/servers.py::until": "real processes are polled, with a deadline",
-    "tests/support/cluster/harness.py::until": "real processes are polled, with a deadline",
-    "tests/support/waiting.py::until": "conditions are polled, with a deadline",
-    "tests/support/waiting.py::block_until": "conditions are polled, with a deadline",
-    "tests/support/cluster/load.py::_open_loop": "writes are sent at a fixed rate",
-    "tools/nemesis/pause.py::pause": "faults have a duration, and clients pause; no test depends on it",
-    "tests/unit/sim/test_loop.py::virtually": "in virtual time",
-    "tests/unit/database/test_mover.py::pause": "in virtual time",
+    "tests/support/waiting.py": "conditions are polled, with a deadline",
+    "tests/support/virtual_time.py": "the time is virtual",
+    "tests/support/cluster/load.py": "writes are sent at a given rate",
 }
 
 
@@ -122,12 +115,12 @@ def calls(source: Source) -> Iterator[tuple[int, str]]:
 
 def prints(source: Source) -> Iterator[str]:
     """Only the command line speaks to a person; all else logs."""
-    if source.room != "cli":
+    if source.room != "cli" and "print(" in source.text:
         yield from (source.at(line, "print outside cli") for line, name in calls(source) if name == "print")
 
 
 def files_without_tests(source: Source) -> Iterator[str]:
-    """A test file that has lost its content still passes. Importing another file's tests counts."""
+    """A test file that has lost its content still passes."""
     is_test_file = source.path.rpartition("/")[2].startswith("test_")
     if is_test_file and not re.search(r"\b(test_|Test[A-Z])", source.text):
         yield source.at(1, "a test file without tests")
@@ -157,26 +150,20 @@ def dead_links(source: Source) -> Iterator[str]:
 
 
 def sleeps(source: Source) -> Iterator[str]:
-    """Calls of anything named sleep, but ``sleep(0)``, which only lets others run."""
-    if source.path.startswith("tests/unit/"):  # in virtual time
+    """Calls of anything named sleep in real time, except ``sleep(0)``, which only lets other tasks run."""
+    if source.path.startswith("tests/unit/") or source.path in SLEEPS or "sleep" not in source.text:
         return
-    if source.path.startswith(("tools/bench/", "tools/e2e/")) and "/test_" not in source.path:
-        return  # they run load for a given time, and pytest doesn't collect them
-    within: dict[int, str] = {}
-    for node in source.nodes:  # outer functions come first: the innermost name stays
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            within.update(dict.fromkeys(range(node.lineno, (node.end_lineno or node.lineno) + 1), node.name))
     for node in source.nodes:
-        if not isinstance(node, ast.Call):
-            continue
-        name = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
-        if name != "sleep" or [ast.unparse(argument) for argument in node.args] == ["0"]:
-            continue
-        place = f"{source.path}::{within.get(node.lineno, '')}"
-        if place not in SLEEPS:
-            yield source.at(
-                node.lineno, f"a test that sleeps; wait on a condition, or justify {place} in SLEEPS"
-            )
+        if isinstance(node, ast.Call):
+            name = getattr(node.func, "attr", None) or getattr(node.func, "id", None)
+            if name == "sleep" and [ast.unparse(argument) for argument in node.args] != ["0"]:
+                yield source.at(node.lineno, "a test that sleeps: wait for a condition, or use virtual time")
+
+
+def imported_tests(source: Source) -> Iterator[str]:
+    """What several test files share belongs in ``tests/support``."""
+    for match in re.finditer(r"^ *(from|import) tests\..*\btest_", source.text, re.MULTILINE):
+        yield source.at(source.text.count("\n", 0, match.start()) + 1, "an import from a test file")
 
 
 Rule = Callable[[Source], Iterator[str]]
@@ -184,21 +171,15 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
     (impurities, ("raftkv",)),
     (prints, ("raftkv",)),
     (files_without_tests, ("tests",)),
-    (dead_links, ("docs", "README.md", "CHANGELOG.md")),
+    (dead_links, ("docs", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "findings/README.md")),
     (sleeps, ("tests",)),
+    (imported_tests, ("tests", "tools")),
 ]
 
 
-def test_house() -> None:
-    """One test for all rules, so that each file is parsed once, and by one worker."""
-    assert all((ROOT / place).exists() for _, places in RULES for place in places)
-    found = [
-        complaint
-        for source in sources("raftkv", "tests", "docs", "README.md", "CHANGELOG.md")
-        for rule, places in RULES
-        if any(f"{source.path}/".startswith(f"{place}/") for place in places)
-        for complaint in rule(source)
-    ]
+@pytest.mark.parametrize(("rule", "places"), RULES, ids=[rule.__name__ for rule, _ in RULES])
+def test_the_project_follows_the_rule(rule: Rule, places: tuple[str, ...]) -> None:
+    found = [complaint for source in sources(*places) for complaint in rule(source)]
     assert not found, "\n" + "\n".join(found)
 
 
@@ -218,7 +199,7 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (sleeps, "tests/test_x.py", "import time as t\nt.sleep(0.1)"),
     (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0.0)"),
     (sleeps, "tests/test_x.py", "from asyncio import sleep\nsleep(n)"),
-    (sleeps, "tools/bench/test_x.py", "time.sleep(1)"),
+    (imported_tests, "tests/unit/test_x.py", "from tests.unit.kv.test_txn import machine"),
 ]
 
 # ... and what none of them may complain of.
@@ -243,8 +224,4 @@ def test_sound_code_is_left_alone(rule: Rule, path: str, text: str) -> None:
 
 def test_listed_sleeps_exist() -> None:
     """A justification whose sleep is gone goes too."""
-    for place in SLEEPS:
-        path, function = place.split("::")
-        listed = Source(path, (ROOT / path).read_text(encoding="utf-8"))
-        found = [node for node in ast.walk(listed.tree) if getattr(node, "name", None) == function]
-        assert any("sleep(" in ast.unparse(node) for node in found), place
+    assert [source.path for source in sources(*SLEEPS) if "sleep(" in source.text] == list(SLEEPS)
