@@ -9,7 +9,7 @@ from pathlib import Path
 
 from tools.mutants.table import MUTANTS
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 
 # Pages name tests and golden scripts relative to one of these folders.
 FOLDERS = (ROOT, ROOT / "tests/unit/consensus", ROOT / "tests/unit/scripts")
