@@ -30,11 +30,12 @@ PURE_LIBRARIES = {"consensus": frozenset({"msgspec"}), "kv": frozenset({"msgpack
 # Builtins that bring in the world, or differ from process to process (law 10).
 IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"})
 
-# System tests wait for conditions, not for time. Only these helpers may sleep, for the reasons given.
+# System tests wait for conditions, not for time. Only these files may sleep, for the reasons given.
 SLEEPS = {
     "tests/support/waiting.py": "conditions are polled, with a deadline",
     "tests/support/virtual_time.py": "the time is virtual",
     "tests/support/cluster/load.py": "writes are sent at a given rate",
+    "tests/system/programs/test_sandbox.py": "the sandbox must reject the call",
 }
 
 

@@ -1,0 +1,17 @@
+"""``docs/internals/architecture.md`` lists the packages in the order of their layers."""
+
+from __future__ import annotations
+
+import re
+import tomllib
+
+from tests.support.pages import read, section
+
+
+def test_the_table_has_each_package_in_its_layer() -> None:
+    layers = tomllib.loads(read("pyproject.toml"))["tool"]["importlinter"]["contracts"][0]["layers"]
+    depths = {name: depth for depth, layer in enumerate(layers) for name in layer.split(" | ")}
+    table = section(read("docs/internals/architecture.md"), "Packages")
+    listed = re.findall(r"^\| `(\w+)", table, re.MULTILINE)
+    assert set(listed) == depths.keys() - {"__main__"}
+    assert listed == sorted(listed, key=depths.__getitem__)
