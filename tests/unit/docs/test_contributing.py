@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import re
+from functools import reduce
+from operator import or_
 from textwrap import dedent, indent
-from typing import Any
+from typing import Any, get_args
 
 import pytest
 from msgspec import msgpack
@@ -23,6 +25,11 @@ STEPS = re.findall(r"^(?:\d+\.|-) .*\n(?:(?: .*)?\n)*", EXAMPLE, re.MULTILINE)
 NEW_NAMES = {"name", "name_base64"}
 
 
+def union_with(new: type, union: object) -> Any:
+    """Add a class to a union. If a reader has followed the example, it replaces the reader's class."""
+    return reduce(or_, (each for each in get_args(union) if each.__name__ != new.__name__), new)
+
+
 def test_the_code_of_the_example_works() -> None:
     command, result, case = (dedent(block) for block in blocks(EXAMPLE, "python"))
     scope: dict[str, Any] = {**vars(operations), **vars(results), **vars(txn)}
@@ -31,8 +38,8 @@ def test_the_code_of_the_example_works() -> None:
     append, append_result = scope["Append"], scope["AppendResult"]
 
     # A decoder rejects a union in which two classes have the same tag.
-    decoder = msgpack.Decoder(commands.Command | append)
-    msgpack.Decoder(results.Result | append_result)
+    decoder = msgpack.Decoder(union_with(append, commands.Command))
+    msgpack.Decoder(union_with(append_result, results.Result))
 
     transaction = txn.OpenTxn(Store(), Leases(), 0, Work())
     for suffix, size_bytes in ((b"ab", 2), (b"c", 3)):
