@@ -34,9 +34,12 @@ class EtcdCluster(Cluster):
 
     async def status(self, node: Node) -> dict[str, Any] | None:
         try:
-            found = await etcd_call(self.session, node.url, "/v3/maintenance/status", {}, timeout_s=2)
+            return await self.running_status(node)
         except (aiohttp.ClientError, TimeoutError, ValueError, RunError):
             return None
+
+    async def running_status(self, node: Node) -> dict[str, Any]:
+        found = await etcd_call(self.session, node.url, "/v3/maintenance/status", {}, timeout_s=2)
         own, leader = found["header"]["member_id"], found.get("leader", "0")
         self._names[own] = node.name
         applied = int(found.get("raftAppliedIndex", 0))
