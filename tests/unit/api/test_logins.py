@@ -20,10 +20,10 @@ from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, Headers, request_bytes
 from tests.support.api.node import RestNode
+from tests.support.api.random_requests import BODIES, HEADERS, METHODS, PATHS, QUERIES, check
 from tests.support.api.stream import Stream
 from tests.support.scale import examples
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_fuzz import BODIES, HEADERS, METHODS, PATHS, QUERIES, check
 
 
 @pytest.fixture
