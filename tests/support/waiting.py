@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import time
 from collections.abc import Awaitable, Callable, Iterator
-from typing import TypeVar, cast
+from typing import TypeVar, cast, overload
 
 T = TypeVar("T")
 
@@ -16,6 +16,12 @@ DEADLINE_S = 120.0
 _FIRST_PAUSE_S, _LONGEST_PAUSE_S = 0.001, 0.05
 
 
+@overload
+async def until(
+    condition: Callable[[], Awaitable[T | None]], what: str = "", deadline_s: float = ...
+) -> T: ...
+@overload
+async def until(condition: Callable[[], T | None], what: str = "", deadline_s: float = ...) -> T: ...
 async def until(
     condition: Callable[[], Awaitable[T | None] | T | None], what: str = "", deadline_s: float = DEADLINE_S
 ) -> T:
