@@ -35,6 +35,9 @@ _START_MS = 1_000_000.0  # real clocks don't begin at 0 either
 # A blocking read gives up before a server closes an idle connection, which would look like an answer.
 _READ_DEADLINE_S = 60.0
 
+# Timers that repeat keep a loop busy while its test hangs. No test that ends needs so many events.
+_MAX_EVENTS = 5_000_000
+
 
 class _Loopback(Sockets):
     def delay_ms(self, one: str, other: str) -> float:
@@ -67,11 +70,14 @@ class MemoryLoop(VirtualLoop):
         """Run until ``condition`` holds. Raises ``TimeoutError`` if it can't, or takes over ``within_s``."""
         assert not self.is_running(), "An async test must use await, and can't block"
         deadline_ms, hooks = self.world.now_ms + 1000 * within_s, sys.get_asyncgen_hooks()
+        last_event = self.world.events + _MAX_EVENTS
         sys.set_asyncgen_hooks(self._generators.add, self._close_generator)
         try:
             while not condition():
                 if not self.world.step():
                     raise TimeoutError("This would hang: all tasks wait, and no timer is set")
+                if self.world.events > last_event:
+                    raise TimeoutError(f"This seems to hang: it still waits after {_MAX_EVENTS:,} events")
                 if self.world.now_ms > deadline_ms:
                     raise TimeoutError(f"Gave up after {within_s:g} s of virtual time")
         finally:

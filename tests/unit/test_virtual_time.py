@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import itertools
 
 import pytest
 
@@ -29,6 +30,16 @@ async def test_a_day_passes_at_once(loop: MemoryLoop) -> None:
 def test_waiting_for_what_cannot_happen_fails(loop: MemoryLoop) -> None:
     with pytest.raises(TimeoutError, match="would hang"):
         loop.run(asyncio.Event().wait())
+
+
+def test_waiting_beside_a_repeating_timer_fails(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def tick() -> None:
+        for _ in itertools.count():
+            await asyncio.sleep(1)
+
+    monkeypatch.setattr("tests.support.virtual_time._MAX_EVENTS", 1_000)
+    with pytest.raises(TimeoutError, match="seems to hang"):
+        loop.run(tick())
 
 
 async def test_a_condition_that_never_holds_fails() -> None:

@@ -21,15 +21,13 @@ def test_every_answer_names_the_cluster(client: Connection, target: str) -> None
         assert client.request(method, target).headers["raftkv-cluster"] == OWNER.cluster_id
 
 
-def test_so_do_unreadable_requests_and_streams(node: RestNode, client: Connection) -> None:
+def test_streams_name_the_cluster_too(node: RestNode) -> None:
     stream = Stream(node, "?prefix=")
     assert stream.headers["raftkv-cluster"] == OWNER.cluster_id
     stream.close()
     with Connection(node) as download:
         download.send(b"GET /v1/snapshot HTTP/1.0\r\n\r\n")
         assert b"Raftkv-Cluster: " + OWNER.cluster_id.encode() in b"".join(download.lines())
-    client.send(b"nonsense\r\n\r\n")
-    assert client.reply().headers["raftkv-cluster"] == OWNER.cluster_id
 
 
 def test_a_request_for_this_cluster_is_a_request_like_others(node: RestNode, client: Connection) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from math import inf
 from typing import Any
@@ -362,15 +361,11 @@ def test_credentials_can_become_optional_again(loop: MemoryLoop) -> None:
     node.close()
 
 
-def test_one_address_can_not_try_many_users(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_address_can_not_try_many_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "matches", lambda password, hashed: False)
-
-    async def fail() -> None:
-        checks = passwords.PasswordChecks()
-        for number in range(100):
-            assert not await checks.check(("1.2.3.4", str(number)), "", "")
-        with pytest.raises(TooManyLogins):
-            await checks.check(("1.2.3.4", "another"), "", "")
-        assert not await checks.check(("1.2.3.5", "another"), "", "")
-
-    asyncio.run(fail())
+    checks = passwords.PasswordChecks()
+    for number in range(100):
+        assert not await checks.check(("1.2.3.4", str(number)), "", "")
+    with pytest.raises(TooManyLogins):
+        await checks.check(("1.2.3.4", "another"), "", "")
+    assert not await checks.check(("1.2.3.5", "another"), "", "")

@@ -18,16 +18,6 @@ class Terminal(io.StringIO):
         return True
 
 
-@pytest.mark.parametrize(("total", "shown"), [(3_000, "3,000 of 3,000 keys"), (None, "3,000 keys")])
-def test_people_see_how_far_it_is(total: int | None, shown: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setenv("TERM", "xterm")
-    monkeypatch.setattr(sys, "stderr", Terminal())
-    with bar("keys", total, "table") as advance:
-        advance(1_000)
-        advance(2_000)
-    assert shown in sys.stderr.getvalue()  # type: ignore[attr-defined]
-
-
 def test_nothing_is_shown_in_a_pipe_for_scripts_and_for_little(monkeypatch: pytest.MonkeyPatch) -> None:
     for stderr, output, total in (
         (io.StringIO(), "table", 10_000),

@@ -1,0 +1,19 @@
+"""The progress bar on a terminal, which a thread draws."""
+
+import io
+import sys
+
+import pytest
+
+from raftkv.cli.progress import bar
+
+
+@pytest.mark.parametrize(("total", "shown"), [(3_000, "3,000 of 3,000 keys"), (None, "3,000 keys")])
+def test_people_see_how_far_it_is(total: int | None, shown: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TERM", "xterm")
+    monkeypatch.setattr(sys, "stderr", io.StringIO())
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
+    with bar("keys", total, "table") as advance:
+        advance(1_000)
+        advance(2_000)
+    assert shown in sys.stderr.getvalue()  # type: ignore[attr-defined]
