@@ -158,8 +158,9 @@ def run_one(settings: Settings, windows: Sequence[Window], title: str) -> Report
 
 def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
     """Plant every bug in turn. It must be found by what clients received. Return the exit code."""
-    missed = []
-    for bug, kinds in SELF_TEST.items():
+    bugs, missed = [options.plant] if options.plant else list(SELF_TEST), []
+    for bug in bugs:
+        kinds = SELF_TEST.get(bug, (Kind.ISOLATE, Kind.KILL))
         directory = root / bug
         directory.mkdir()
         settings = Settings(
@@ -176,7 +177,7 @@ def self_test(options: argparse.Namespace, root: Path, machine: Machine) -> int:
         if not any(violation.startswith(CLIENT_VIOLATIONS) for violation in report.violations):
             missed.append(bug)
         shutil.rmtree(directory)
-    say(f"FAIL: not found: {', '.join(missed)}" if missed else f"PASS: all {len(SELF_TEST)} bugs were found")
+    say(f"FAIL: not found: {', '.join(missed)}" if missed else f"PASS: found {', '.join(bugs)}")
     return 1 if missed else 0
 
 
@@ -235,7 +236,9 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--plant", choices=NAMES, metavar="BUG", help=f"run nodes with a bug: {', '.join(NAMES)}"
     )
-    parser.add_argument("--self-test", action="store_true", help="check that planted bugs are found")
+    parser.add_argument(
+        "--self-test", action="store_true", help="check that planted bugs are found: all, or that of --plant"
+    )
     options = parser.parse_args(arguments)
     if options.minutes <= 0 or options.clients < 1 or options.groups < 1:
         parser.error("--minutes, --clients and --groups must be positive")
