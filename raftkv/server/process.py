@@ -6,6 +6,7 @@ import asyncio
 import gc
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from time import perf_counter
@@ -30,10 +31,15 @@ _GC_THRESHOLDS = (10_000, 1, 150)
 _REPEAT_S = 0.5  # NB: `timeout` sends its signal twice, to its child and to the process group
 _SWITCH_INTERVAL_S = 0.0005  # otherwise the disk thread would wait up to 5 ms for the event loop
 
+# The whole stack of each thread counts against `ulimit -d`. With Linux's default of 8 MiB, a node's threads
+# take more than ``server.memory`` reserves for them.
+_STACK_BYTES = 2 << 20
+
 
 def serve(config: Config) -> None:
     """Run a node until it is stopped. Raises ``StartError`` if it can't start or fails."""
     raise_limit()
+    threading.stack_size(_STACK_BYTES)
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     runner = asyncio.run
     with suppress(ImportError):  # not on all platforms
