@@ -25,8 +25,6 @@ from tests.support.cluster.forked import ForkedNode
 from tests.support.waiting import DEADLINE_S, until
 
 PAGE_KEYS = 1_000
-# These options save time on a busy machine. A test that needs the leader to stay must run in memory.
-LONG_ELECTION_TIMEOUT = ("--election-timeout-min-ms", "5000", "--election-timeout-max-ms", "6000")
 # The only event that may have a traceback.
 FATAL_EVENT = "Node failed, stopping"
 ERROR_PREFIX = "Error: "  # of the message of a node that doesn't start, or stops by itself

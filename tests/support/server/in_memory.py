@@ -27,6 +27,9 @@ T = TypeVar("T")
 class MemoryWorker:
     """Stands in for ``ThreadWorker``. While it is paused, its calls wait as for a disk that hangs."""
 
+    # Whether the code that is running now would have a thread of its own.
+    is_working = False
+
     def __init__(self) -> None:
         self.waiting: deque[Callable[[], object]] = deque()
         self._loop = asyncio.get_running_loop()
@@ -60,7 +63,11 @@ class MemoryWorker:
 
     def _work(self) -> None:
         while self.waiting and not self._is_paused:
-            self.waiting.popleft()()
+            MemoryWorker.is_working = True
+            try:
+                self.waiting.popleft()()
+            finally:
+                MemoryWorker.is_working = False
 
 
 class MemoryDisk:

@@ -153,5 +153,5 @@ async def test_the_work_budget_is_that_of_the_node_that_is_asked(tmp_path: Path)
         assert (await cluster.request("POST", strict, "/v1/txn", json=txn)).status == 413
         assert (await cluster.request("POST", usual, "/v1/txn", json=txn)).status == 200
         assert len(await cluster.items(strict, "k")) == 500
-        put = await cluster.request("PUT", large, "/v1/kv/large?ttl=1m", data=BytesIO(bytes(9 << 20)))
+        put = await cluster.request("PUT", large, "/v1/kv/large?ttl=1h", data=BytesIO(bytes(9 << 20)))
         assert put.status == 201

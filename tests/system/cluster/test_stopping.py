@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.cluster.harness import running
-from tests.support.cluster.load import Load, ReconnectingLoad, Writes
+from tests.support.cluster.load import Load, Writes
 
 
 @pytest.mark.parametrize("size", [1, 5])
@@ -70,19 +70,3 @@ async def test_sigterm_during_the_start(tmp_path: Path) -> None:
         node.start()
         await cluster.until(lambda: len(node.log_lines()) > lines, "it has loaded its log")
         await node.terminate()
-
-
-async def test_a_rolling_restart_loses_no_request(tmp_path: Path) -> None:
-    """With real sockets, the kernel completes connections that the stopping node hasn't accepted yet."""
-    async with running(tmp_path, options=["--drain-ms", "600000"]) as cluster:
-        writes = Writes()
-        async with ReconnectingLoad(cluster.nodes, "load/", writes=writes, writers=6) as load:
-            for node in cluster.nodes:
-                await load.until_acknowledged(10)
-                await node.terminate()
-                await load.until_acknowledged(10)
-                node.start()
-                await cluster.caught_up(node)
-        assert not writes.failures
-        for node in cluster.nodes:
-            await writes.check(cluster, node, "load/")

@@ -2,13 +2,20 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import Iterator
 from pathlib import Path
+from typing import cast
 
 import pytest
 
+from raftkv.storage.snapshot import SnapshotReader
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.load import Load, Writes
+from tests.support.cluster.memory_process import MemoryProcess
 from tests.support.cluster.snapshots import OFTEN, write_beyond
+from tests.support.server.in_memory import MemoryWorker
+from tests.support.virtual_time import MemoryLoop
 
 SLOWLY = (*OFTEN, "--snapshot-send-bytes-per-s", "150000")
 
@@ -106,13 +113,26 @@ async def test_a_follower_dies_while_it_receives_a_snapshot(tmp_path: Path) -> N
 
 
 @pytest.mark.deep
-async def test_sending_two_snapshots_does_not_delay_heartbeats(tmp_path: Path) -> None:
+async def test_sending_two_snapshots_does_not_delay_heartbeats(
+    loop: MemoryLoop, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A follower would start an election if a heartbeat came more than 50 ms late."""
+    chunks_of = SnapshotReader.__iter__
+
+    def from_a_slow_disk(reader: SnapshotReader) -> Iterator[bytes]:
+        """A read outside a thread blocks the node's event loop."""
+        if not MemoryWorker.is_working:
+            blocked = cast(MemoryProcess, asyncio.get_running_loop())
+            blocked.pause()
+            loop.call_later(0.15, blocked.resume)
+        return chunks_of(reader)
+
     timeout = ("--election-timeout-min-ms", "100", "--election-timeout-max-ms", "110")
     async with running(tmp_path, size=5, options=(*SLOWLY, *timeout)) as cluster:
         writes = Writes()
         away = await followers_without_entries(cluster, writes, away=2)
         leader = await cluster.leader()
+        monkeypatch.setattr(SnapshotReader, "__iter__", from_a_slow_disk)
         before = await cluster.running_status(leader)
 
         async def both() -> bool:
