@@ -65,6 +65,7 @@ async def followers_without_entries(cluster: Cluster, writes: Writes, away: int 
     return nodes
 
 
+@pytest.mark.deep
 async def test_the_leader_dies_while_it_sends_a_snapshot(tmp_path: Path) -> None:
     async with running(tmp_path, options=SLOWLY) as cluster:
         writes = Writes()

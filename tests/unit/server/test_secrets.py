@@ -190,6 +190,7 @@ async def test_the_token_is_replaced_before_the_cluster_is_created(tmp_path: Pat
         assert await status(OLD) == 401
 
 
+@pytest.mark.deep
 async def test_groups_reach_each_other_at_each_step_of_a_rotation(tmp_path: Path) -> None:
     async with AsyncExitStack() as stack:
         groups = []
