@@ -17,6 +17,8 @@ from tests.support.administration.model import GUEST, TAGS
 from tests.support.scale import examples
 
 
+# One test runs ten stories here, each with up to a dozen real nodes.
+@pytest.mark.timeout(540)
 @pytest.mark.parametrize(("stories", "steps"), [(2, 6), pytest.param(10, 20, marks=pytest.mark.deep)])
 def test_commands_in_any_order(tmp_path: Path, stories: int, steps: int) -> None:
     # NB: without shrinking, which would run hundreds of stories.
