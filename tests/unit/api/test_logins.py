@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Iterator
 from math import inf
 from typing import Any
@@ -20,10 +19,10 @@ from raftkv.kv.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, Headers, request_bytes
 from tests.support.api.node import RestNode
+from tests.support.api.random_requests import BODIES, HEADERS, METHODS, PATHS, QUERIES, check
 from tests.support.api.stream import Stream
 from tests.support.scale import examples
 from tests.support.virtual_time import MemoryLoop
-from tests.unit.api.test_fuzz import BODIES, HEADERS, METHODS, PATHS, QUERIES, check
 
 
 @pytest.fixture
@@ -362,15 +361,11 @@ def test_credentials_can_become_optional_again(loop: MemoryLoop) -> None:
     node.close()
 
 
-def test_one_address_can_not_try_many_users(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_one_address_can_not_try_many_users(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "matches", lambda password, hashed: False)
-
-    async def fail() -> None:
-        checks = passwords.PasswordChecks()
-        for number in range(100):
-            assert not await checks.check(("1.2.3.4", str(number)), "", "")
-        with pytest.raises(TooManyLogins):
-            await checks.check(("1.2.3.4", "another"), "", "")
-        assert not await checks.check(("1.2.3.5", "another"), "", "")
-
-    asyncio.run(fail())
+    checks = passwords.PasswordChecks()
+    for number in range(100):
+        assert not await checks.check(("1.2.3.4", str(number)), "", "")
+    with pytest.raises(TooManyLogins):
+        await checks.check(("1.2.3.4", "another"), "", "")
+    assert not await checks.check(("1.2.3.5", "another"), "", "")
