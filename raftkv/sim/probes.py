@@ -53,6 +53,7 @@ HISTORY_PROBES = (
     "archive asked by a peer",
     "clock set back",
     "cluster with a past joined",
+    "deleted keys listed",
     "diff complete",
     "diff with unknown keys",
     "group with history removed",
@@ -64,6 +65,7 @@ HISTORY_PROBES = (
     "moment after a jump of clocks",
     "past read by moment",
     "past read by revision",
+    "past watched",
     "rollback wrote keys",
 )
 

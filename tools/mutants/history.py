@@ -11,6 +11,7 @@ from raftkv.api.sharding import history as history_range
 from raftkv.archive import range_gaps, sqlite
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
+from raftkv.database import terraform
 from raftkv.database.history import reading
 from raftkv.database.history.merging import pinned
 from raftkv.database.history.moments import Moment, Pin
@@ -26,6 +27,10 @@ def _nothing(*_: object) -> None:
 
 def _pinned_to_own_revisions(pages: Sequence[reading.HistoryPage]) -> tuple[Moment, ...]:
     return pinned([replace(page, pins=[Pin(each) for each in page.revisions]) for page in pages])
+
+
+async def _always_exact(self: Archive, revision: int) -> bool:
+    return True
 
 
 def _checksums_ignored(connection: apsw.Connection) -> None:
@@ -49,7 +54,7 @@ ALL = (
     ),
     Mutant(
         "a preview pins the revision that its member finds",
-        ((history_range, "pinned", _pinned_to_own_revisions),),
+        ((history_range, "pinned", _pinned_to_own_revisions), (Archive, "is_exact", _always_exact)),
         scenario=scenarios.preview_at_a_small_member,
     ),
     Mutant(
@@ -76,6 +81,16 @@ ALL = (
         "the archive's indexes have no checksums",
         ((sqlite, "require_checksums", _checksums_ignored),),
         scenario=scenarios.bit_flipped_in_an_index,
+    ),
+    Mutant(
+        "a state of Terraform is rolled back in part",
+        ((terraform, "state_keys", _nothing),),
+        scenario=scenarios.state_rolled_back,
+    ),
+    Mutant(
+        "a state of Terraform is purged in part",
+        ((terraform, "state_keys", _nothing),),
+        scenario=scenarios.state_purged,
     ),
     Mutant(
         "jobs push out the history of settings",

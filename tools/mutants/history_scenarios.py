@@ -7,10 +7,11 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 from raftkv.base.moments import as_text
+from raftkv.database.terraform import StateKeys
 from raftkv.errors import RevisionCompacted
-from raftkv.kv.commands.operations import Put
-from raftkv.sim.history.clients import Age, Time
-from raftkv.sim.history.model import Moment
+from raftkv.kv.commands.operations import Delete, Put, Txn
+from raftkv.sim.history.clients import Age, Keys, Time
+from raftkv.sim.history.model import Moment, Rollback
 from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, LARGE_BYTES, HistoryPlan
 from raftkv.sim.history.run import HistoryRun
 from raftkv.sim.history.workload import JOBS, SETTING_KEYS, SETTINGS
@@ -19,6 +20,8 @@ from raftkv.sim.report import Report, report
 
 BUSY, *_, RARE = SETTING_KEYS
 _PAGE_BYTES = 4096
+_STATE_PREFIX = b"terraform/{prod}/"
+_STATE = StateKeys.below(_STATE_PREFIX)
 
 Story = Callable[["Stage"], Awaitable[None]]
 
@@ -178,3 +181,35 @@ async def many_jobs(stage: Stage) -> None:
     await asyncio.sleep(3.0)
     await stage.examine()
     await stage.clients.preview(stage.servers[0], JOBS, time)
+
+
+async def _write_two_states(stage: Stage) -> Time:
+    """Write two versions of a state of Terraform in parts. Returns a time between them."""
+    times = []
+    for new, old in ((b"first-state/0", b"none"), (b"second-state/0", b"first-state/0")):
+        state = Put(_STATE.state, new, "application/vnd.raftkv.parts")
+        part = Put(_STATE.parts + new, stage.workload.value())
+        stage.workload.write(_STATE.state, Txn([], [part, state, Delete(_STATE.parts + old)], []))
+        await asyncio.sleep(0.2)
+        times.append(await stage.now())
+    return times[0]
+
+
+@scenario(HistoryPlan(size=1))
+async def state_rolled_back(stage: Stage) -> None:
+    """The request only names the key of the state. It must have the effect of one for all of its keys."""
+    time, model = await _write_two_states(stage), stage.model
+    target, now = model.between("", time.at_ms, time.at_ms), model.during("", stage.world.now_ms)
+    model.rollbacks.append(rollback := Rollback(Keys("prefix", _STATE_PREFIX).covers, target, now, now.at_ms))
+    query = {"key": _STATE.state, "to": as_text(time.wall_ms)}
+    await stage.clients.call(stage.servers[0], "POST /v1/rollback", query)
+    model.check_rolled_back(stage.servers[0].name, rollback, skipped=())
+
+
+@scenario(HistoryPlan(size=1))
+async def state_purged(stage: Stage) -> None:
+    await _write_two_states(stage)
+    await stage.clients.purge(stage.servers[0], _STATE.state)
+    stage.model.purged(part := _STATE.parts + b"first-state/0", stage.world.now_ms)
+    await asyncio.sleep(0.1)
+    await stage.clients.list_versions(stage.servers[0], part)

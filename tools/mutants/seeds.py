@@ -39,6 +39,8 @@ IN_DEPTH = {
     "an archive that has skipped a purge is kept": 0,
     "a member leaves with the only history": 0,
     "the archive's indexes have no checksums": 0,
+    "a state of Terraform is rolled back in part": 0,
+    "a state of Terraform is purged in part": 0,
     "jobs push out the history of settings": 0,
     "keys give way without a gap": 0,
     "segments grow with their batches": 0,

@@ -9,6 +9,7 @@ import asyncio
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
+from datetime import datetime
 from math import inf
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlencode
@@ -21,11 +22,12 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.database.sharding.sharding import Forwarded
 from raftkv.errors import NotFound, RaftkvError
 from raftkv.sim.history.groups import HistoryClusters
-from raftkv.sim.history.model import Moment, Rollback, Shown, Version
-from raftkv.sim.history.rest import exchange
+from raftkv.sim.history.model import Event, Moment, Rollback, Shown, Version
+from raftkv.sim.history.rest import exchange, listen
 from raftkv.sim.node.server import EPOCH_MS, SimServer
 
 _TIMEOUT_S = 2.0
+_WATCH_S = 0.2
 _ROUNDING_MS = 2.0
 _JUMP_ERROR_MS = 2_500.0  # nodes take a clock that is set back by less for a late batch
 _INTERNAL_ERROR = 500
@@ -113,7 +115,7 @@ class HistoryClients:
 
     def _period(self, when: Time | Age, asked_ms: float, answered_ms: float) -> tuple[float, float]:
         """The true time that the user means, unless jumps of clocks leave no way to tell."""
-        jumps, is_alone = self._clusters.jumps, len(self._clusters.all) == 1
+        jumps = self._clusters.jumps
         meant = (
             (when.at_ms, when.at_ms)
             if isinstance(when, Time)
@@ -121,13 +123,15 @@ class HistoryClients:
         )
         if not jumps:
             return meant
+        # Groups go by their own clocks. And time without a leader hides that clocks were set back.
+        is_plain = len(self._clusters.all) == 1 and self._clusters.elected_ms < max(meant[0], jumps[0].at_ms)
         agree = len({server.wall_error_ms for server in self._clusters.members()}) == 1
-        if is_alone and agree and jumps[-1].at_ms < meant[0] - _JUMP_ERROR_MS:
+        if is_plain and agree and jumps[-1].at_ms < meant[0] - _JUMP_ERROR_MS:
             self._world.probes["moment after a jump of clocks"] += 1
             return meant
         if isinstance(when, Age):
-            # An age that reaches across a jump ahead is too short. Groups go by their own clocks.
-            return meant[0] if is_alone else -inf, inf
+            # An age that reaches across a jump ahead is too short.
+            return meant[0] if is_plain else -inf, inf
         readings = [when.wall_ms - EPOCH_MS - each for each in (0.0, *(jump.error_ms for jump in jumps))]
         return min(readings), max(readings)
 
@@ -138,7 +142,7 @@ class HistoryClients:
 
     async def read(self, server: SimServer, keys: Keys, when: Moment | Time) -> None:
         """A key or a list, as they were."""
-        asked_ms, found = self._world.now_ms, {}
+        asked_ms, found, revision = self._world.now_ms, {}, 0
         if keys.kind == "key":
             with suppress(NotFound):
                 route = f"GET /v1/kv/{quote(keys.name)}"
@@ -148,9 +152,13 @@ class HistoryClients:
         else:
             pages = await self._pages(server, "GET /v1/kv", {**keys.query, "at": _text(when)})
             found = {item["key"].encode(): _shown(item) for page in pages for item in page["items"]}
+            revision = pages[0]["revision"] if len(self._clusters.all) == 1 else 0
         moment = self._moment(when, _text(when), asked_ms, self._world.now_ms)
         for key in (*self._known_keys(keys), *found):
             self._model.check_key(server.name, moment, key, found.get(key), asked_ms)
+            then = [each.shown for each in self._model.versions(key) if each.revision <= revision][-1]
+            if revision and then != found.get(key):
+                raise InvariantBroken(f"history: a list of {server.name} isn't that of revision {revision}")
         self._world.probes["past read by revision" if moment.text.isdigit() else "past read by moment"] += 1
 
     async def preview(self, server: SimServer, keys: Keys, when: Moment | Time | Age) -> Preview:
@@ -208,9 +216,36 @@ class HistoryClients:
             for page in pages
             for each in page["versions"]
         ]
-        is_whole = not any(page["since"] or page["removed"] for page in pages)
-        self._model.check_versions(server.name, key, listed, asked_ms, is_whole=is_whole)
-        self._world.probes[f"versions {pages[-1]['removed'] or ('whole' if is_whole else 'cut off')}"] += 1
+        since, removed = (max(page[name] or "" for page in pages) for name in ("since", "removed"))
+        since_ms = inf if removed or (since and self._clusters.jumps) else -inf
+        if since and since_ms < inf:
+            since_ms = datetime.fromisoformat(since).timestamp() * 1000 - EPOCH_MS + _ROUNDING_MS
+        self._model.check_versions(server.name, key, listed, asked_ms, since_ms=since_ms)
+        self._world.probes[f"versions {removed or ('cut off' if since else 'whole')}"] += 1
+
+    async def list_deleted(self, server: SimServer, keys: Keys) -> None:
+        asked_ms = self._world.now_ms
+        pages = await self._pages(server, "GET /v1/history/deleted", keys.query)
+        listed = {each["key"].encode(): each["revision"] for page in pages for each in page["keys"]}
+        is_whole = not any(page["since"] for page in pages)
+        for key in (*listed, *self._known_keys(keys) * is_whole):
+            self._model.check_deleted(server.name, key, listed.get(key), asked_ms)
+        self._world.probes["deleted keys listed"] += bool(listed)
+
+    async def watch(self, server: SimServer, key: bytes, first: Version) -> None:
+        """Watch a key for a moment, from one of its changes on."""
+        asked_ms, query = self._world.now_ms, urlencode({"key": key, "from": first.revision, "prev": "true"})
+        self._world.note(f"{server.name} GET /v1/watch?{query}")
+        request = Forwarded("GET", f"/v1/watch?{query}", {"Accept": "application/x-ndjson"}, b"")
+        if (reply := await listen(server, request, _WATCH_S)).status >= 400:
+            raise read_error(reply)
+        events = [
+            Event(each["revision"], _shown(each["prev"]), _shown(each if "value" in each else None))
+            for each in map(msgspec.json.decode, reply.body.splitlines())
+            if each["event"] in ("put", "delete")
+        ]
+        self._model.check_watched(server.name, key, first, events, asked_ms)
+        self._world.probes["past watched"] += bool(events)
 
     # -- changes ---------------------------------------------------------------------------------------------
 

@@ -42,6 +42,7 @@ class HistoryClusters(Clusters):
         self.model = HistoryModel(self.world)
         self.was_restored = False
         self.applied_ms = 0.0  # when any cluster last applied a batch
+        self.elected_ms = 0.0  # when any cluster last applied its first batch with a new leader
 
     def new_group(self, name: str, backup: GroupBackup | None) -> HistoryGroup:
         self.was_restored |= backup is not None
@@ -89,6 +90,7 @@ class HistoryGroup(SimGroup):
         self._clusters, self._model = clusters, clusters.model
         self._proposed_ms: dict[bytes, float] = {}  # by batch
         self._served: bytes | None = None
+        self._term = 0
         super().__init__(clusters, name, backup)
         self.machine.store.on_changes = self._note_changes
         for server in self.servers.values():
@@ -133,6 +135,9 @@ class HistoryGroup(SimGroup):
 
     def _note_batch(self, time_ms: int, data: bytes, applied: Applied | None) -> None:
         self._clusters.applied_ms = self.world.now_ms
+        term = max(each.consensus.current_term for each in self.servers.values() if each.consensus)
+        if term > self._term:
+            self._term, self._clusters.elected_ms = term, self.world.now_ms
         self._note_restored_keys()
 
     def _note_restored_keys(self) -> None:

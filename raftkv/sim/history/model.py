@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import chain, pairwise
 from math import inf
 from typing import NamedTuple
 
@@ -26,6 +27,14 @@ class Shown(NamedTuple):
 
     def __repr__(self) -> str:
         return f"{self.value[:12].decode(errors='replace').rstrip('.')}@{self.revision}"
+
+
+class Event(NamedTuple):
+    """A change, as a watch shows it."""
+
+    revision: int
+    old: Shown | None
+    new: Shown | None
 
 
 @dataclass(slots=True, eq=False)
@@ -157,9 +166,9 @@ class HistoryModel:
             )
 
     def check_versions(
-        self, name: str, key: bytes, listed: Sequence[Version], asked_ms: float, *, is_whole: bool
+        self, name: str, key: bytes, listed: Sequence[Version], asked_ms: float, *, since_ms: float
     ) -> None:
-        """``listed``: the newest first. ``is_whole``: the answer says that no version is missing."""
+        """``listed``: the newest first. ``since_ms``: the answer says that no later version is missing."""
         true = self.versions(key)
         found = []
         for each in listed:
@@ -176,16 +185,45 @@ class HistoryModel:
                 )
         if any(each.is_restored for each in true):
             return  # its versions no longer form a line
-        if found:
-            newest = true.index(found[0])
-            expected = true[newest : 0 if is_whole else newest - len(found) : -1]
-            is_right = found == expected and found[0].until_ms >= asked_ms
-        else:
-            current = [each for each in true if each.until_ms >= asked_ms]
-            is_right = true[0] in current if is_whole else None in _values(current)
+        # Where versions are missing, a list may only go on with a deletion.
+        present = [each for each in true if each.until_ms >= asked_ms]
+        is_current = found[0] in present if found and found[0].value is not None else None in _values(present)
+        is_right = (
+            is_current
+            and all(
+                old.next is new or (old.value is None and old.order < new.order)
+                for new, old in pairwise(found)
+            )
+            and all(
+                each in found for each in true if since_ms < each.proposed_ms and each.since_ms < asked_ms
+            )
+        )
         if not is_right:
             revisions = [[each.revision for each in some] for some in (listed, true[:0:-1])]
             raise InvariantBroken(f"history: {name} lists {revisions[0]} for {key!r}, of {revisions[1]}")
+
+    def check_watched(
+        self, name: str, key: bytes, first: Version, events: Sequence[Event], asked_ms: float
+    ) -> None:
+        """A watch that begins with ``first`` gets each change once and in order, until it ends."""
+        true = self.versions(key)
+        at = true.index(first)
+        pairs = list(pairwise(true[at - 1 : at + len(events)]))
+        expected = [Event(new.revision, old.shown, new.shown) for old, new in pairs]
+        if list(events) != expected:
+            raise InvariantBroken(f"history: a watch of {key!r} at {name} gets {events}, not {expected}")
+        for version in chain(*pairs):
+            _check_not_purged(name, key, [version], asked_ms)
+
+    def check_deleted(self, name: str, key: bytes, revision: int | None, asked_ms: float) -> None:
+        """``revision``: of the key's deletion in a list of deleted keys. None: a whole list lacks the key."""
+        true = self.versions(key)
+        current = [each for each in true if each.until_ms >= asked_ms]
+        deletions = [
+            each.revision if each.value is None and each is not true[0] else None for each in current
+        ]
+        if revision not in deletions and not any(each.is_restored for each in true):
+            raise InvariantBroken(f"history: {name} says that {key!r} was deleted at {revision}: {deletions}")
 
     def check_erased(self, name: str, file: bytes) -> None:
         """The archive of a member that has caught up has no purged value, unless that was written again."""

@@ -35,17 +35,16 @@ async def exchange(server: SimServer, request: Forwarded, timeout_s: float) -> R
     """The response of ``server``. Raises ``NoQuorum`` if it is down, and ``TimedOut``."""
     world, loop = server.context.world, asyncio.get_running_loop()
     assert isinstance(loop, VirtualLoop)
-    if not server.is_open or not isinstance(front_end := server.front_end, RestFrontEnd):
-        raise NoQuorum(f"{server.name} is down")
+    front_end = _front_end_of(server)
+    path = f"{request.path}{'&' if '?' in request.path else '?'}timeout={max(1, int(timeout_s * 1000))}ms"
     response: asyncio.Future[bytes] = loop.create_future()
 
     def send(to: VirtualLoop, *call: Any) -> None:
         world.after(world.random.expovariate(1 / _MEAN_DELAY_MS), partial(to.post, *call))
 
     def arrive() -> None:
-        protocol = front_end.rest()
-        protocol.connection_made(_Socket(protocol, lambda data: send(loop, settle, response, data, None)))
-        protocol.data_received(_encoded(request, timeout_s))
+        sent = _encoded(request._replace(path=path))
+        _Socket(front_end.rest(), sent, lambda data: send(loop, settle, response, data, None))
 
     send(server.loop, arrive)
     with suppress(TimeoutError):
@@ -53,6 +52,23 @@ async def exchange(server: SimServer, request: Forwarded, timeout_s: float) -> R
             if data := await response:
                 return _decoded(server.name, data)
     raise TimedOut(f"{server.name} doesn't answer", outcome=Outcome.UNKNOWN)
+
+
+async def listen(server: SimServer, request: Forwarded, for_s: float) -> Reply:
+    """The beginning of a stream: what ``server`` sends within ``for_s``. Raises as ``exchange``."""
+    front_end, sockets = _front_end_of(server), []
+
+    def arrive() -> None:
+        sockets.append(_Socket(front_end.rest(), _encoded(request), lambda data: None))
+
+    process = server.loop
+    process.post(arrive)
+    await asyncio.sleep(for_s)
+    for socket in sockets:
+        process.post(socket.close)
+        if socket.written:
+            return _decoded(server.name, bytes(socket.written))
+    raise TimedOut(f"{server.name} doesn't answer")
 
 
 class RestGroups(SimOtherGroups):
@@ -80,21 +96,23 @@ class RestGroups(SimOtherGroups):
 
 
 class _Socket(asyncio.Transport):
-    """The node's end of a connection. ``on_close`` gets all that the node has written."""
+    """The node's end of a new connection. ``on_close`` gets all that the node has written."""
 
-    def __init__(self, protocol: asyncio.Protocol, on_close: Callable[[bytes], None]) -> None:
+    def __init__(self, protocol: asyncio.Protocol, request: bytes, on_close: Callable[[bytes], None]) -> None:
         super().__init__({"peername": ("client", 0)})
         self._protocol = protocol
         self._on_close = on_close
         self._loop = asyncio.get_running_loop()
-        self._written = bytearray()
+        self.written = bytearray()
         self._is_closing = False
+        protocol.connection_made(self)
+        protocol.data_received(request)
 
     def get_protocol(self) -> asyncio.Protocol:
         return self._protocol
 
     def write(self, data: Any) -> None:
-        self._written += data
+        self.written += data
 
     def get_write_buffer_size(self) -> int:
         return 0
@@ -108,17 +126,22 @@ class _Socket(asyncio.Transport):
     def close(self) -> None:
         if not self._is_closing and not self._loop.is_closed():
             self._is_closing = True
-            self._on_close(bytes(self._written))
+            self._on_close(bytes(self.written))
             self._loop.call_soon(self._protocol.connection_lost, None)
 
     abort = close
 
 
-def _encoded(request: Forwarded, timeout_s: float) -> bytes:
-    target = f"{request.path}{'&' if '?' in request.path else '?'}timeout={max(1, int(timeout_s * 1000))}ms"
+def _front_end_of(server: SimServer) -> RestFrontEnd:
+    if not server.is_open or not isinstance(server.front_end, RestFrontEnd):
+        raise NoQuorum(f"{server.name} is down")
+    return server.front_end
+
+
+def _encoded(request: Forwarded) -> bytes:
     headers = {"Host": "localhost", **request.headers, "Content-Length": len(request.body)}
     lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items())
-    return f"{request.method} {target} HTTP/1.0\r\n{lines}\r\n".encode() + request.body
+    return f"{request.method} {request.path} HTTP/1.0\r\n{lines}\r\n".encode() + request.body
 
 
 def _decoded(name: str, data: bytes) -> Reply:

@@ -33,7 +33,7 @@ from raftkv.sim.world.loop import VirtualLoop
 
 _WITHIN_MS = 150_000.0  # for all that follows the faults
 _ATTEMPTS, _RETRY_S = 8, 1.0  # a member may only now notice damage, and fetch its archive again
-_EXAMINED = 4  # moments and times, at each member
+_EXAMINED = 2  # moments of each kind, at each member
 _MARGIN_MS = 2_000.0  # after the history began, because clocks differ
 
 
@@ -119,20 +119,22 @@ class HistoryRun:
     async def examine(self) -> None:
         random, workload = self.world.random, self.workload
         known_ms = self._known_since_ms()
-        has_jumps = bool(self.clusters.jumps)
+        has_jumps, is_alone = bool(self.clusters.jumps), len(self.groups) == 1
         for server in self.clusters.members():
             past: list[Moment | Time] = [
-                each for some in (workload.moments, workload.times) for each in _sample(random, some)
+                each
+                for some in (workload.presents, workload.moments, workload.times)
+                for each in _sample(random, some)
             ]
             for when in past:
                 preview = partial(self._preview, server, when)
-                if when.at_ms > known_ms and not has_jumps:
+                if when.at_ms > known_ms and (not has_jumps or (is_alone and when in workload.presents)):
                     await self._insist(server, preview)
                     self.world.probes["member knows the past"] += 1
                 else:
                     with suppress(RaftkvError):
                         await preview()
-            for key in workload.purged and SETTING_KEYS[:2]:
+            for key in sorted(workload.purged):
                 with suppress(RaftkvError):
                     await self.clients.list_versions(server, key)
         await self._undo_a_mistake()
@@ -188,4 +190,4 @@ class HistoryRun:
 
 
 def _sample(random: Random, items: list[Any]) -> list[Any]:
-    return random.sample(items, min(len(items), _EXAMINED // 2))
+    return random.sample(items, min(len(items), _EXAMINED))

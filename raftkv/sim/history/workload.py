@@ -33,6 +33,7 @@ class Workload:
         self._random = clusters.world.random
         self._written = self._jobs = 0
         self.moments: list[Moment] = []  # that members have pinned
+        self.presents: list[Moment] = []  # those that were "now", which needs no clock
         self.times: list[Time] = []  # that members' clocks have shown
         self.purged: set[bytes] = set()  # perhaps
 
@@ -132,7 +133,11 @@ class Workload:
         clients, draw, keys = self._clients, self._random.random(), self._keys()
         if self._plan.has_jobs and self._random.random() < 0.1:
             keys = self._random.choice((JOBS, _SESSIONS))
-        if draw < 0.3:
+        if draw < 0.05:
+            await clients.list_deleted(self._member(), SETTINGS if keys.kind == "key" else keys)
+        elif draw < 0.12:
+            await self._watch()
+        elif draw < 0.33:
             await clients.read(self._member(), keys, self._when(keys))
         elif draw < 0.45:
             await clients.list_versions(self._member(), self._random.choice(SETTING_KEYS))
@@ -143,8 +148,16 @@ class Workload:
                 self._member(), keys, self._age() if draw < 0.7 else self._when(keys)
             )
             self.moments.append(preview.until)
+            self.presents.append(preview.until)
             if preview.since not in self.moments and not preview.since.text.isdigit():
                 self.moments.append(preview.since)
+
+    async def _watch(self) -> None:
+        key, server = self._random.choice(SETTING_KEYS), self._member()
+        written = [each for each in self._model.versions(key)[1:] if not each.is_restored]
+        # NB: streams aren't forwarded to other groups here.
+        if written and isinstance(server.setup, HistoryGroup) and server.setup.serves(key):
+            await self._clients.watch(server, key, self._recent(written))
 
     async def _roll_back(self) -> None:
         """Most rollbacks have a preview, at another member."""

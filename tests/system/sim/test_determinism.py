@@ -11,10 +11,10 @@ import pytest
 from raftkv.sim import play
 from tests.support.waiting import DEADLINE_S
 
-SEEDS = (0, 8, 15)
+SEEDS = (0, 8, 15)  # the last one has archives
 
 
-DIGESTS = f"from raftkv.sim import play; print([play(seed).digest for seed in {SEEDS}])"
+DIGESTS = f"from raftkv.sim import play; print([play(seed, history=None).digest for seed in {SEEDS}])"
 
 
 @pytest.mark.deep
@@ -28,6 +28,6 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
         check=True,
         timeout=DEADLINE_S,
     )
-    own = [play(seed).digest for seed in SEEDS]
+    own = [play(seed, history=None).digest for seed in SEEDS]
     assert done.stdout == f"{own}\n"
     assert len(set(own)) == len(SEEDS)

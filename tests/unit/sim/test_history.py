@@ -1,0 +1,112 @@
+"""Simulated stores with archives, and the model that checks what they say about the past."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+import pytest
+from click.testing import CliRunner
+
+from raftkv.cli import main
+from raftkv.consensus.types import InvariantBroken
+from raftkv.sim import play
+from raftkv.sim.history.model import Event, HistoryModel, Rollback, Shown, Version
+from raftkv.sim.history.plan import HistoryPlan
+from raftkv.sim.history.run import HistoryRun
+from raftkv.sim.probes import HISTORY_PROBES, PROBES
+from raftkv.sim.report import report
+from raftkv.sim.world.world import World
+from tests.support.scale import scaled
+
+KEY = b"color"
+RED, BLUE = Shown(1, b"red"), Shown(2, b"blue")
+
+
+@pytest.fixture
+def model() -> HistoryModel:
+    """The key became red at 10 ms, and blue at 20 ms. It is 30 ms now."""
+    world = World(0)
+    model = HistoryModel(world)
+    for revision, value in (RED, BLUE):
+        world.run(10.0 * revision)
+        model.add(KEY, "cluster", Version(revision, value, "ada", proposed_ms=world.now_ms))
+    world.run(30.0)
+    return model
+
+
+def test_healthy_members_know_the_past() -> None:
+    done = report(HistoryRun(0, plan=HistoryPlan(duration_ms=4_000.0)))
+    assert done.failure is None, done.trace
+    assert done.probes["member knows the past"]
+    assert not done.outcomes["compacted"]
+
+
+@pytest.mark.deep
+def test_no_seed_fails_and_every_situation_occurs() -> None:
+    probes = Counter[str]()
+    for seed in range(100):
+        if seed >= scaled(8) and all(probes[name] for name in HISTORY_PROBES):
+            break
+        done = play(seed, history=True)
+        assert done.failure is None, f"seed {seed}: {done.failure}\n{done.trace}"
+        probes.update(done.probes)
+    assert [name for name in HISTORY_PROBES if not probes[name]] == []
+    assert set(+probes) <= set(PROBES)
+
+
+@pytest.mark.deep
+def test_the_command_gives_archives_to_every_eighth_seed() -> None:
+    def hash_of(*options: str) -> str:
+        done = CliRunner().invoke(main, ["simulate", "--seeds", "1", "--from", "7", "--jobs", "1", *options])
+        assert done.exit_code == 0, done.output
+        return done.stdout.split()[-1]
+
+    assert hash_of() == hash_of("--history") != hash_of("--no-history")
+
+
+@pytest.mark.parametrize("shown", [None, BLUE, Shown(1, b"rod")])
+def test_a_wrong_version_is_noticed(model: HistoryModel, shown: Shown | None) -> None:
+    model.check_key("n1", model.between("then", 15, 15), KEY, RED, 30)
+    with pytest.raises(InvariantBroken, match="at then, not"):
+        model.check_key("n1", model.between("then", 15, 15), KEY, shown, 30)
+
+
+def test_members_must_agree_where_two_answers_are_possible(model: HistoryModel) -> None:
+    moment = model.between("then", 15, 25)
+    model.check_key("n1", moment, KEY, BLUE, 30)
+    with pytest.raises(InvariantBroken, match="others"):
+        model.check_key("n2", moment, KEY, RED, 30)
+
+
+def test_a_purged_version_is_noticed_in_answers_and_files(model: HistoryModel) -> None:
+    model.purged(KEY, 25)
+    model.check_key("n1", model.between("then", 15, 15), KEY, RED, 29)  # asked before the purge had ended
+    model.check_erased("n1", b"..blue..")
+    with pytest.raises(InvariantBroken, match="purged"):
+        model.check_key("n1", model.between("then", 15, 15), KEY, RED, 31)
+    with pytest.raises(InvariantBroken, match="purged"):
+        model.check_erased("n1", b"..red..")
+
+
+def test_lists_must_say_that_something_is_missing(model: HistoryModel) -> None:
+    model.check_versions("n1", KEY, [Version(*BLUE)], 30, since_ms=15)
+    with pytest.raises(InvariantBroken, match="lists"):
+        model.check_versions("n1", KEY, [Version(*BLUE)], 30, since_ms=5)
+    with pytest.raises(InvariantBroken, match="no change"):
+        model.check_unchanged("n1", (model.between("then", 15, 15), model.during("now", 30)), KEY)
+    with pytest.raises(InvariantBroken, match="a watch"):
+        model.check_watched("n1", KEY, model.versions(KEY)[1], [Event(2, RED, BLUE)], 30)
+    with pytest.raises(InvariantBroken, match="was deleted"):
+        model.check_deleted("n1", KEY, 2, 30)
+
+
+def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryModel) -> None:
+    rollback = Rollback(KEY.__eq__, model.between("then", 15, 15), model.during("now", 30), 30)
+    model.rollbacks += [rollback] * 3
+    model.check_rolled_back("n1", rollback, skipped=[KEY])
+    with pytest.raises(InvariantBroken, match="reports a rollback"):
+        model.check_rolled_back("n1", rollback, skipped=[])
+    with pytest.raises(InvariantBroken, match="wrongly changes"):
+        model.add(KEY, "cluster", Version(3, None))
+    model.add(KEY, "cluster", Version(3, b"red", proposed_ms=30))
+    model.check_rolled_back("n1", rollback, skipped=[])
