@@ -124,7 +124,7 @@ class HistoryClients:
         if not jumps:
             return meant
         # Groups go by their own clocks. And time without a leader hides that clocks were set back.
-        is_plain = len(self._clusters.all) == 1 and self._clusters.elected_ms < max(meant[0], jumps[0].at_ms)
+        is_plain = len(self._clusters.all) == 1 and self._clusters.obscured_ms < meant[0] - _JUMP_ERROR_MS
         agree = len({server.wall_error_ms for server in self._clusters.members()}) == 1
         if is_plain and agree and jumps[-1].at_ms < meant[0] - _JUMP_ERROR_MS:
             self._world.probes["moment after a jump of clocks"] += 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import cycle, islice
+from math import inf
 from random import Random
 
 from raftkv.api import RestServer
@@ -33,6 +34,7 @@ from raftkv.sim.world.plan import FeaturesPlan, NetworkPlan, SnapshotPlan
 # NB: these runs are long, because clocks and archives work in seconds. So their nodes do less in a second.
 _TIMING = Timing(heartbeat_ms=300.0, election_timeout_min_ms=900.0, election_timeout_max_ms=1_400.0)
 _INTERVALS = Intervals(status_s=0.5, housekeeping_s=0.5, disk_space_s=5.0)
+_NOTICED_MS = 5_000.0  # A cluster with a leader has noted a jump of its clocks after this time.
 
 
 class HistoryClusters(Clusters):
@@ -42,7 +44,7 @@ class HistoryClusters(Clusters):
         self.model = HistoryModel(self.world)
         self.was_restored = False
         self.applied_ms = 0.0  # when any cluster last applied a batch
-        self.elected_ms = 0.0  # when any cluster last applied its first batch with a new leader
+        self.obscured_ms = -inf  # until when the lack of a leader may have hidden a jump of clocks
 
     def new_group(self, name: str, backup: GroupBackup | None) -> HistoryGroup:
         self.was_restored |= backup is not None
@@ -134,10 +136,13 @@ class HistoryGroup(SimGroup):
                 self._model.add(key, self.plan.cluster_id, version)
 
     def _note_batch(self, time_ms: int, data: bytes, applied: Applied | None) -> None:
-        self._clusters.applied_ms = self.world.now_ms
+        clusters, now_ms = self._clusters, self.world.now_ms
         term = max(each.consensus.current_term for each in self.servers.values() if each.consensus)
-        if term > self._term:
-            self._term, self._clusters.elected_ms = term, self.world.now_ms
+        if term > self._term and any(
+            each.at_ms > clusters.applied_ms - _NOTICED_MS for each in clusters.jumps
+        ):
+            clusters.obscured_ms = now_ms
+        self._term, clusters.applied_ms = term, now_ms
         self._note_restored_keys()
 
     def _note_restored_keys(self) -> None:

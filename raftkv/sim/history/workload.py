@@ -12,7 +12,7 @@ from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.commands.operations import Delete, Put, Txn
 from raftkv.sim.history.clients import Age, HistoryClients, Keys, Time
 from raftkv.sim.history.groups import HistoryClusters, HistoryGroup
-from raftkv.sim.history.model import Moment
+from raftkv.sim.history.model import Moment, Version
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import SimGroup
 
@@ -119,12 +119,16 @@ class Workload:
 
     def _when(self, keys: Keys) -> Moment | Time:
         draw, time = self._random.random(), self._time()
-        key = keys.name if keys.kind == "key" else self._random.choice(SETTING_KEYS)
-        written = [each for each in self._model.versions(key)[1:] if not each.is_restored]
+        written = self._written_to(
+            self._random.choice(list(filter(keys.covers, self._model.keys)) or [keys.name])
+        )
         if draw < 0.25 and written:
             return self._model.after(self._recent(written))
         moment: Moment | Time = self._recent(self.moments) if draw < 0.65 and self.moments else time
         return moment
+
+    def _written_to(self, key: bytes) -> list[Version]:
+        return [each for each in self._model.keys.get(key, [])[1:] if not each.is_restored]
 
     def _age(self) -> Age:
         return Age(self._random.choice((200, 2_000, 8_000)))
@@ -154,7 +158,7 @@ class Workload:
 
     async def _watch(self) -> None:
         key, server = self._random.choice(SETTING_KEYS), self._member()
-        written = [each for each in self._model.versions(key)[1:] if not each.is_restored]
+        written = self._written_to(key)
         # NB: streams aren't forwarded to other groups here.
         if written and isinstance(server.setup, HistoryGroup) and server.setup.serves(key):
             await self._clients.watch(server, key, self._recent(written))
