@@ -50,7 +50,8 @@ def connect(path: Path, *, syncs: bool = True) -> apsw.Connection:
             connection.file_control("main", apsw.SQLITE_FCNTL_RESERVE_BYTES, ctypes.addressof(reserved))
         connection.execute(f"PRAGMA synchronous = {'NORMAL' if syncs else 'OFF'}; {_SETTINGS}").fetchall()
         checkpoint(connection)
-        # SQLite fills up a page that was cut short with zeros, and the extension doesn't verify that page.
+        # The extension doesn't verify a page that is cut short. The checkpoint usually pads the file with
+        # zeros, so that the page's checksum fails, but SQLite doesn't promise that.
         if path.stat().st_size % PAGE_BYTES:
             raise DamagedArchive("it ends within a page")
     except BaseException:

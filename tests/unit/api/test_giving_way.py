@@ -56,6 +56,7 @@ def test_a_rollback_names_the_prefix_that_it_lacks_and_restores_the_rest(store: 
     assert store.ask("GET /v1/kv/queues/{k}/done", at=good).status == 410
     assert len(store.values(prefix="queues/", at=last)) == 2
     assert store.ask("GET /v1/history", key="queues/{k}/done").json["removed"] == "thinned"
+    assert store.ask("GET /v1/history/deleted", prefix="queues/").json["since"] > good
 
     assert skipped_by_rollback(store, prefix="queues/{k}/", to=good) == {"queues/{k}/": "gone"}
     assert skipped_by_rollback(store, prefix="", to=good) == {JOBS: "gone", "session": "leased"}

@@ -128,6 +128,22 @@ async def test_a_page_of_zeros_is_noticed(tmp_path: Path, step: int) -> None:
         assert await sample.is_noticed(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]])), at
 
 
+@pytest.mark.parametrize(
+    "damage",
+    [lambda data: flipped(data, 8 * 20 + 3), lambda data: data[:-1]],
+    ids=["checksums turned off", "last page unverified"],
+)
+async def test_damage_that_only_disables_checksums_is_noticed(
+    tmp_path: Path, damage: Callable[[bytes], bytes]
+) -> None:
+    node = Archived(tmp_path / "archive")
+    node.run(Put(b"k", b"1"))
+    await node.archive.close()
+    node.file.path.write_bytes(damage(node.file.path.read_bytes()))
+    await node.archive.scrub()
+    assert node.archive.failures == 1
+
+
 async def test_a_file_that_has_become_empty_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
     node = Archived(tmp_path / "archive")
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
