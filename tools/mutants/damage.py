@@ -308,7 +308,7 @@ def _new_segments_not_recorded() -> Patch:
     original = wal.Wal._write_manifest
 
     def write_manifest(self: wal.Wal, *, is_open: bool = True) -> None:
-        if not self._max_term:
+        if not (self._max_term and is_open):
             original(self, is_open=is_open)
 
     return wal.Wal, "_write_manifest", write_manifest

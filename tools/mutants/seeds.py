@@ -43,7 +43,7 @@ IN_DEPTH = {
     "a state of Terraform is purged in part": 0,
     "jobs push out the history of settings": 0,
     "keys give way without a gap": 0,
-    "segments grow with their batches": 0,
+    "segments grow with their batches": 3,
     "slices change the rows that readers see": 8,
     "slices change the leases that readers see": 14,
     "a key's lease is visible without it": 14,

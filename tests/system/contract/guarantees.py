@@ -38,7 +38,8 @@ TESTED_ELSEWHERE = {
     "a disk is full": "tests/system/cluster/test_disks.py",
     "a write to the disk fails": "tests/system/cluster/test_disks.py",
     "a node crashes in the middle of a write": "tests/system/cluster/test_disks.py",
-    "the log is damaged on disk": "tests/unit/storage",
+    "the log is damaged on disk, shortened or missing": "tests/unit/storage",
+    "a node crashes, and the end of its log also turns to zeros": "tests/unit/storage/test_manifest.py",
     "memory errors or bugs change a node's data": "tests/system/cluster/test_diverged_data.py",
     "a member loses its disk": "tests/system/cluster/test_identity.py",
     "clients use too many connections or too much memory, through any API": (

@@ -182,6 +182,16 @@ def test_zeros_at_the_end_are_repaired_after_an_orderly_stop() -> None:
         assert damaged.was_repaired, at
 
 
+def test_after_a_crash_zeros_at_the_end_look_like_unused_space() -> None:
+    """This limit is documented."""
+    node = written(is_stopped=False)
+    last, size_bytes = node.opened.wal.durable
+    node.append(10)
+    node.end(None)
+    node.disk.lose_end(last, size_bytes, leaves_zeros=True)
+    assert all_of(node.start()) == node.entries[:-1]
+
+
 def test_a_flipped_bit_that_hides_the_last_vote_is_repaired() -> None:
     node = written(is_stopped=False)
     last, size_bytes = node.opened.wal.durable
@@ -402,7 +412,7 @@ def new_node(seed: int) -> Node:
     return Node(FaultyFiles(seed))
 
 
-@pytest.mark.parametrize("script", [live, live_on_a_full_disk])
+@pytest.mark.parametrize("script", [live, pytest.param(live_on_a_full_disk, marks=pytest.mark.deep)])
 @pytest.mark.parametrize(
     "tear",
     [Tear.BOTH, *(pytest.param(each, marks=pytest.mark.deep) for each in ENDS if each is not Tear.BOTH)],
