@@ -290,6 +290,9 @@ class Dispatcher:
         require_share(self._in_progress, user, most, "requests in progress (--max-connections)")
         self._in_progress.add(user, 1)  # NB: ``holding`` takes several times as long
         try:
+            if route.signature.body is None and route.method != "GET":
+                # Even a write that needs no body waits for it: ``_cancelled`` relies on that.
+                await request.body(request.limits.max_value_bytes, "the body")
             sharding = self._database.sharding
             if sharding.shards is None and route.group.tag not in _OF_THE_CLUSTER:
                 await self._rule_out_missed_join(request, route)

@@ -273,7 +273,6 @@ async def roll_back_keys(request: Request) -> Response:
     With pinned moments, any request may be repeated.
     """
     moments = _required(request, _TARGET), request[_UNCHANGED_SINCE] or NOW
-    await request.body(request.limits.max_request_bytes, "the body")
     return request.respond(await roll_back(request, _keys(request), moments, request[CURSOR]))
 
 
@@ -291,7 +290,6 @@ async def purge_key(request: Request) -> Response:
     Terraform is purged with all its parts.
     """
     database, key = request.database, _one_key(request)
-    await request.body(request.limits.max_request_bytes, "the body")
     state = terraform.state_keys(key)
     purge = Purge(key) if state is None else Purge(state.state, state.parts)
     await database.execute(purge, deadline=request.deadline)

@@ -114,7 +114,6 @@ async def put_key(request: Request) -> Response:
 async def delete_key(request: Request) -> Response:
     """Delete a key."""
     condition = write_condition(request)
-    await request.body(request.limits.max_value_bytes, "the body")
     command = operations.Delete(request[KEY], condition)
     result: DeleteResult = await request.database.execute(command, **request.write_options)
     return request.respond(Deleted(result.deleted, result.revision), result.revision)

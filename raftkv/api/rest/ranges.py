@@ -204,7 +204,6 @@ async def delete_keys(request: Request) -> Response:
     500,000 keys, or 210,000 with leases or TTLs, use `limit`.
     """
     start, end = key_range(*(request[each] for each in RANGE))
-    await request.body(request.limits.max_request_bytes, "the body")
     command = DeleteRange(start, end, request[_DELETED_LIMIT] or 0)
     result: DeleteResult = await request.database.execute(command, **request.write_options)
     deleted = DeletedPage(result.deleted, result.revision, result.more if request[_DELETED_LIMIT] else UNSET)

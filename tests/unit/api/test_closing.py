@@ -174,3 +174,21 @@ def test_a_node_that_stops_reports_the_outcome_of_a_write_if_it_learns_it_soon(
         node.close()
         reply = client.reply()
         assert (reply.status, reply.json["outcome"]) == (503, outcome)
+
+
+@pytest.mark.parametrize("target", ["/v1/kv/a", "/v1/leases/1", "/v1/services/a/b"])
+def test_a_write_that_needs_no_body_is_not_executed_until_its_body_has_arrived(
+    node: RestNode, client: Connection, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch, target: str
+) -> None:
+    """A node that stops tells all clients whose request is incomplete that it wasn't applied."""
+    proposed = []
+
+    async def propose(command: bytes, deadline: float) -> Any:
+        proposed.append(command)
+        await asyncio.sleep(60)
+
+    monkeypatch.setattr(node.service, "propose", propose)
+    client.send(request_bytes("DELETE", target, [("Content-Length", "2")]) + b"{")
+    loop.skip(0.01)
+    node.close()
+    assert (client.reply().json["outcome"], proposed) == ("not_applied", [])
