@@ -215,6 +215,9 @@ class Connection(asyncio.Protocol):
         protocol, transport = await http2(self.client), self.transport
         if transport is None or transport.is_closing():
             return
+        if not self._clients.keep(self, transport):
+            self.close()
+            return
         transport.resume_reading()
         if protocol is None:
             self._begin_http_1(transport)  # which rejects it
@@ -228,6 +231,9 @@ class Connection(asyncio.Protocol):
 
     async def serve(self, http: web.BaseRequest, handler: Handler) -> web.StreamResponse:
         """Have ``handler`` answer a request that aiohttp has parsed."""
+        if self._close_timer is not None and not self._clients.keep(self, self.transport):
+            self.close(self._clients.no_room())
+            return web.Response()
         self._begin_request(http)
         try:
             return await handler(http, self)
@@ -254,7 +260,6 @@ class Connection(asyncio.Protocol):
         if self._close_timer is not None:
             self._close_timer.cancel()
             self._close_timer = None
-            self._clients.opened(self, self.transport)
         if self._resume_timer is not None:
             self._resume_timer.cancel()
             self._resume_timer = None
@@ -337,9 +342,9 @@ class Connection(asyncio.Protocol):
     def close_unused(self) -> bool:
         """Close it in a moment if it is still unused. Returns whether it was.
 
-        A request that the kernel has already received is still answered, and keeps the connection open. One
-        that is on its way is lost, and its client sees a reset: HTTP can't prevent that (RFC 9112, section
-        9.5).
+        A request that the kernel has already received is still answered, and keeps the connection open if
+        there is room. One that is on its way is lost, and its client sees a reset: HTTP can't prevent that
+        (RFC 9112, section 9.5).
         """
         if self._answered_s is None or self.transport is None or self.transport.get_write_buffer_size():
             return False

@@ -139,6 +139,21 @@ class Clients:
             self.make_room()
         return len(self) < self._limits.max_connections
 
+    def keep(self, connection: ClientConnection, transport: Any) -> bool:
+        """Count a connection again that was about to be closed. Returns False if its place is taken."""
+        if connection not in self._transports and not self.has_room():
+            return False
+        self.opened(connection, transport)
+        return True
+
+    def no_room(self) -> Overloaded:
+        """The error for a client above the limit."""
+        return Overloaded(
+            f"this node has {len(self)} connections, and none is idle (--max-connections): try again in a "
+            "moment, or ask another node",
+            retry_after_ms=1000,
+        )
+
     def make_room(self) -> None:
         """Close the connections that were idle for longest."""
         now_s = asyncio.get_running_loop().time()
@@ -233,12 +248,7 @@ class Refusal(asyncio.Protocol):
         if self._has_answered:
             return
         self._has_answered = True
-        error = Overloaded(
-            f"this node has {len(self._clients)} connections, and none is idle (--max-connections): try "
-            "again in a moment, or ask another node",
-            retry_after_ms=1000,
-        )
-        self._transport.write(self._clients.last_response(error))
+        self._transport.write(self._clients.last_response(self._clients.no_room()))
         self._transport.write_eof()
 
     def connection_lost(self, exc: BaseException | None) -> None:

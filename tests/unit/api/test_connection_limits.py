@@ -10,6 +10,7 @@ import pytest
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import LIMITS, RestNode
+from tests.support.etcd.node import etcd_node
 from tests.support.virtual_time import MemoryLoop
 
 pytestmark = pytest.mark.usefixtures("with_and_without_tls")
@@ -77,6 +78,42 @@ def test_incomplete_headers_do_not_block_new_clients(small: RestNode, loop: Memo
     assert slow[0].reply().status == 408
     for client in slow:
         client.close()
+
+
+def test_a_connection_that_has_made_room_does_not_return_above_the_limit(
+    small: RestNode, loop: MemoryLoop
+) -> None:
+    """Otherwise, each round of this would leave the node with more connections."""
+    waiting = request_bytes("GET", "/v1/kv/a?wait=60s")
+    slow = [Connection(small) for _ in range(MOST)]
+    for client in slow:
+        client.send(waiting[:20])
+    loop.skip(1)
+    late = [Connection(small) for _ in range(MOST)]
+    for client in late:
+        client.send(waiting)
+    loop.skip(0.02)
+    for client in slow:
+        client.send(waiting[20:])
+    loop.skip(1)
+    assert len(small.connections) == len(small.service.hub) == MOST
+    for client in slow:
+        reply = client.reply()
+        assert (reply.status, reply.json["outcome"]) == (503, "not_applied")
+        assert client.is_closed()
+    for client in slow + late:
+        client.close()
+
+
+def test_a_connection_that_has_made_room_does_not_return_as_one_of_grpc(loop: MemoryLoop) -> None:
+    with etcd_node(loop, max_connections=1) as node, Connection(node) as silent:
+        loop.skip(1)
+        with Connection(node) as late:
+            assert late.request("GET", "/livez").status == 200
+            silent.send(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+            loop.skip(0.1)
+            assert len(node.connections) == 1
+            assert silent.is_closed()
 
 
 def test_a_new_client_gets_503_if_no_connection_is_idle(
