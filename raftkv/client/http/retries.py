@@ -228,7 +228,10 @@ class Call(Generic[T]):
     def _failed(self, attempt: Attempt, error: RaftkvError) -> None:
         """Raises the error that ends the call, if any."""
         caller, asked_for = self._caller, self._asked_for.pop(attempt)
-        if error.outcome == Outcome.UNKNOWN and self._request.method != "GET":
+        if self._request.method == "GET":
+            # A read changes nothing, whatever a proxy has answered.
+            error.outcome = Outcome.NOT_APPLIED
+        elif error.outcome == Outcome.UNKNOWN:
             self._unknown = error
         is_rejected = isinstance(error, Unauthenticated) and attempt is self._latest
         if is_rejected and (other := next(self._other_tokens, None)):

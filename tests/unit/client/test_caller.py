@@ -124,6 +124,18 @@ async def test_when_the_time_is_up_any_attempt_that_is_open_counts(
         assert len(node.requests) > 1
 
 
+@pytest.mark.parametrize("status", [500, 502, 503])
+async def test_a_read_that_a_proxy_answers_is_not_of_unknown_outcome(status: int) -> None:
+    async with (
+        Stub([Answer({}, status, "text/html")]) as proxy,
+        AsyncClient(proxy.url, timeout=0.3) as client,
+    ):
+        for read in (client.get("k"), client.snapshots.download()):
+            with pytest.raises(RaftkvError) as caught:
+                await read
+            assert (caught.value.status, caught.value.outcome) == (status, Outcome.NOT_APPLIED)
+
+
 async def test_reads_that_fail_are_never_of_unknown_outcome_for_their_caller() -> None:
     async with (
         Stub([LOST, problem(503, "no_quorum")]) as node,
