@@ -97,6 +97,8 @@ def bootstrap_config(node_id: str, data_dir: Path, cluster: str) -> Config:
 
 def first_revision(known: int, bump_revision: int | None) -> int:
     """Of a new cluster with the data of revision ``known``. Raises ``BackupError``."""
+    if bump_revision is not None and bump_revision < 0:
+        raise BackupError(f"bump_revision must not be negative, got {bump_revision}")
     revision = unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
     if revision > MAX_REVISION:
         raise BackupError(f"revision {known} can't be raised by {revision - known}")

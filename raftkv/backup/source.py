@@ -73,6 +73,8 @@ def opened_backup(
 ) -> Iterator[OpenBackup]:
     """Open a file or a continuous backup. Raises ``BackupError``, also for a ``StartError`` in the block."""
     source = os.fspath(source)
+    if moment is not None and moment.utcoffset() is None:
+        raise BackupError(f"the moment {moment} has no time zone: give one, such as tzinfo=datetime.UTC")
     with start_errors_translated():
         if is_continuous(source):
             from raftkv.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra

@@ -54,6 +54,10 @@ def test_every_failure_is_a_backup_error(file: Path, tmp_path: Path) -> None:
         backup.restore(file, tmp_path, node_id="n1", cluster=CLUSTER)
     with pytest.raises(backup.BackupError, match="wants ID=HOST:PORT"):
         backup.restore(file, tmp_path / "n1", node_id="n1", cluster="n1")
+    with pytest.raises(backup.BackupError, match="must not be negative"):
+        backup.restore(file, tmp_path / "n1", node_id="n1", cluster=CLUSTER, bump_revision=-1)
+    with pytest.raises(backup.BackupError, match="has no time zone"):
+        backup.verify(tmp_path, moment=datetime.now(UTC).replace(tzinfo=None))
     file.write_bytes(file.read_bytes()[:-1])
     with pytest.raises(backup.BackupError, match="damaged at byte"):
         backup.verify(file)
