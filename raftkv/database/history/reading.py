@@ -100,8 +100,20 @@ class HistoryReader:
 
     @property
     def _lost_ms(self) -> int:
+        """The wall time at which a group last left; 0 if none has."""
         table = self._sharding.table
         return 0 if table is None else table.lost_ms
+
+    @property
+    def _loss(self) -> tuple[int, int]:
+        """The revision and the history time at which a group last left; zeros if none has. Only the home
+        cluster can compare moments with that, and only within its present history.
+        """
+        table = self._sharding.table
+        if table is None or not self._sharding.is_home:
+            return 0, 0
+        is_current = table.lost_revision >= self._machine.timeline.begins_after
+        return (table.lost_revision, table.lost_history_ms) if is_current else (0, 0)
 
     @property
     def _epochs(self) -> list[int]:
@@ -163,22 +175,27 @@ class HistoryReader:
 
     def _pin(self, moment: Moment, start: bytes, end: bytes | None, now_ms: int) -> Pin:
         """What a moment means for a range in this group. It doesn't depend on what the archive has."""
-        timeline = self._machine.timeline
         if moment.revision is not None:
             return Pin(self._own_revision(moment.revision, start, end))
         if moment.wall_ms is None:
             return Pin(self._store.revision)
-        if moment.wall_ms < self._lost_ms:
+        pin = self._pin_of_time(moment, moment.wall_ms, now_ms)
+        revision, history_ms = self._loss
+        if history_ms and (
+            pin.earliest_ms < history_ms if pin.revision is None else pin.revision <= revision
+        ):
             raise self._lost()
+        return pin
+
+    def _pin_of_time(self, moment: Moment, wall_ms: int, now_ms: int) -> Pin:
+        timeline = self._machine.timeline
         if (pin := moment.pins.get(self._sharding.identity.incarnation)) is not None:
             return pin
         if moment.pins and (self._sharding.shards is None or self._sharding.is_home):
             raise of_another_history()
         if moment.pins and timeline.is_whole:  # this group has joined since
             return Pin(timeline.begins_after)
-        earliest_ms, latest_ms = self._archive.period_of(
-            moment.wall_ms, now_ms, is_age=moment.age_ms is not None
-        )
+        earliest_ms, latest_ms = self._archive.period_of(wall_ms, now_ms, is_age=moment.age_ms is not None)
         if earliest_ms >= timeline.now_ms and timeline.has(earliest_ms):
             return Pin(self._store.revision)  # NB: a later batch may still get that time
         return Pin(None, earliest_ms, min(latest_ms, timeline.now_ms))
@@ -207,7 +224,8 @@ class HistoryReader:
             elif self._lost_ms and revision < held.left_at:
                 raise self._lost()
             # NB: after a loss, the shard's owner refuses each revision for which another group is needed.
-            if (timeline := self._machine.timeline).is_whole or (self._lost_ms and not shards.serving[shard]):
+            timeline = self._machine.timeline
+            if timeline.is_whole or (self._lost_ms and not shards.serving[shard]):
                 return max(revision, timeline.begins_after)
         return revision
 

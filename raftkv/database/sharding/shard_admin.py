@@ -62,9 +62,18 @@ class ShardAdmin:
             if after == table:
                 return after
             if not all(after.name_of(group.cluster_id) for group in table.groups.values()):
-                after = after._replace(lost_ms=self._machine.wall_clock())
+                after = self._with_loss(after)
             if version := await self._store_table(after, deadline):
                 return after._replace(version=version)
+
+    def _with_loss(self, table: Table) -> Table:
+        """Note that a group leaves now, with its part of the history."""
+        machine, (cluster_ms, _) = self._machine, self._host.service.cluster_time()
+        wall_ms = machine.wall_clock()
+        history_ms = machine.timeline.present_ms(wall_ms, cluster_ms)
+        return table._replace(
+            lost_ms=wall_ms, lost_revision=machine.store.revision, lost_history_ms=history_ms
+        )
 
     async def _store_table(self, table: Table, deadline: float) -> int:
         """Replace the version that ``table`` has. Returns the new one; 0: there is another already."""

@@ -110,6 +110,10 @@ class Timeline:
         behind_ms = self._expected_ms(cluster_ms) - self._offset_ms - wall_now_ms
         return behind_ms if behind_ms > TOLERANCE_MS else 0
 
+    def present_ms(self, wall_now_ms: int, cluster_ms: int) -> int:
+        """The time that a batch would get now."""
+        return max(self.now_ms, wall_now_ms + self._offset_ms + self.behind_ms(wall_now_ms, cluster_ms))
+
     def needs_stamp(self, wall_now_ms: int, cluster_ms: int) -> bool:
         """Whether the log needs a batch now, even without writes: to date the beginning, or to settle
         whether the clocks were set back.

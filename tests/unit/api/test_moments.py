@@ -136,3 +136,26 @@ def test_a_group_that_returns_brings_no_past(apart: Store, knows_it: bool) -> No
     apart.set("other", "2")
     assert apart.values(at=later) == {"other": "1"}
     assert apart.ask("POST /v1/rollback", key="other", to=revision).json["restored"] == 1
+
+
+@pytest.mark.parametrize("is_set_back_before", [True, False])
+def test_the_removal_of_a_group_keeps_its_place_when_clocks_are_set_back(
+    apart: Store, is_set_back_before: bool
+) -> None:
+    assert apart.groups is not None
+    apart.set("k", "1")
+    pinned = apart.ask("GET /v1/diff", prefix="", from_="0s").json["to_moment"]
+    add(apart)
+    apart.move("g2")
+    apart.set("k", "2")
+    apart.now_ms -= 3_600_000 * is_set_back_before
+    assert apart.ask("DELETE /v1/groups/g2").status == 200
+    apart.groups.settle()
+    apart.now_ms -= 3_600_000 * (not is_set_back_before)
+    for _ in range(3):
+        wait(apart, 5)
+    apart.set("k", "mistake")
+    assert apart.ask("POST /v1/rollback", prefix="", to=pinned).status == 410
+    assert apart.ask("POST /v1/rollback", prefix="", to="1m").status == 410
+    assert apart.ask("POST /v1/rollback", prefix="", to="2s").json["restored"] == 1
+    assert apart.values() == {"k": "2"}

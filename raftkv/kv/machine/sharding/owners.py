@@ -75,7 +75,10 @@ class Table(NamedTuple):
     fenced: Sequence[str] = ()  # the incarnations that were replaced
     version: int = 0  # the home cluster's revision at which it was stored. There, 0 is stored
     accounts_version: int = 0  # of a copy: that of the users, roles and tokens that came with it
-    lost_ms: int = 0  # the wall-clock time when a group last left with its history; only stored if it isn't 0
+    # When a group last left with its history; not stored if none has. The wall time is only shown to users.
+    lost_ms: int = 0
+    lost_revision: int = 0  # of the home cluster
+    lost_history_ms: int = 0  # by the home cluster's timeline
 
     @property
     def author(self) -> str:
@@ -98,7 +101,7 @@ class Table(NamedTuple):
             for a, epoch, b, gives_up, c, d, refusal in self.owners
         ]
         groups = [(name, *self.groups[name]) for name in names]
-        return bytes(msgpack.packb((self.home, groups, owners, *self[3 : None if self.lost_ms else -1])))
+        return bytes(msgpack.packb((self.home, groups, owners, *self[3 : None if self.lost_ms else -3])))
 
     @staticmethod
     def decode(data: bytes) -> Table:
