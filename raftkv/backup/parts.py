@@ -75,7 +75,7 @@ class _PartReader:
 def opened(path: Path) -> Iterator[IO[bytes]]:
     """A backup file, in which one can seek even if ``path`` is a pipe. Raises ``StartError``."""
     with ExitStack() as stack:
-        with disk_errors(path, "reading a backup"):
+        with disk_errors(path, "reading a backup", "check the path and its permissions"):
             file: IO[bytes] = stack.enter_context(path.open("rb"))
             if not file.seekable():
                 pipe, file = file, stack.enter_context(tempfile.TemporaryFile())
@@ -86,7 +86,7 @@ def opened(path: Path) -> Iterator[IO[bytes]]:
 
 def parts_of(path: Path, file: IO[bytes]) -> Iterator[BackupPart]:
     """At least one. Raises ``StartError``, after the parts that come before the damage."""
-    with disk_errors(path, "reading a backup"):
+    with disk_errors(path, "reading a backup", "check the path and its permissions"):
         file.seek(_TAR_MAGIC_AT)
         if file.read(len(_TAR_MAGIC)) != _TAR_MAGIC:
             yield BackupPart(path, "", file, 0, os.fstat(file.fileno()).st_size)

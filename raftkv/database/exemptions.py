@@ -15,13 +15,34 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from enum import IntEnum
-from typing import NamedTuple
+from typing import NamedTuple, assert_never
 
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
 from raftkv.errors import QuotaExceeded
-from raftkv.kv.commands.commands import Batch, Etcd, Grant, UserCommand
+from raftkv.kv.commands.commands import (
+    Batch,
+    Compact,
+    Custom,
+    Etcd,
+    Grant,
+    KeepAlive,
+    Purge,
+    Revoke,
+    Tick,
+    UserCommand,
+)
 from raftkv.kv.commands.etcd import EtcdGrant
-from raftkv.kv.commands.operations import CLAIM, Claim, Delete, Increment, Put, Txn
+from raftkv.kv.commands.operations import (
+    CLAIM,
+    Claim,
+    Delete,
+    DeleteRange,
+    Get,
+    GetRange,
+    Increment,
+    Put,
+    Txn,
+)
 from raftkv.kv.machine.etcd_state import ACCOUNTS_CHANGED
 from raftkv.kv.store.row import pack_row
 from raftkv.kv.store.store import Store
@@ -158,8 +179,12 @@ class Exemptions:
                 return sum(map(self._stored_bytes, command.commands))
             case Grant() | Etcd(EtcdGrant()):
                 return self._overhead(LEASE_BYTES)
-            case _:
+            case Get() | GetRange() | Delete() | DeleteRange() | Purge() | Compact():
                 return 0
+            case KeepAlive() | Revoke() | Tick() | Custom() | Etcd():
+                return 0
+            case _:
+                assert_never(command)
 
     def _size_of(self, key: bytes) -> int:
         return 0 if (row := self._store.row(key)) is None else len(key) + len(row)

@@ -60,7 +60,7 @@ def dump(directory: Path, files: Files | None = None) -> Iterator[RecordLine]:
     files = files or OsFiles()
     last: SegmentScan | None = None
     incarnation = 0
-    with disk_errors(directory, "reading the log"):
+    with disk_errors(directory, "reading the log", "check the path and its permissions"):
         manifest, _ = find_manifest(files, directory, None)
         for last in scans(files, directory, None):
             for batch in last.batches():
@@ -135,7 +135,7 @@ def verify(directory: Path, files: Files | None = None) -> dict[str, Any]:
     manifest_damage = ""
     is_shortened = False
     try:
-        with disk_errors(directory, "reading the log"):
+        with disk_errors(directory, "reading the log", "check the path and its permissions"):
             manifest, manifest_damage = find_manifest(files, directory, None)
             for scan in scans(files, directory, None):
                 owner = scan.header.owner

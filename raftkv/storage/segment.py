@@ -198,9 +198,9 @@ def disk_failed(path: Path, doing: str, error: OSError, then: str = _STOPS) -> S
 
 
 @contextmanager
-def disk_errors(path: Path, doing: str) -> Iterator[None]:
+def disk_errors(path: Path, doing: str, then: str = _STOPS) -> Iterator[None]:
     """Within the block, an ``OSError`` becomes a ``StartError`` (73, 74)."""
     try:
         yield
     except OSError as error:
-        raise disk_failed(path, doing, error) from error
+        raise disk_failed(path, doing, error, then) from error

@@ -111,7 +111,7 @@ def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: st
         )
         versions += page.versions
     if not versions:
-        advice = f"If it is a prefix, use: raftkv diff --prefix={_quoted(key)} --from 1h"
+        advice = f"If it is a prefix, this finds its deleted keys: raftkv history --deleted -- {_quoted(key)}"
         raise Failure(f"there is no version of {printable(key)}. {_end_of(page)}".strip() + f" {advice}")
     rows = [
         (str(each.revision), _local(each.time), each.user or "", *_change(each.item)) for each in versions

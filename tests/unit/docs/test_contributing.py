@@ -25,13 +25,18 @@ STEPS = re.findall(r"^(?:\d+\.|-) .*\n(?:(?: .*)?\n)*", EXAMPLE, re.MULTILINE)
 NEW_NAMES = {"name", "name_base64"}
 
 
-def union_with(new: type, union: object) -> Any:
+def union_with(new: Any, union: object) -> Any:
     """Add a class to a union. If a reader has followed the example, it replaces the reader's class."""
-    return reduce(or_, (each for each in get_args(union) if each.__name__ != new.__name__), new)
+    others = [each for each in get_args(union) if each.__name__ != new.__name__]
+    taken = {each.__struct_config__.tag for each in others if hasattr(each, "__struct_config__")}
+    assert new.__struct_config__.tag not in taken, (
+        f"Give {new.__name__} in CONTRIBUTING.md a tag that is free"
+    )
+    return reduce(or_, others, new)
 
 
 def test_the_code_of_the_example_works() -> None:
-    command, result, case = (dedent(block) for block in blocks(EXAMPLE, "python"))
+    command, result, case, _ = (dedent(block) for block in blocks(EXAMPLE, "python"))
     scope: dict[str, Any] = {**vars(operations), **vars(results), **vars(txn)}
     exec(command + result, scope)
     exec(f"def execute(self, operation):\n match operation:\n{indent(case, '  ')}", scope)
