@@ -111,7 +111,10 @@ def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: st
         )
         versions += page.versions
     if not versions:
-        advice = f"If it is a prefix, this finds its deleted keys: raftkv history --deleted -- {_quoted(key)}"
+        advice = (
+            f"If it is a prefix, use: raftkv diff --prefix={_quoted(key)} --from 1h,"
+            f" or: raftkv history --deleted -- {_quoted(key)}"
+        )
         raise Failure(f"there is no version of {printable(key)}. {_end_of(page)}".strip() + f" {advice}")
     rows = [
         (str(each.revision), _local(each.time), each.user or "", *_change(each.item)) for each in versions
@@ -204,8 +207,8 @@ def rollback(
 
     It shows the changes, and asks. They are new writes, so watchers see them, and they can be rolled back,
     too. Keys with a lease are left alone. Exits with 1 if other keys are skipped: because they change after
-    the preview, their version is no longer kept, or their Terraform state is locked. --dry-run only lists
-    those.
+    the preview, their version is no longer kept, or their Terraform state is locked. A dry run lists those
+    keys, and exits with 0.
     """
     keys, asks = _keys(key, prefix), not (yes or dry_run)
     if asks and output == "json":

@@ -29,9 +29,7 @@ def union_with(new: Any, union: object) -> Any:
     """Add a class to a union. If a reader has followed the example, it replaces the reader's class."""
     others = [each for each in get_args(union) if each.__name__ != new.__name__]
     taken = {each.__struct_config__.tag for each in others if hasattr(each, "__struct_config__")}
-    assert new.__struct_config__.tag not in taken, (
-        f"Give {new.__name__} in CONTRIBUTING.md a tag that is free"
-    )
+    assert new.__struct_config__.tag not in taken, f"Give {new.__name__} in CONTRIBUTING.md a free tag"
     return reduce(or_, others, new)
 
 
