@@ -47,18 +47,26 @@ _BUSY_KEYS = 10_000
 _LAST_POSITION = 1 << 62  # after any change of a revision
 _COLUMNS = ", ".join([*Record._fields, "checksum"])
 
-_SCHEMA = """
+# A long entry continues on a chain of pages. A page of zeros has a valid checksum, so SQLite only notices one
+# if it needs the next page, too (findings/sqlite-cksumvfs-gaps.sh). Therefore:
+# - In a row of ``changes``, only the key and the old row can be in that chain, and they have a checksum.
+# - An entry that is ordered by a long key ends with a page of padding. SQLite reads all of an entry when it
+#   compares that with a bound, so each query for such entries has bounds for the key.
+_PADDING = f"zeroblob((length(key) > 950) * {sqlite.PAGE_BYTES})"
+_ANY_KEY = "key >= x'' AND key < ?"  # with ``LAST_KEY``
+_SCHEMA = f"""
 CREATE TABLE state (json BLOB NOT NULL);
 CREATE TABLE changes (
-    revision INTEGER NOT NULL, key BLOB NOT NULL, is_deletion INTEGER NOT NULL, wall_ms INTEGER NOT NULL,
-    cluster_ms INTEGER NOT NULL, user TEXT NOT NULL, position INTEGER NOT NULL, is_leased INTEGER NOT NULL,
-    checksum INTEGER NOT NULL, old BLOB
+    revision INTEGER NOT NULL, is_deletion INTEGER NOT NULL, wall_ms INTEGER NOT NULL,
+    cluster_ms INTEGER NOT NULL, position INTEGER NOT NULL, is_leased INTEGER NOT NULL,
+    checksum INTEGER NOT NULL, user TEXT NOT NULL, key BLOB NOT NULL, old BLOB
 );
-CREATE UNIQUE INDEX by_key ON changes (key, revision);
+CREATE UNIQUE INDEX by_key ON changes (key, revision, {_PADDING});
 CREATE INDEX by_revision ON changes (revision, position);
 CREATE INDEX by_time ON changes (wall_ms, revision);
 CREATE TABLE gaps (
-    key BLOB PRIMARY KEY, revision INTEGER NOT NULL, is_purged INTEGER NOT NULL
+    key BLOB PRIMARY KEY, revision INTEGER NOT NULL, is_purged INTEGER NOT NULL,
+    padding BLOB AS ({_PADDING}) STORED
 ) WITHOUT ROWID;
 """
 _INDEXES = {  # how scrubbing finds the change ``c`` in each
@@ -279,7 +287,7 @@ class ArchiveFile:
                 break
             records.append(record)
             size_bytes += len(record.key) + len(record.old or b"")
-        found = self._all("SELECT * FROM gaps WHERE is_purged OR revision > ?", begins[0] - bool(left))
+        found = self._gaps("is_purged OR revision > ?", begins[0] - bool(left))
         gaps = [
             Gap(key, at if is_purged else min(at, until), bool(is_purged)) for key, at, is_purged in found
         ]
@@ -297,7 +305,7 @@ class ArchiveFile:
         with self._changing():
             self._insert(older.records, 0)
             self.state, self._gave_way_until = self.state.with_gaps(older.range_gaps), (0, 0)
-            own = self._all("SELECT * FROM gaps WHERE revision >= ?", older.after)
+            own = self._gaps("revision >= ?", older.after)
             for gap in (*older.gaps, *own):
                 self._add_gap(Gap(*gap))
             after_ms = min(span.after_wall_ms, older.after_wall_ms)
@@ -344,7 +352,7 @@ class ArchiveFile:
     def _remove_until(self, revision: int, wall_ms: int, position: int = _LAST_POSITION) -> None:
         """What is left of ``revision`` is before the spans, and so is never read."""
         self._sql.execute("DELETE FROM changes WHERE (revision, position) <= (?, ?)", (revision, position))
-        self._sql.execute("DELETE FROM gaps WHERE revision <= ?", (revision,))
+        self._sql.execute(f"DELETE FROM gaps WHERE {_ANY_KEY} AND revision <= ?", (LAST_KEY, revision))
         *earlier, last = self.state.spans
         self.state = self.state._replace(
             spans=tuple(
@@ -431,6 +439,10 @@ class ArchiveFile:
         with self._each(query, *values) as rows:
             yield from map(_checked, rows)
 
+    def _gaps(self, condition: str, revision: int) -> list[tuple[Any, ...]]:
+        query = f"SELECT key, revision, is_purged FROM gaps WHERE {_ANY_KEY} AND ({condition})"
+        return self._all(query, LAST_KEY, revision)
+
     def _record(self, key: bytes, revision: int) -> Record:
         """A change that an index has named."""
         for columns in self._all(
@@ -449,7 +461,7 @@ class ArchiveFile:
             # Pages in SQLite's cache would hide the damage until the next start.
             self._sql.release_memory()
             self._stored_state()
-            self._all("SELECT count(*) FROM gaps")
+            self._all(f"SELECT count(*) FROM gaps WHERE {_ANY_KEY}", LAST_KEY)
         is_indexed = " AND ".join(
             f"EXISTS (SELECT 1 FROM changes INDEXED BY {index} WHERE {match} AND rowid = c.rowid)"
             for index, match in _INDEXES.items()
@@ -478,7 +490,9 @@ class ArchiveFile:
             return False
         if self._one("SELECT 1 FROM changes WHERE revision = ? LIMIT 1", revision + 1):
             return True
-        has_gap = self._one("SELECT 1 FROM gaps WHERE revision > ? LIMIT 1", revision)
+        has_gap = self._one(
+            f"SELECT 1 FROM gaps WHERE {_ANY_KEY} AND revision > ? LIMIT 1", LAST_KEY, revision
+        )
         return not has_gap and all(each.revision <= revision for each in self.state.range_gaps)
 
     def of_key(self, key: bytes, before: int, limit: int) -> list[Record]:
@@ -497,8 +511,7 @@ class ArchiveFile:
     def former(self, start: bytes, end: bytes | None, revision: int, limit: int, *, reverse: bool) -> Former:
         """For up to ``limit`` keys of a range. ``revision`` must be within the span."""
         bounds, order = (start, _bound(end), revision), "DESC" if reverse else "ASC"
-        # NB: a revision is 0 if the entry of a long key ends on a page of zeros. ``_record`` then fails.
-        within = "key >= ? AND key < ? AND (revision > ? OR NOT revision)"
+        within = "key >= ? AND key < ? AND revision > ?"
         firsts = f"SELECT key, min(revision) FROM changes INDEXED BY by_key WHERE {within} GROUP BY key"
         changed = self._all(f"{firsts} ORDER BY key {order} LIMIT ?", *bounds, limit)
         records = _within_a_page(self._record(*first) for first in changed)
@@ -545,7 +558,8 @@ class ArchiveFile:
         """
         bounds = start, _bound(end), after
         query = (
-            "SELECT * FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY revision DESC LIMIT 1"
+            "SELECT key, revision, is_purged FROM gaps WHERE key >= ? AND key < ? AND revision > ? "
+            "ORDER BY revision DESC LIMIT 1"
         )
         gaps = [Gap(*each) for each in self._all(query, *bounds)]
         gaps += [
@@ -559,13 +573,17 @@ class ArchiveFile:
         query = (
             f"SELECT {_COLUMNS}, (SELECT old {following}), (SELECT checksum {following}) "
             "FROM changes AS c INDEXED BY by_revision "
-            "WHERE key >= ? AND key < ? AND revision > ? AND revision <= ? ORDER BY revision, position"
+            # A key that ends on a page of zeros may only seem to be outside of the range.
+            "WHERE (key >= ? AND key < ? OR substr(key, -1) = x'00') AND revision > ? AND revision <= ? "
+            "ORDER BY revision, position"
         )
         found: list[tuple[Record, bytes | None]] = []
         size_bytes = previous_bytes = 0
         with self._each(query, *bounds, until) as rows:
             for *columns, new, checksum in rows:
                 record = _checked(columns)
+                if not start <= record.key < bounds[1]:
+                    continue
                 if checksum is not None:
                     _checked((record.revision, record.key, new, *record[3:], checksum))
                 if size_bytes >= _PAGE_BYTES and record.revision != found[-1][0].revision:

@@ -5,11 +5,13 @@ from __future__ import annotations
 import random
 import shutil
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import apsw
+import msgspec
 import pytest
 
 from raftkv.archive import sqlite
@@ -22,6 +24,7 @@ from tests.support.archive.archived import START_MS, Archived
 from tests.support.scale import SCALE
 
 LONG_KEY = b"long" * 1500  # It continues on further pages, also in the index.
+WAYS = (False, True)
 
 
 class Sample:
@@ -126,6 +129,46 @@ async def test_a_page_of_zeros_is_noticed(tmp_path: Path, step: int) -> None:
     pages = pages_of(sample.data)
     for at in range(2, len(pages), step):
         assert await sample.is_noticed(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]])), at
+
+
+@pytest.mark.parametrize(
+    ("key_bytes", "value_bytes"),
+    [
+        (1500, 1),
+        *(
+            pytest.param(*sizes, marks=pytest.mark.deep)
+            for sizes in [(5, 9000), (600, 3900), (990, 1), (4096, 1), (4096, 4000), (8192, 1)]
+        ),
+    ],
+)
+async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
+    tmp_path: Path, key_bytes: int, value_bytes: int
+) -> None:
+    """SQLite itself notices nothing if it needs no page after that one."""
+    node = Archived(tmp_path / "archive")
+    changed, deleted, purged = keys = [name.rjust(key_bytes, b"k") for name in (b"1", b"2", b"3")]
+    node.run(*(Put(key, b"v" * value_bytes) for key in keys))
+    node.run(Put(changed, b"new"), Delete(deleted), Put(purged, b"new"), Purge(purged))
+    await node.archive.close()
+    file, pages, end = node.file, pages_of(node.file.path.read_bytes()), purged + b"\0"
+    lookups: list[Callable[[], Any]] = [
+        *(partial(file.former, start, end, 3, 9, reverse=way) for start in (b"a", deleted) for way in WAYS),
+        *(partial(file.of_key, key, 9, 9) for key in keys),
+        partial(file.gap_of, purged),
+        partial(file.deletions, b"a", None, 9),
+        *(partial(file.since, changed, key + b"\0", 0, with_previous=True) for key in (deleted, purged)),
+        partial(file.older, 0, 7, 0),
+        partial(file.is_exact, 5),
+    ]
+    answers = [lookup() for lookup in lookups]
+    for at in range(2, len(pages)):
+        file.close()
+        file.path.write_bytes(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]]))
+        for lookup, right in zip(lookups, answers, strict=True):
+            with suppress(apsw.CorruptError, sqlite.DamagedArchive, msgspec.DecodeError):
+                is_right = lookup() == right
+                assert is_right, (at, lookups.index(lookup))
+    file.close()
 
 
 @pytest.mark.parametrize(
