@@ -288,9 +288,14 @@ class Archive:
         return await self._read(partial(self._file.older, after, until, missing))
 
     async def add_older(self, older: Older | None, asked: Span) -> None:
-        """``older``: None if no member has the changes before the span ``asked``."""
+        """``older``: None if no member has the changes before the span ``asked``. It is dropped if a purge is
+        applied meanwhile, because it may have what that has erased.
+        """
+        purged = self.timeline.purged
         if older is not None and self._file.size_bytes > self.limit_bytes:
             await self.make_room()
+        if self.timeline.purged != purged:
+            return
         if older is None or self._file.size_bytes > self.limit_bytes:
             await self._do(partial(self._file.end_backfill, asked.after, older.records if older else ()))
         else:

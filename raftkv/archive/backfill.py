@@ -97,7 +97,7 @@ async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> b
     if archive.timeline.purged != purged:
         return True  # The answer may have keys of a prefix that was purged meanwhile. Ask again.
     goes_on = older is not None or have_all_answered
-    if goes_on and archive.timeline.purged == purged:  # else the page may have what was purged meanwhile
+    if goes_on:
         await archive.add_older(older, span)
     if archive.state.span.is_final:
         logger.info("The archive has all that the other members have", **archive.status())

@@ -167,6 +167,27 @@ async def test_a_page_that_a_purge_has_overtaken_is_dropped(
     task.cancel()
 
 
+async def test_a_page_is_dropped_if_a_purge_comes_while_room_is_made(
+    node: Archived, member: Callable[..., Archived], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.run(Put(b"key", SECRET), Put(b"key", b"new"))
+    new = member(is_new=True)
+
+    async def make_room() -> None:
+        node.run(Purge(b"key"))
+        new.machine.apply(*node.log[-1])
+        await new.archive.flush()
+        new.archive.free_disk_bytes = NEVER
+
+    await new.archive.flush()
+    new.archive.free_disk_bytes = 0
+    monkeypatch.setattr(new.archive, "make_room", make_room)
+    task = fetching(new, node)
+    await advance(1000)
+    assert await new.archive.of_key(b"key", 99, 10, NEVER) == await node.archive.of_key(b"key", 99, 10, NEVER)
+    task.cancel()
+
+
 async def test_a_watch_drops_what_it_has_loaded_before_a_purge(node: Archived) -> None:
     node.run(Put(b"key", SECRET), Put(b"key", b"new"))
     node.trim()
