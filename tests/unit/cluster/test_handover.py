@@ -94,6 +94,22 @@ async def test_a_removal_waits_too(tmp_path: Path, may_fetch: asyncio.Event) -> 
 
 
 @pytest.mark.deep
+async def test_a_removal_through_the_api_of_etcd_waits_too(tmp_path: Path, may_fetch: asyncio.Event) -> None:
+    async with with_history(tmp_path) as (cluster, old):
+        new = start_new_node(cluster, "n2", old)
+        await add(cluster, new, old)
+        await until_voters(cluster, old, "n1", "n2")
+        listed = (await cluster.request("POST", new, "/v3/cluster/member/list", json={})).body["members"]
+        (leaving,) = [{"ID": each["ID"]} for each in listed if each["name"] == "n1"]
+        refused = await cluster.request("POST", new, "/v3/cluster/member/remove", json=leaving)
+        assert "still fetching history" in refused.body["message"]
+        may_fetch.set()
+        assert (await cluster.request("POST", new, "/v3/cluster/member/remove", json=leaving)).status == 200
+        assert await old.exit_code() == 0
+        assert await versions(cluster, new) == 5
+
+
+@pytest.mark.deep
 @pytest.mark.usefixtures("may_fetch")
 async def test_history_that_others_have_is_not_waited_for(tmp_path: Path) -> None:
     async with with_history(tmp_path, size=3) as (cluster, leader):
