@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 from raftkv.errors import RaftkvError
 from raftkv.kv.commands.commands import UserCommand
@@ -24,6 +24,8 @@ _SESSIONS = Keys("prefix", b"sessions/", give_way=True)
 _JOB_BYTES = 3_000
 _USER = "ada"
 _TIMEOUT_S = 1.0
+
+T = TypeVar("T")
 
 
 class Workload:
@@ -114,7 +116,7 @@ class Workload:
         self.times.append(Time(int(self._member().wall_clock() * 1000), self._world.now_ms))
         return self._recent(self.times)
 
-    def _recent(self, items: list[Any]) -> Any:
+    def _recent(self, items: list[T]) -> T:
         return self._random.choice(self._random.choice((items, items[-10:])))
 
     def _when(self, keys: Keys) -> Moment | Time:
@@ -124,8 +126,7 @@ class Workload:
         )
         if draw < 0.25 and written:
             return self._model.after(self._recent(written))
-        moment: Moment | Time = self._recent(self.moments) if draw < 0.65 and self.moments else time
-        return moment
+        return self._recent(self.moments) if draw < 0.65 and self.moments else time
 
     def _written_to(self, key: bytes) -> list[Version]:
         return [each for each in self._model.keys.get(key, [])[1:] if not each.is_restored]
