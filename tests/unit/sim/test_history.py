@@ -2,17 +2,23 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
 from raftkv.consensus.types import InvariantBroken
+from raftkv.errors import RevisionCompacted
+from raftkv.kv.commands.operations import Put
 from raftkv.sim import play
+from raftkv.sim.history.clients import Age
 from raftkv.sim.history.model import Event, HistoryModel, Rollback, Shown, Version
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.history.run import HistoryRun
+from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS
 from raftkv.sim.probes import HISTORY_PROBES, PROBES
 from raftkv.sim.report import report
 from raftkv.sim.world.world import World
@@ -110,3 +116,37 @@ def test_a_rollback_must_write_the_old_value_and_nothing_else(model: HistoryMode
         model.add(KEY, "cluster", Version(3, None))
     model.add(KEY, "cluster", Version(3, b"red", proposed_ms=30))
     model.check_rolled_back("n1", rollback, skipped=[])
+
+
+class GroupRemoved(HistoryRun):
+    """A group joins, changes settings and leaves. The clocks are set back before it leaves, or afterwards."""
+
+    def __init__(self, *, is_set_back_first: bool) -> None:
+        super().__init__(0, plan=HistoryPlan(size=1, joins=True, duration_ms=0.0))
+        self._is_set_back_first = is_set_back_first
+
+    async def story(self) -> None:
+        home, operators, server = self.groups[0], self.operators, self.clusters.members()[0]
+        set_back = partial(home.faults.history.set_clocks, [server], -3_600_000.0)
+        await asyncio.sleep(0.5)
+        before = (await self.clients.preview(server, SETTINGS, Age(1))).until
+        await operators.join()
+        await operators.move()
+        if self._is_set_back_first:
+            set_back()
+        for key in SETTING_KEYS:
+            self.workload.write(key, Put(key, self.workload.value()))
+        await asyncio.sleep(1.0)
+        await operators.remove()
+        if not self._is_set_back_first:
+            set_back()
+        await asyncio.sleep(1.0)
+        with pytest.raises(RevisionCompacted, match="a group was removed"):
+            await self.clients.preview(server, SETTINGS, before)
+        await self.examine()
+
+
+@pytest.mark.parametrize("is_set_back_first", [True, False])
+def test_the_removal_of_a_group_ends_exactly_the_history_before_it(is_set_back_first: bool) -> None:
+    done = report(GroupRemoved(is_set_back_first=is_set_back_first))
+    assert done.failure is None, done.trace
