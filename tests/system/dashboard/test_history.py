@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import Page, expect
@@ -84,6 +85,19 @@ def test_a_deleted_key_comes_back(page: Page, ada: Client, check_access: Callabl
     assert ada.get(b"app/\xff").value == b"\0\xfe"
     click(page, "Show deleted keys")
     see(page, "The history has none here.")
+
+
+@pytest.mark.usefixtures("ada")
+def test_no_single_key_of_terraform_is_reverted(page: Page) -> None:
+    see(page, "Show deleted keys")
+    url, headers = page.url.partition("/ui")[0], {"Authorization": f"Bearer {TOKEN}"}
+    for name, buttons in {"state": 0, "parts/a": 0, "lock": 0, "notes": 1}.items():
+        key = quote(f"terraform/{{app}}/{name}")
+        for age in ("old", "new"):
+            assert page.request.put(f"{url}/v1/kv/{key}", data=f"{age} {name}", headers=headers).ok
+        page.goto(f"{url}/ui#keys?key={key}")
+        expect(page.get_by_role("article").locator("ins")).to_have_text([f"+ new {name}", f"+ old {name}"])
+        expect(page.get_by_role("button", name="Revert to revision")).to_have_count(buttons)
 
 
 def preview(page: Page, moment: object) -> None:
