@@ -120,7 +120,7 @@ IN_DEPTH = {
 }
 OTHERS = {
     "failed fsync tried again": 83,
-    "damage taken for a torn tail": 81,
+    "damage taken for a torn tail": 0,
     "one vote less than a majority": 0,
     "leader needs no quorum to stay": 37,
     "messages of older terms heard": 20,

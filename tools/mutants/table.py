@@ -312,7 +312,11 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("fsync does nothing", ((SimFile, "sync", _sync_only_directories),)),
     Mutant("failed fsync tried again", (_retry_sync(),)),
     Mutant("directory never synced", ((SimFiles, "sync_directory", _nothing),)),
-    Mutant("damage taken for a torn tail", ((SegmentScan, "_is_torn", _always),)),
+    Mutant(
+        "damage taken for a torn tail",
+        ((SegmentScan, "_is_torn", _always),),
+        scenario=damage_mutants.only_intact_copy_is_down,
+    ),
     Mutant("one vote less than a majority", ((election_module, "count_votes", _one_vote_less),)),
     Mutant("two votes in a term", ((RaftElection, "on_request_vote", _vote_twice),)),
     Mutant("leader needs no quorum to stay", ((Heartbeats, "has_quorum", _always),)),

@@ -270,7 +270,9 @@ class SimFiles:
     @property
     def last_segment(self) -> tuple[Path, int]:
         """The newest segment, and how many of its bytes are synced."""
-        path = max(path for path in self._durable_names if path.suffix == ".log")
+        segments = [path for path in self._durable_names if path.suffix == ".log"]
+        assert segments, "a node has run, but no segment of its log is durable"
+        path = max(segments)
         return path, self._durable_names[path].synced_bytes
 
     def lose_end(self, path: Path, at: int, *, leaves_zeros: bool = False) -> None:
