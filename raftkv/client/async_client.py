@@ -60,6 +60,7 @@ from raftkv.client.recipes.barrier import AsyncBarrier
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.cron import Cron
 from raftkv.client.recipes.leader import check_function, lead
+from raftkv.client.recipes.life_cycle import LifeCycle
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.partitions import AsyncPartitions
@@ -103,7 +104,7 @@ from raftkv.client.results import (
     read_result,
     read_txn,
 )
-from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.interface import Runtime, Task
 from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError, TooCostly
 from raftkv.kv.store.locks import MAX_LIMIT
 
@@ -118,8 +119,24 @@ _STALL_S = 30.0
 class BaseClient:
     """What both clients know without a request: their settings, and their cluster."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Caller, life: LifeCycle) -> None:
         self._caller = caller
+        self._life = life
+
+    def stop(self) -> None:
+        """Begin an orderly stop of this client's workers, schedules, campaigns and other endless loops.
+
+        They take no new work, finish their current work within their grace period, release what they hold,
+        and return without an error. Those that start later return at once. Single calls still work.
+
+        This returns at once, so any thread or signal handler may call it.
+        """
+        self._life.stop()
+
+    @property
+    def stopping(self) -> bool:
+        """Whether an orderly stop has begun. A long function can then return early."""
+        return self._life.is_stopping
 
     @property
     def cluster_id(self) -> str:
@@ -275,7 +292,9 @@ class AsyncClient(BaseClient):
             tls=TlsSettings.of(ca, cert, key),
             credentials=Credentials(token, user, password),
         )
-        super().__init__(caller)
+        super().__init__(caller, LifeCycle(caller.runtime))
+        self._is_closed = False
+        self._closing: Task[None] | None = None
         self.users, self.roles, self.tokens = AsyncUsers(caller), AsyncRoles(caller), AsyncTokens(caller)
         self.locks, self.elections = AsyncLocks(caller), AsyncElections(caller)
         self.history = AsyncHistory(caller)
@@ -291,8 +310,23 @@ class AsyncClient(BaseClient):
         return EventLoopRuntime(), LoopTransport()
 
     async def close(self) -> None:
-        """Close the client's connections. This may be repeated."""
-        await self._caller.close()
+        """Stop as ``stop`` does, wait for that, and close the client's connections. This may be repeated.
+
+        Called by a worker's own function, it returns at once, and the client closes when the worker has
+        ended. A closed client opens again with its next ``async with`` block.
+        """
+        self.stop()
+        if self._life.is_within_part:
+            self._closing = self._caller.runtime.spawn(self._close())
+        else:
+            await self._close()
+
+    async def _close(self) -> None:
+        try:
+            await self._life.ended()
+        finally:
+            self._is_closed = True
+            await self._caller.close()
 
     if not TYPE_CHECKING:  # NB: type checkers must reject "with", too
 
@@ -302,6 +336,10 @@ class AsyncClient(BaseClient):
         __exit__ = __enter__
 
     async def __aenter__(self) -> Self:
+        if self._is_closed:
+            self._is_closed, self._spares = False, SpareLeases()
+            self._caller.reopen()
+            self._life.restart()
         return self
 
     async def __aexit__(

@@ -70,6 +70,12 @@ class Caller:
         self._exchanges = Exchanges(runtime, transport, Tls(tls).context)
         self._keys = _write_keys() if idempotent else None
 
+    def reopen(self) -> None:
+        """After ``close``: accept calls again. They may reach a new cluster, as in a program's next test."""
+        self.cluster = KnownCluster()
+        self.discovery.reopen()
+        self._exchanges.reopen()
+
     async def close(self) -> None:
         await self.discovery.close()
         await self._exchanges.close()

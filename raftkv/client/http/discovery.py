@@ -84,6 +84,9 @@ class EndpointDiscovery:
         if self._runtime.time() >= self._read_s + _PAUSE_S:
             self.refresh()
 
+    def reopen(self) -> None:
+        self._is_closed, self._learning = False, None
+
     async def close(self) -> None:
         self._is_closed = True
         if self._learning is not None:

@@ -88,6 +88,9 @@ class Exchanges:
                     return response
                 return response._replace(pieces=self._unless_stalled(response, stall_s))
 
+    def reopen(self) -> None:
+        self._is_closed = False
+
     async def close(self) -> None:
         self._is_closed = True
         await self._transport.close()

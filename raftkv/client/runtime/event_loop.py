@@ -5,7 +5,9 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from typing import Any, TypeVar, cast
 
 from raftkv.client.runtime.interface import Task
@@ -35,6 +37,22 @@ class EventLoopRuntime:
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
+
+    def current(self) -> object:
+        return asyncio.current_task()
+
+    def threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
+        loop = asyncio.get_running_loop()
+
+        def call() -> None:
+            with suppress(RuntimeError):  # the loop is closed
+                loop.call_soon_threadsafe(callback)
+
+        return call
+
+    def gets_signals(self) -> bool:
+        is_simulated = hasattr(asyncio.get_running_loop(), "client_transport")
+        return not is_simulated and threading.current_thread() is threading.main_thread()
 
     async def call_blocking(self, function: Callable[[], T]) -> T:
         return await asyncio.to_thread(function)

@@ -65,6 +65,15 @@ class Runtime(Protocol):
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
 
+    def current(self) -> object:
+        """What identifies the caller's task or thread."""
+
+    def threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
+        """A function for any thread or signal handler. It calls ``callback`` where tasks can be woken."""
+
+    def gets_signals(self) -> bool:
+        """Whether the caller may handle the signals of this process."""
+
     async def call_blocking(self, function: Callable[[], T]) -> T:
         """Call a function that may block, such as one that writes a file, without holding up other tasks."""
 

@@ -69,6 +69,10 @@ class Waiter:
         for timeout in self.timeouts:
             if timeout.when <= now:
                 timeout.has_expired = True
+
+                # A block that is cut short is interrupted once, as with asyncio. Its cleanup may wait again.
+                if timeout.when == -inf:
+                    timeout.when = inf
                 raise _Interrupted(timeout)
         times = (*(each.when for each in self.timers), *(each.when for each in self.timeouts))
         return max(0.0, min((now + _LONGEST_WAIT_S, *times)) - now)
@@ -309,6 +313,15 @@ class ThreadRuntime:
         start_thread(partial(copy_context().run, task.run))
         task.has_thread = True
 
+    def current(self) -> object:
+        return threading.get_ident()
+
+    def threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
+        return callback
+
+    def gets_signals(self) -> bool:
+        return threading.current_thread() is threading.main_thread()
+
     async def call_blocking(self, function: Callable[[], T]) -> T:
         return function()
 
@@ -325,8 +338,11 @@ class ThreadRuntime:
             await wait_for(self, task)
 
     async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
-        if isinstance(sys.exception(), Exception) or self.is_closed:  # ``end_calls`` limits the time
+        error = sys.exception()
+        if isinstance(error, Exception) or self.is_closed:  # ``end_calls`` limits the time
             await work
+        elif isinstance(error, _Interrupted) and error.timeout is not None:  # such as an orderly stop
+            await wait_for(self, self.spawn(work), _CLEANUP_S)
         else:  # such as Ctrl-C, which must not wait for a cluster that is down
             await wait_for(self, self.spawn(work), _GRACE_S)
 

@@ -21,6 +21,8 @@ from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.recipes.schedule import Missed, Run
 from raftkv.client.results import Holder, Instance, Listing
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.sigterm import is_in_signal_handler
+from raftkv.client.runtime.threads import start_thread
 from raftkv.client.sync.calls import (
     Elections,
     History,
@@ -129,7 +131,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         runner = Runner()
         given |= {"idempotent": idempotent, "learn": learn}
         inner = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
-        BaseClient.__init__(self, inner._caller)
+        BaseClient.__init__(self, inner._caller, inner._life)
         Wrapper.__init__(self, runner, inner)
         self.history = History(runner, inner.history)
         self.users = Users(runner, inner.users)
@@ -261,10 +263,31 @@ class Client(BaseClient, Wrapper[AsyncClient]):
     schedule.__doc__ = AsyncClient.schedule.__doc__
 
     def close(self) -> None:
-        """Close the client's connections, and end pending calls of other threads. This may be repeated.
+        """Stop as ``stop`` does, wait for that, and close the client's connections. This may be repeated.
 
-        A thread that waits for a lock leaves its queue first. This waits up to 5 seconds for that.
+        Pending calls of other threads then end. A thread that waits for a lock leaves its queue first, for
+        which this waits up to 5 seconds.
+
+        In a signal handler, or in a worker's own thread, this returns at once. It also returns if a function
+        outlasts its grace period. In these cases, the client closes when its workers have ended.
         """
+        self.stop()
+        life = self._life
+        if is_in_signal_handler() or (
+            life.is_running and (life.is_within_part or not self._wait_for_parts())
+        ):
+            start_thread(self._close_later)
+        else:
+            self._runner.close()
+
+    def _wait_for_parts(self, *, is_patient: bool = False) -> bool:
+        try:
+            return self._runner.run(self._life.ended(is_patient=is_patient))
+        except RuntimeError:  # another thread has closed the client
+            return True
+
+    def _close_later(self) -> None:
+        self._wait_for_parts(is_patient=True)
         self._runner.close()
 
     def __enter__(self) -> Self:

@@ -1,0 +1,247 @@
+"""The life cycle of everything that runs for long, such as a worker, a schedule or a campaign.
+
+Each of them is a ``Part`` of its client's ``LifeCycle``, and alternates between two states:
+
+- It waits for work, in ``Part.idle``. An orderly stop ends that wait at once.
+- It runs the user's function, in ``Part.call``. An orderly stop leaves that a grace period.
+
+Rules:
+
+- ``stop`` never blocks, takes no lock and doesn't log. So any thread or signal handler may call it.
+- A client closes its connections only after its parts have ended, so they can release what they hold.
+- No error of the user's function ends a part.
+- A blocking function is never abandoned. It is told to return, and ``call`` waits until it has.
+"""
+
+from __future__ import annotations
+
+import inspect
+import random
+import sys
+import threading
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from math import inf
+from typing import TypeVar
+
+from raftkv.base.durations import Duration, seconds
+from raftkv.client.forks import notify_after_fork
+from raftkv.client.runtime.interface import Runtime, Signal, cut_short
+from raftkv.client.runtime.sigterm import stopping_on_sigterm
+
+T = TypeVar("T")
+
+GRACE_S = 25.0  # Kubernetes kills a process 30 seconds after SIGTERM
+_RELEASE_S = 5.0  # how long closing a client waits for a part after its grace period
+
+
+class Stopped(Exception):
+    """The work was cut off by an orderly stop. It hasn't failed."""
+
+
+class TimeLimitExceeded(TimeoutError):
+    """The user's function hasn't returned within its time limit."""
+
+
+Tell = Callable[[Stopped | TimeLimitExceeded], Awaitable[object]]
+
+
+class LifeCycle:
+    """The running parts of one client."""
+
+    def __init__(self, runtime: Runtime) -> None:
+        self.runtime = runtime
+        self.is_stopping = False
+        self._parts: dict[Part, None] = {}
+        self._part_ended = Signal(runtime)
+        notify_after_fork(self)
+
+    @contextmanager
+    def part(self, grace: Duration = GRACE_S, *, on_sigterm: bool = True) -> Iterator[Part]:
+        """A block that closing the client waits for. ``Stopped`` ends it without an error.
+
+        ``on_sigterm``: whether SIGTERM is an orderly stop meanwhile, if the program doesn't handle it.
+        """
+        part = Part(self.runtime, seconds(grace))
+        self._parts[part] = None
+        try:
+            if self.is_stopping:
+                part.stop()
+            handling = stopping_on_sigterm(self.runtime, self.stop) if on_sigterm else nullcontext()
+            with handling, suppress(Stopped):
+                yield part
+        finally:
+            self._parts.pop(part, None)
+            self._part_ended.notify()
+
+    def stop(self) -> None:
+        """Begin the orderly stop of all parts, also of those that start later."""
+        self.is_stopping = True
+        for part in self._parts.copy():
+            part.stop()
+
+    @property
+    def is_running(self) -> bool:
+        """Whether any part hasn't ended yet."""
+        return bool(self._parts)
+
+    @property
+    def is_within_part(self) -> bool:
+        """Whether the caller is the task or thread of a part, which can't wait for its own end."""
+        return any(self.runtime.current() in part.tasks for part in self._parts.copy())
+
+    async def ended(self, *, is_patient: bool = False) -> bool:
+        """After ``stop``: wait for the parts. Returns False if one outlasts its grace period."""
+        grace_s = max((part.grace_s for part in self._parts.copy()), default=0.0)
+        return await self._part_ended.until(
+            lambda: not self._parts, None if is_patient else grace_s + _RELEASE_S
+        )
+
+    def restart(self) -> None:
+        """Let parts run again. Those that were left behind by an earlier event loop are forgotten."""
+        self.is_stopping = False
+        self._parts = {}
+
+    def after_fork(self) -> None:
+        self._parts = {}
+
+
+class Part:
+    """One thing that runs for long. Get one from ``LifeCycle.part``."""
+
+    def __init__(self, runtime: Runtime, grace_s: float) -> None:
+        self.grace_s = grace_s
+        self.is_stopping = False
+        self.changed = Signal(runtime)
+        self.tasks = {runtime.current()}
+        self._runtime = runtime
+        self._grace_ends = inf
+        self._begin_grace = runtime.threadsafe(self._note_stop)
+
+    def stop(self) -> None:
+        """Take no new work, and begin the grace period. This returns at once, and may be repeated."""
+        if not self.is_stopping:
+            self.is_stopping = True
+            self._begin_grace()
+
+    def _note_stop(self) -> None:
+        self._grace_ends = self._runtime.time() + self.grace_s
+        self.changed.notify()
+
+    async def idle(self, wait: Callable[[], Awaitable[T]]) -> T:
+        """The result of ``wait``, which runs in this task. A stop cancels it, and raises ``Stopped``."""
+        timeout = None
+        try:
+            async with self._runtime.timeout(None) as timeout:
+                with self.changed.calling(lambda: cut_short(timeout) if self.is_stopping else None):
+                    if not self.is_stopping:
+                        return await wait()
+        except TimeoutError:
+            if timeout is None or not timeout.expired():
+                raise
+        raise Stopped("the process is stopping")
+
+    async def pause(self, delay_s: float) -> None:
+        """Sleep. Raises ``Stopped``."""
+        await self.idle(lambda: self._runtime.sleep(delay_s))
+
+    async def call(
+        self,
+        function: Callable[[], Awaitable[object]],
+        *,
+        time_limit_s: float | None = None,
+        tell: Tell | None = None,
+    ) -> BaseException | None:
+        """Run the user's function. Returns None if it has succeeded, and otherwise why not: its own error,
+        ``TimeLimitExceeded``, or ``Stopped`` if the grace period has ended. The caller logs and records that.
+
+        At these two limits, a coroutine is cancelled. A blocking function can't be, so ``tell`` is called
+        with the reason, in another thread. If the function then returns, the result is still that reason.
+
+        Raises only what ends the part: its cancellation, Ctrl-C, or ``SystemExit`` in the main thread.
+        """
+        runtime = self._runtime
+        if runtime.has_threads:
+            async with self.watching(tell, time_limit_s) as reasons:
+                error = await _error_of(function)
+            return reasons[0] if reasons else error
+
+        # NB: only a task of its own tells the function's CancelledError from the cancellation of the part.
+        task = runtime.spawn(_error_of(function))
+        task.add_done_callback(self.changed.notify)
+        self.tasks.add(task)
+        try:
+            reason = await self._overdue(task.done, time_limit_s)
+        finally:
+            if not task.done():
+                await runtime.stop(task)
+            self.tasks.discard(task)
+        return reason or task.result()
+
+    @asynccontextmanager
+    async def watching(
+        self, tell: Tell | None, time_limit_s: float | None = None
+    ) -> AsyncIterator[list[Stopped | TimeLimitExceeded]]:
+        """For work that can't be cancelled. If the block outlasts its time limit or the grace period, the
+        reason is added to the list, and ``tell`` is called in another task. The block's end waits for it.
+        """
+        reasons: list[Stopped | TimeLimitExceeded] = []
+        has_ended = False
+
+        async def watch() -> None:
+            if (reason := await self._overdue(lambda: has_ended, time_limit_s)) is not None:
+                reasons.append(reason)
+                if tell is not None:
+                    await tell(reason)
+
+        task = self._runtime.spawn(watch())
+        task.add_done_callback(self.changed.notify)
+        try:
+            yield reasons
+        finally:
+            has_ended = True
+            self.changed.notify()
+        await self.changed.until(task.done)
+
+    async def _overdue(
+        self, is_done: Callable[[], bool], time_limit_s: float | None
+    ) -> Stopped | TimeLimitExceeded | None:
+        """Wait until the work is done, or must end. Returns the reason for the latter."""
+        now = self._runtime.time
+        deadline = inf if time_limit_s is None else now() + time_limit_s
+        await self.changed.until(lambda: is_done() or self._grace_ends < inf, time_limit_s)
+        if await self.changed.until(is_done, max(0.0, min(deadline, self._grace_ends) - now())):
+            return None
+        if self._grace_ends < deadline:
+            return Stopped(f"the grace period of {self.grace_s:g} s has ended")
+        return TimeLimitExceeded(f"the time limit of {time_limit_s:g} s is exceeded")
+
+
+def backoff_s(failures: int, first_s: float = 1.0, longest_s: float = 60.0) -> float:
+    """The delay after so many failures in a row. It doubles from ``first_s``, and has up to 25% of jitter."""
+    jitter = random.uniform(0.75, 1.0)  # noqa: S311
+    return min(longest_s, first_s * 2.0 ** min(failures - 1, 64)) * jitter
+
+
+def is_failure(error: BaseException) -> bool:
+    """Whether an error of the user's function is only its own, and no request to end the program."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(is_failure(each) for each in error.exceptions)
+    if isinstance(error, SystemExit):
+        return threading.current_thread() is not threading.main_thread()
+
+    # The blocking client doesn't import asyncio, but the user's function may.
+    asyncio = sys.modules.get("asyncio")
+    return isinstance(error, Exception) or (asyncio is not None and isinstance(error, asyncio.CancelledError))
+
+
+async def _error_of(function: Callable[[], Awaitable[object]]) -> BaseException | None:
+    try:
+        if inspect.isawaitable(result := function()):
+            await result
+            return None
+    except BaseException as error:
+        if not is_failure(error):
+            raise
+        return error
+    raise TypeError("AsyncClient needs a function defined with async def. For a blocking one, use Client")

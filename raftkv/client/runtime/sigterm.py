@@ -1,0 +1,81 @@
+"""SIGTERM as an orderly stop, in programs that don't handle it themselves."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import signal
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+
+from raftkv.client.runtime.interface import Runtime
+
+_LINGER_S = 5.0  # how long an event loop may go on after SIGTERM has stopped its parts
+
+
+class _Handler:
+    def __init__(self) -> None:
+        self.stops: list[Callable[[], None]] = []
+        self.was_called = False
+        self._process = os.getpid()
+
+    def __call__(self, *_: object) -> None:
+        # A forked child has the handler, but not the parts.
+        if self._process != os.getpid():
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+            _terminate()
+        self.was_called = True
+        for stop in self.stops.copy():
+            stop()
+
+    @property
+    def is_inherited(self) -> bool:
+        return self._process != os.getpid()
+
+
+@contextmanager
+def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None]:
+    """Within the block, SIGTERM calls ``stop``: in the main thread, unless the program has a handler."""
+    handler = signal.getsignal(signal.SIGTERM) if runtime.gets_signals() else None
+    if handler is signal.SIG_DFL or (isinstance(handler, _Handler) and handler.is_inherited):
+        handler = _Handler()
+        try:
+            signal.signal(signal.SIGTERM, handler)
+        except ValueError:  # with gevent, another thread may pass for the main one
+            handler = None
+    if not isinstance(handler, _Handler):
+        yield
+        return
+    handler.stops.append(stop)
+    try:
+        if handler.was_called:
+            stop()
+        yield
+    finally:
+        handler.stops.remove(stop)
+        if not handler.stops and signal.getsignal(signal.SIGTERM) is handler:
+            # A generator may be finalized in another thread, or after its event loop has ended.
+            with suppress(ValueError, RuntimeError):
+                signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+                # The parts may have been background tasks of a program that relies on SIGTERM to end it.
+                if handler.was_called and not runtime.has_threads:
+                    runtime.call_at(runtime.time() + _LINGER_S, _terminate)
+
+
+def _terminate() -> None:
+    signal.raise_signal(signal.SIGTERM)
+
+
+def is_in_signal_handler() -> bool:
+    """Whether the caller runs in a signal handler. Only a handler gets the frame below it as an argument."""
+    frame = inspect.currentframe() if threading.current_thread() is threading.main_thread() else None
+    while frame is not None and (below := frame.f_back) is not None:
+        names, rest, _, values = inspect.getargvalues(frame)
+        more = values.get(rest) if rest else None
+        arguments = [*(values.get(name) for name in names), *(more if isinstance(more, tuple) else ())]
+        if any(each is below for each in arguments):
+            return True
+        frame = below
+    return False
