@@ -56,8 +56,10 @@ async def home():
 @app.get("/search")
 async def search(customer: int):
     """Each customer has one quota, whichever worker gets the request."""
-    if not await client.rate_limiter(f"search-{customer}", rate=50, per="1h").try_acquire():
-        raise HTTPException(429, "Your quota is used up.")
+    quota = client.rate_limiter(f"search-{customer}", rate=50, per="1h")
+    if not await quota.try_acquire():
+        retry_after = f"{await quota.retry_after() + 0.5:.0f}"  # in whole seconds, rounded up
+        raise HTTPException(429, "Your quota is used up.", {"Retry-After": retry_after})
     return {"results": []}
 
 

@@ -1033,7 +1033,7 @@ class AsyncClient(BaseClient):
         """Prepare one permit of a semaphore: a lock that up to ``limit`` clients hold together.
 
         It is used as a ``lock``, and clients get their permits in order. Call this again for each task or
-        thread. Acquiring raises ``BadRequest`` if the semaphore is in use with another limit.
+        thread. The limit can change while the semaphore is in use: each permit goes by its own.
 
         Args:
             name: The name of the semaphore. A plain lock of this name excludes all of its holders.
@@ -1360,7 +1360,8 @@ class AsyncClient(BaseClient):
         """Prepare a limit that all processes share: ``rate`` permits in each window of ``per`` seconds.
 
         A window begins with its first permit, and ends by the cluster's clock. So up to twice the rate may
-        be used around the end of a window.
+        be used around the end of a window. The limit can change while it is in use: each process compares
+        the window's permits with its own ``rate``, and each length has windows of its own.
 
         Args:
             name: The name of the limiter, without braces. Its keys begin with ``rate-limiters/{NAME}/``.

@@ -53,7 +53,10 @@ class BarrierBroken(RaftkvError):
 
 
 class RateLimited(RaftkvError):
-    """A rate limiter had no permit in time."""
+    """A rate limiter had no permit in time.
+
+    Its ``retry_after_ms`` says when the next permit is due.
+    """
 
     status, code, title = 429, "rate_limited", "No permit"
 

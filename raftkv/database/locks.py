@@ -36,7 +36,6 @@ from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.rejections import text_or_base64
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import (
-    BadRequest,
     LockHeld,
     NoSuchLease,
     NotHolder,
@@ -57,11 +56,11 @@ from raftkv.kv.store.locks import (
     ELECTION,
     EXCLUSIVE,
     LOCK,
-    MAX_LIMIT,
     LockEntries,
     LockEntry,
     LockId,
     blocking,
+    is_semaphore,
     limit_of,
 )
 from raftkv.kv.store.store import Store
@@ -189,8 +188,8 @@ class NodeLocks:
         self, lock: LockId, candidate: AcquireRequest, *, wait_ms: float, timeout_ms: float
     ) -> LockEntry:
         key = lock.key(_suffix_of(candidate), candidate.limit)
-        if 0 < candidate.limit <= MAX_LIMIT:
-            await self._require_limit(lock, candidate.limit, timeout_ms)
+        if candidate.lease and is_semaphore(candidate.limit):
+            key = await self._key_of_permit(lock, candidate.lease, timeout_ms) or key
         if not wait_ms and candidate.limit == EXCLUSIVE:
             return await self._try(lock, key, candidate, timeout_ms)
         if self._waiting.total >= MAX_WAITING:
@@ -255,16 +254,11 @@ class NodeLocks:
                 return LockEntry(key, lease, item.create_revision, item.mod_revision, value)
         raise NotHolder(f"lease {lease} isn't the leader's: it was not elected, or has expired")
 
-    async def _require_limit(self, lock: LockId, limit: int, timeout_ms: float) -> None:
-        """NB: two that come at once may both pass. But different limits never hold a lock together."""
+    async def _key_of_permit(self, lock: LockId, lease: int, timeout_ms: float) -> bytes | None:
+        """A lease that asks again with another limit keeps its entry, and doesn't wait for itself."""
         await self._executor.service.barrier(_after(timeout_ms))
-        first = self.entries(lock).first
-        if first and 0 < first.limit <= MAX_LIMIT and first.limit != limit:
-            name = lock.name.decode("utf-8", "backslashreplace")
-            raise BadRequest(
-                f"the semaphore {name!r} is in use with a limit of {first.limit}, not {limit}. Nothing was "
-                "changed. The limit can only change while no one holds it"
-            )
+        own = self.entries(lock).find(lease=lease)
+        return own.key if own and is_semaphore(own.limit) else None
 
     # -- without waiting -----------------------------------------------------------------------------------
 

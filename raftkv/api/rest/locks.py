@@ -124,7 +124,8 @@ class Candidate(Leased, kw_only=True):
 
 class LockRequest(Candidate, kw_only=True):
     """With `limit`, the lock is a semaphore for that many holders. With `shared`, it is held together with
-    other readers. Otherwise, it excludes all others.
+    other readers. Otherwise, it excludes all others. Each request goes by its own `limit`, so the limit can
+    change while the semaphore is held.
     """
 
     rules: ClassVar[Schema] = Leased.rules | {"not": {"required": ["limit", "shared"]}}
@@ -339,7 +340,7 @@ async def _show_lock(request: Request, lock: LockId, kind: type[Lock | Election]
     await request.refresh()
     entries = request.database.locks.entries(lock)
     holder = _holder(first) if (first := entries.first) else None
-    holders = count_holders(entry.key for entry in entries)
+    holders = count_holders(entries)
     shown = kind(lock.name, holder, len(entries) - holders, request.database.revision)
     if holders > 1 and isinstance(shown, Lock):
         shown.holders = holders
@@ -386,7 +387,7 @@ def _first_locks(parts: Sequence[_Listed]) -> _Listed:
 
 
 def _named(name: bytes, entries: Sequence[LockEntry]) -> NamedQueue:
-    holders = count_holders(entry.key for entry in entries)
+    holders = count_holders(entries)
     return NamedQueue(name, list(map(_holder, entries)), holders if holders > 1 else UNSET)
 
 

@@ -170,7 +170,8 @@ class AsyncBarrier:
                 raise BarrierBroken(f"{self} was broken since this party's last round")
             if state.members and state.parties != self.parties:
                 raise BadRequest(
-                    f"{self} is in use with {state.parties} parties, not {self.parties}. Nothing was changed"
+                    f"{self} is in use with {state.parties} parties, not {self.parties}. Nothing was "
+                    "changed. To change the number, stop all parties first, or use another name"
                 )
             alive = Put(self._party_key(lease), b"", lease=lease)
             if await self._replace(found, changed := state.with_arrival(lease, self.parties), alive):

@@ -2,16 +2,18 @@
 
 | key | value |
 |---|---|
-| ``rate-limiters/{NAME}/window`` | the permits of this window, which is also the key's version |
-| ``rate-limiters/{NAME}/limit`` | the rate and the length of this window |
-| ``rate-limiters/{NAME}/waiting/LEASE`` | empty. Newcomers leave a permit for each such waiter |
+| ``rate-limiters/{NAME}/PER/window`` | the permits of this window, which is also the key's version |
+| ``rate-limiters/{NAME}/PER/waiting/LEASE`` | empty. Newcomers leave a permit for each such waiter |
 
-Waiters queue for the lock ``rate-limiters/{NAME}/waiting``, and the first one watches the window.
+``PER`` is the length of the windows, such as ``60000ms``. The rate isn't stored, so processes may differ in
+it (decision 92).
+
+Waiters queue for the lock ``rate-limiters/{NAME}/PER/waiting``, and the first one watches the window.
 """
 
 from __future__ import annotations
 
-from math import inf
+from math import ceil, inf
 from typing import cast
 
 from raftkv.base.durations import Duration, limit, seconds
@@ -19,11 +21,11 @@ from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.calls.locks import AsyncLocks
 from raftkv.client.encoding import whole_number
 from raftkv.client.errors import RateLimited
-from raftkv.client.operations import Get, GetRange, Increment, Put, Txn, Value, Version, absent
+from raftkv.client.operations import Get, GetRange, Increment, Put, Txn, Version, absent
 from raftkv.client.recipes.base import RecipeCalls, prefix_of, until_changed
 from raftkv.client.results import Item, OpResult, RangeResult, TxnResult
 from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import BadRequest, LockHeld
+from raftkv.errors import LockHeld, NoSuchLease
 from raftkv.kv.store.lease import MIN_TTL_MS
 
 MAX_RATE = 1_000_000_000
@@ -51,9 +53,8 @@ class AsyncRateLimiter:
         self._runtime = runtime
         self._calls = calls
         self._locks = locks
-        prefix = prefix_of("rate-limiters", name)
-        self._window, self._limit, self._waiting = f"{prefix}window", f"{prefix}limit", f"{prefix}waiting"
-        self._text = f"{self.rate} per {round(self.per_s, 3):.15g} s"
+        self._prefix = f"{prefix_of('rate-limiters', name)}{round(self.per_s * 1000)}ms/"
+        self._window, self._waiting = f"{self._prefix}window", f"{self._prefix}waiting"
 
     async def try_acquire(self) -> bool:
         """Take a permit if one is left, and no one waits for it. This is one write, or two if others wait.
@@ -62,7 +63,6 @@ class AsyncRateLimiter:
             Whether this call has got a permit.
 
         Raises:
-            BadRequest: The current window has another rate or length. Nothing was changed.
             RaftkvError: The call failed. It may have used up a permit.
         """
         return await self._try() is not None
@@ -77,8 +77,8 @@ class AsyncRateLimiter:
             A fencing token, which is larger for each later permit.
 
         Raises:
-            RateLimited: There was no permit within ``wait``.
-            BadRequest: The current window has another rate or length. Nothing was changed.
+            RateLimited: There was no permit within ``wait``. Its ``retry_after_ms`` says when the next one is
+                due.
             RaftkvError: The call failed. It may have used up a permit.
         """
         wait_s = limit(wait)
@@ -86,20 +86,51 @@ class AsyncRateLimiter:
         if (token := await self._try()) is None and wait_s != 0:
             token = await self._queue_up(deadline)
         if token is None:
-            raise RateLimited(f"the rate limiter {self.name!r} had no permit in time: it allows {self._text}")
+            due_s = await self.retry_after()
+            raise RateLimited(
+                f"the rate limiter {self.name!r} had no permit in time: it allows {self.rate} per "
+                f"{round(self.per_s, 3):.15g} s. The next one is due in {due_s:.1f} s",
+                retry_after_ms=ceil(due_s * 1000),
+            )
         return token
+
+    async def retry_after(self) -> float:
+        """Find out when the next permit is due, for example for the header ``Retry-After``.
+
+        This only reads, and reserves nothing: another caller may take that permit first.
+
+        Returns:
+            The time from now, in seconds, after those who already wait are served. 0 if a permit is left.
+
+        Raises:
+            RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
+        """
+        items = (await self._calls.page(prefix=self._prefix, limit=_COUNTED_WAITERS, reverse=True)).items
+        window = items[0] if items and items[0].key == self._window else None
+        taken = len(items) if window is None else len(items) - 1 + min(window.version, self.rate)
+        if (full_windows := taken // self.rate) == 0:
+            return 0.0
+        return await self._left_s(window) + (full_windows - 1) * self.per_s
+
+    async def _left_s(self, window: Item | None) -> float:
+        """Until the window ends. Without one, the first waiter is about to begin it."""
+        if window is None or window.lease is None:
+            return self.per_s
+        try:
+            left_s = (await self._calls.lease(window.lease)).remaining_s
+        except NoSuchLease:
+            return 0.0
+        return self.per_s if left_s is None else left_s
 
     async def _try(self) -> int | None:
         """NB: waiters take their turns slowly. If all newcomers joined them, that would set the rate."""
         start, end = f"{self._waiting}/", f"{self._waiting}0"
         look = GetRange(start=start, end=end, limit=_COUNTED_WAITERS, keys_only=True), Get(self._window)
-        first = Txn((Version(start, end=end) == 0,), (self._take(),), (*look, Get(self._limit)))
+        first = Txn((Version(start, end=end) == 0,), (self._take(),), look)
         result = await self._calls.commit(first)
-        if self._has_permit(result):
-            return result.revision
         if result.succeeded:
-            return None
-        waiters, window = cast("tuple[RangeResult, Item | None]", result.results[:2])
+            return result.revision if self._has_permit(result) else None
+        waiters, window = cast("tuple[RangeResult, Item | None]", result.results)
         if waiters.more or len(waiters.items) + (window.version if window else 0) >= self.rate:
             return None
         result = await self._calls.commit(self._take(leaving=len(waiters.items)))
@@ -125,18 +156,12 @@ class AsyncRateLimiter:
             await self._runtime.clean_up(lease.stop())
 
     def _take(self, leaving: int = 0) -> Txn:
-        """Its last operation writes if there is a permit, and otherwise reads the limit."""
-        begin = Put(self._limit, self._text, ttl=self.per_s), Put(self._window, "1", ttl=self.per_s)
-        has_room = Value(self._limit) == self._text, Version(self._window) < self.rate - leaving
-        count = Txn(has_room, (Increment(self._window),), (Get(self._limit),))
-        return Txn((absent(self._window),), begin, (count,))
+        """Its last operation writes if there is a permit, and otherwise reads."""
+        has_room = Version(self._window) < self.rate - leaving
+        count = Txn((has_room,), (Increment(self._window),), (Get(self._window),))
+        return Txn((absent(self._window),), (Put(self._window, "1", ttl=self.per_s),), (count,))
 
     def _has_permit(self, last: OpResult) -> bool:
         while isinstance(last, TxnResult):
             last = last.results[-1]
-        if isinstance(last, Item) and last.text != self._text:
-            raise BadRequest(
-                f"the rate limiter {self.name!r} is in use with {last.text}, not {self._text}. Nothing was "
-                "changed. The limit can change when the window has ended"
-            )
         return not isinstance(last, Item | None)

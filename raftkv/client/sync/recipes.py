@@ -34,6 +34,7 @@ class RateLimiter(Wrapper[AsyncRateLimiter]):
 
     try_acquire = blocking(AsyncRateLimiter.try_acquire)
     acquire = blocking(AsyncRateLimiter.acquire)
+    retry_after = blocking(AsyncRateLimiter.retry_after)
 
 
 class Job(ContextWrapper[AsyncJob]):

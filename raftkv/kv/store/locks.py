@@ -10,7 +10,8 @@ service are its instances.
 
 Several entries may hold a lock together: those of a semaphore up to its limit, and those of readers. Their
 keys end with ``/LIMIT``, so an entry never changes its limit. An entry holds the lock when all entries before
-it have its limit, and are fewer than that. Entries are only added at the end, so it holds it until it ends.
+it hold it, are of its kind, and are fewer than its limit. So the entries of a semaphore may have different
+limits. Entries are only added at the end, so an entry holds the lock until it ends.
 """
 
 from __future__ import annotations
@@ -71,28 +72,40 @@ def limit_of(key: bytes) -> int:
     return int(key.rpartition(b"\0")[2].partition(b"/")[2] or EXCLUSIVE)
 
 
+def is_semaphore(limit: int) -> bool:
+    return 0 < limit <= MAX_LIMIT
+
+
 def blocking(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
     """Some of the ``earlier`` entries that, while all of them exist, keep an entry with this ``limit`` from
     holding the lock. Empty if it holds it.
     """
     found: list[LockEntry] = []
     for entry in earlier:
-        if entry.limit != limit:
+        if not _are_of_one_kind(entry.limit, limit):
             return [entry]
         found.append(entry)
         if len(found) >= limit:
             return found
-    return []
+    # An entry with a smaller limit may still wait, and is served first.
+    found.sort(key=lambda each: each.token)
+    holders = count_holders(found)
+    return found[: holders + 1] if holders < len(found) else []
 
 
-def count_holders(keys: Iterable[bytes]) -> int:
-    """How many of a lock's entries hold it. ``keys``: theirs, in order."""
-    count, first = 0, EXCLUSIVE
-    for limit in map(limit_of, keys):
-        if count and (limit != first or count >= limit):
+def count_holders(entries: Iterable[LockEntry]) -> int:
+    """How many of a lock's entries, which are given in order, hold it."""
+    count, previous = 0, EXCLUSIVE
+    for entry in entries:
+        limit = entry.limit
+        if count and (count >= limit or not _are_of_one_kind(limit, previous)):
             break
-        count, first = count + 1, limit
+        count, previous = count + 1, limit
     return count
+
+
+def _are_of_one_kind(limit: int, other: int) -> bool:
+    return limit == other or (is_semaphore(limit) and is_semaphore(other))
 
 
 class LockEntries:

@@ -45,8 +45,9 @@ async def a_semaphore_admits_its_limit(store: Store) -> None:
     assert await call(first.acquire) < await call(second.acquire)
     with refused("lock_held"):
         await call(client.semaphore(store.key(), 2, wait=0).acquire)
-    with refused("bad_request", saying="limit of 2"):
-        await call(client.semaphore(store.key(), 3).acquire)
+    with_higher_limit = client.semaphore(store.key(), 3, ttl=LONG_TTL_S, wait=0)
+    await call(with_higher_limit.acquire)
+    await call(with_higher_limit.release)
     waiting = asyncio.create_task(call(third.acquire))
     await store.after_a_move()
     await call(second.release)
@@ -104,6 +105,8 @@ async def a_rate_limiter_runs_out(store: Store) -> None:
     await store.after_a_move()
     with refused("rate_limited"):
         await call(limiter.acquire, 0.1)
+    assert await call(limiter.retry_after) > 0
+    assert await call(client.rate_limiter(NAME, 3, per=LONG_TTL_S).try_acquire)
 
 
 @promise("Schedules", when=has_python)

@@ -171,7 +171,7 @@ def test_a_limit_lets_several_hold_the_lock(node: RestNode) -> None:
         for code in (0, 1):
             client.locks.acquire("job", client.grant(1000).lease, wait=0, limit=2)
             assert run(node, "lock", "job", "--limit", "2", "--wait", "0s", "--", "true").exit_code == code
-    assert "limit of 2, not 3" in run(node, "lock", "job", "--limit", "3", "--", "true").stderr
+    assert run(node, "lock", "job", "--limit", "3", "--wait", "0s", "--", "true").exit_code == 0
 
 
 @pytest.mark.parametrize(

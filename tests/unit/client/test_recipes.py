@@ -115,17 +115,45 @@ async def test_a_semaphore_serves_in_order_and_frees_a_dead_holder(client: Async
     assert await waiting[1] > await waiting[0]
 
 
-async def test_limits_must_agree_and_each_permit_is_one(client: AsyncClient) -> None:
-    """kazoo 2.11.0 admits limits 1, 2 and 3 together, and acquires on one object share a permit."""
+async def test_each_permit_is_one(client: AsyncClient) -> None:
+    """In kazoo 2.11.0, acquires on one object share a permit."""
     async with client.semaphore(NAME, 2) as permit:
-        for limit in (1, 3):
-            with pytest.raises(BadRequest, match=f"limit of 2, not {limit}"):
-                await client.semaphore(NAME, limit).acquire()
         with pytest.raises(RuntimeError, match="one object for each task"):
             await permit.acquire()
         assert (await client.lock_info(NAME)).waiters == 0
-    async with client.semaphore(NAME, 3):
-        pass
+
+
+async def test_a_higher_limit_admits_more_and_an_old_one_does_not_undo_that(client: AsyncClient) -> None:
+    async with client.semaphore(NAME, 1), client.semaphore(NAME, 3, wait=0):
+        with pytest.raises(LockHeld):
+            await client.semaphore(NAME, 1, wait=0).acquire()
+        async with client.semaphore(NAME, 3, wait=0):
+            assert (await client.lock_info(NAME)).holders == 3
+            with pytest.raises(LockHeld):
+                await client.semaphore(NAME, 3, wait=0).acquire()
+
+
+async def test_a_lower_limit_keeps_the_holders_and_the_order(client: AsyncClient) -> None:
+    first, second, new, old = (client.semaphore(NAME, limit) for limit in (5, 5, 2, 5))
+    await first.acquire()
+    await second.acquire()
+    waiting = []
+    for permit in (new, old):
+        waiting.append(asyncio.create_task(permit.acquire()))
+        await has_waiters(client, NAME, len(waiting))
+    await asyncio.sleep(1)
+    assert not any(each.done() for each in waiting)
+    assert (await client.txn().when(first.held(), second.held()).commit()).succeeded
+    await first.release()
+    async with asyncio.timeout(1):
+        assert await waiting[0] < await waiting[1]
+
+
+async def test_a_lease_that_asks_with_another_limit_keeps_its_permit(client: AsyncClient) -> None:
+    async with client.semaphore(NAME, 2) as permit:
+        for limit in (1, 3):
+            again = await client.locks.acquire(NAME, permit.lease, wait=0, limit=limit)
+            assert again.fencing_token == permit.fencing_token
 
 
 async def test_a_reader_waits_behind_a_writer(client: AsyncClient) -> None:
@@ -363,14 +391,42 @@ async def test_an_unused_queue_keeps_no_lease(client: AsyncClient) -> None:
 # -- rate limiters -------------------------------------------------------------------------------------------
 
 
-async def test_a_limit_is_shared_and_must_agree(client: AsyncClient) -> None:
+async def test_a_limit_is_shared(client: AsyncClient) -> None:
     tried = await asyncio.gather(*(client.rate_limiter(NAME, 3, "1h").try_acquire() for _ in range(10)))
     assert sum(tried) == 3
     with pytest.raises(RateLimited, match="3 per"):
         await client.rate_limiter(NAME, 3, "1h").acquire(wait=0.05)
-    for rate, per in ((4, "1h"), (3, "2h")):
-        with pytest.raises(BadRequest, match="in use with 3 per"):
-            await client.rate_limiter(NAME, rate, per).try_acquire()
+
+
+async def test_a_rate_changes_within_its_window(client: AsyncClient) -> None:
+    old, new = client.rate_limiter(NAME, 2, "1h"), client.rate_limiter(NAME, 4, "1h")
+    tried = [await each.try_acquire() for each in (old, new, old, new, old, new, new)]
+    assert tried == [True, True, False, True, False, True, False]
+
+
+async def test_a_shorter_window_does_not_wait_for_the_old_one(client: AsyncClient) -> None:
+    old, new = client.rate_limiter(NAME, 1, "1h"), client.rate_limiter(NAME, 1, "1s")
+    await old.acquire()
+    assert await new.acquire(wait=0) < await new.acquire(wait=3)
+    assert not await old.try_acquire()
+
+
+async def test_a_limiter_says_when_the_next_permit_is_due(client: AsyncClient) -> None:
+    limiter = client.rate_limiter(NAME, 1, per=30)
+    assert await limiter.retry_after() == 0
+    await limiter.acquire()
+    await asyncio.sleep(20)
+    assert await client.rate_limiter(NAME, 2, per=30).retry_after() == 0
+    with pytest.raises(RateLimited) as raised:
+        await limiter.acquire(wait=0)
+    assert raised.value.retry_after_ms == pytest.approx(10_000, abs=1000)
+    waiting = asyncio.create_task(limiter.acquire())
+    await has_keys(client, "rate-limiters/", 2)
+    due_s = await limiter.retry_after()
+    assert due_s == pytest.approx(40, abs=1)
+    await asyncio.sleep(due_s + 1)
+    assert waiting.done()
+    assert await limiter.try_acquire()
 
 
 async def test_a_window_can_last_for_a_month(client: AsyncClient) -> None:
@@ -385,7 +441,7 @@ async def test_a_waiter_gets_a_permit_of_the_next_window_and_no_key_stays(client
 
 
 async def test_newcomers_leave_a_permit_for_each_waiter(client: AsyncClient) -> None:
-    limiter, prefix = client.rate_limiter(NAME, 3, per="1h"), f"rate-limiters/{{{NAME}}}/"
+    limiter, prefix = client.rate_limiter(NAME, 3, per="1h"), f"rate-limiters/{{{NAME}}}/3600000ms/"
     for _ in range(3):
         await limiter.acquire()
     async with client.lock(f"{prefix}waiting"):  # as between two waiters, neither of which has its turn
