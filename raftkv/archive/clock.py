@@ -43,6 +43,11 @@ class WallClock:
             self.update()
         return max(1, int(self._base_ms + self._monotonic() * 1000))
 
+    def agreed_ms(self) -> int | None:
+        """Like ``now_ms``, but None until a majority has reported: the own clock alone may be wrong."""
+        now_ms = self.now_ms()
+        return now_ms if self._knows_majority else None
+
     def report(self) -> dict[str, int]:
         return {REPORTED: int(self._own() * 1000)}
 

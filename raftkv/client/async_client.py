@@ -58,6 +58,7 @@ from raftkv.client.http.transport import Transport
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
 from raftkv.client.recipes.barrier import AsyncBarrier
 from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.clock import ClusterClock
 from raftkv.client.recipes.cron import Cron
 from raftkv.client.recipes.leader import check_function, lead
 from raftkv.client.recipes.life_cycle import LifeCycle
@@ -301,6 +302,7 @@ class AsyncClient(BaseClient):
         self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
         self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
         self._spares = SpareLeases()
+        self._clock = ClusterClock(caller.runtime, self.status)
 
     def _io(self) -> tuple[Runtime, Transport]:
         """They are imported here, because ``Client`` must start without asyncio and aiohttp."""
@@ -1439,7 +1441,9 @@ class AsyncClient(BaseClient):
         """
         check_function(function, "run", is_blocking=False)
         runtime = self._caller.runtime
-        schedule = Schedule(runtime, self, name, Cron(cron, timezone), function, missed=missed, retry=retry)
+        schedule = Schedule(
+            runtime, self, name, Cron(cron, timezone), function, clock=self._clock, missed=missed, retry=retry
+        )
         await lead(runtime, self.campaign(schedule.election, ttl=ttl), schedule.work)
 
     async def schedule_runs(self, name: str) -> tuple[RunRecord, ...]:

@@ -169,7 +169,7 @@ class NodeRuntime:
             comparison=self._comparison,
             revisions=self._revisions,
             log_monitor=self._log_monitor,
-            archive=self._history.archive,
+            history=self._history,
             memory=self._memory,
             damage=self._damage,
         )

@@ -6,7 +6,6 @@ import asyncio
 import dataclasses
 from typing import Any
 
-from raftkv.archive.archive import Archive
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId
 from raftkv.database.etcd import alarms
@@ -16,6 +15,7 @@ from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import OwnSpace
 from raftkv.server.monitors.eviction import RejectionMonitor, committed_members
 from raftkv.server.monitors.handover import Handover
+from raftkv.server.monitors.history import HistoryMonitor
 from raftkv.server.monitors.housekeeping import Housekeeping, own_report
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
@@ -43,7 +43,7 @@ class NodeService:
         comparison: StateComparison,
         revisions: RevisionWaiters,
         log_monitor: LogMonitor,
-        archive: Archive | None,
+        history: HistoryMonitor,
         memory: MemoryMonitor,
         damage: DamageMonitor,
     ) -> None:
@@ -62,7 +62,7 @@ class NodeService:
         self._snapshots = snapshots
         self._comparison = comparison
         self._log_monitor = log_monitor
-        self._archive = archive
+        self._history, self._archive = history, history.archive
         self._memory = memory
         self._damage = damage
         self.stopping = False
@@ -202,6 +202,7 @@ class NodeService:
             "log": self._snapshots.own.log_status(),
             "snapshot": self._snapshots.status(),
             "disk": dataclasses.asdict(self._core.disk.statistics()),
+            **self._history.status(),
         }
         if isinstance(node.role, Leader):
             status["peers"] = {

@@ -62,6 +62,7 @@ class Status(Struct):
     client_cert_auth: bool
     uptime_s: float
     links: dict[str, Link]
+    wall_ms: Natural | UnsetType | None = UNSET
 
 
 class MemberState(Document):

@@ -29,6 +29,8 @@ class NodeStatus(TypedDict, total=False):
         members: The ids of all members.
         voters: The ids of the members that vote.
         learners: The ids of the members that don't vote.
+        wall_ms: The median of the voters' clocks, in milliseconds since 1970. None until the node has heard
+            from a majority.
     """
 
     node: str
@@ -48,6 +50,7 @@ class NodeStatus(TypedDict, total=False):
     members: list[str]
     voters: list[str]
     learners: list[str]
+    wall_ms: int | None
 
 
 class ClusterView(TypedDict, total=False):

@@ -1,14 +1,26 @@
-"""The instants of a cron expression in a time zone, as seconds since 1970."""
+"""The instants of a cron expression in a time zone, as seconds since 1970.
+
+cronsim only finds the dates and times of day that match. This module decides what they mean when the clocks
+change, because cronsim loses runs then (findings/cronsim-skips-the-hour-after-a-missing-midnight.sh). The
+rules are those of Debian's cron:
+
+| expression | a time that is skipped | a time that is repeated |
+|---|---|---|
+| a time of day: five fields, and neither minute nor hour begins with ``*`` | runs at the change | runs once |
+| any other, which is an interval | doesn't run | runs twice |
+"""
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
-from math import inf
+from bisect import bisect_left
+from datetime import UTC, datetime, timedelta
+from math import floor, inf
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 from cronsim import CronSim, CronSimError
 
 _DAY_S = 86_400
+_SEARCHED_YEARS = 50  # as in cronsim
 _NAMED = {
     "@yearly": "0 0 1 1 *",
     "@annually": "0 0 1 1 *",
@@ -36,19 +48,23 @@ class Cron:
                 f"{expression!r} is not a cron expression ({error}): give minute, hour, day, month and "
                 "weekday, like '*/5 * * * *'"
             ) from None
+        fields = self.expression.split()
+        self._is_interval = len(fields) != 5 or fields[0].startswith("*") or fields[1].startswith("*")
 
     def local(self, instant: float) -> datetime:
         return datetime.fromtimestamp(instant, self._zone)
 
     def after(self, instant: float) -> float:
-        """The next one. Raises ``ValueError`` if there is none.
-
-        NB: in the hour that is repeated when clocks go back, cronsim 2.9 may begin with one in the past.
-        """
-        for each in CronSim(self.expression, self.local(instant)):
-            if each.timestamp() > instant:
-                return each.timestamp()
-        raise ValueError(f"the cron expression {self.expression!r} is never due")
+        """The next one. Raises ``ValueError`` if there is none."""
+        second = floor(instant)
+        shown = self.local(second).replace(tzinfo=None)
+        found = self._first(shown, second)
+        if (again := self._instants(shown)[1]) > second:
+            # The clocks are about to go back, so earlier times of day come once more.
+            change = self._change(second, again)
+            if found >= change:
+                return self._first(self.local(change).replace(tzinfo=None) - timedelta(seconds=1), change - 1)
+        return found
 
     def last(self, first: float, until: float) -> float:
         """The last one from ``first``, which is one, up to ``until``. It doesn't visit all in between."""
@@ -57,3 +73,29 @@ class Cron:
         while (following := self.after(found)) <= until:
             found = following
         return found
+
+    def _first(self, shown: datetime, instant: int) -> int:
+        """The first one after ``instant`` at which the clocks show a later time than ``shown``."""
+        for each in CronSim(self.expression, shown):
+            if each.year > shown.year + _SEARCHED_YEARS:
+                break
+            first, again = self._instants(each)
+            if again < first:
+                if not self._is_interval:
+                    return self._change(again, first)
+            elif first > instant:
+                return first
+            elif again > instant and self._is_interval:
+                return again
+        raise ValueError(f"the cron expression {self.expression!r} is never due")
+
+    def _instants(self, shown: datetime) -> tuple[int, int]:
+        """When the clocks show this time first and last. If they skip it, the order is reversed (PEP 495)."""
+        first, again = (shown.replace(tzinfo=self._zone, fold=fold).timestamp() for fold in (0, 1))
+        return int(first), int(again)
+
+    def _change(self, before: int, after: int) -> int:
+        """The first second after the change of the clocks that lies between two instants."""
+        offset = self.local(after).utcoffset()
+        seconds = range(before, after + 1)
+        return seconds[bisect_left(seconds, True, key=lambda each: self.local(each).utcoffset() == offset)]

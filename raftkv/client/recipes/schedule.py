@@ -22,6 +22,7 @@ from typing import Any, Literal, get_args
 from raftkv.client.errors import LockLost
 from raftkv.client.operations import Compare, Delete, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeCalls, logger, prefix_of
+from raftkv.client.recipes.clock import REFRESH_S, ClusterClock
 from raftkv.client.recipes.cron import Cron
 from raftkv.client.recipes.leader import awaitable
 from raftkv.client.recipes.locks import AsyncLeadership, this_process
@@ -30,7 +31,6 @@ from raftkv.client.runtime.interface import Runtime
 Missed = Literal["once", "all", "skip"]
 KEPT_RUNS = 100
 _ON_TIME_S = 60.0  # with "skip", a run may still begin this late
-_CLOCK_CHECK_S = 10.0  # the clock may be set, or the machine suspended, during a sleep
 _MAX_ERROR_CHARS = 500
 
 
@@ -47,7 +47,7 @@ class RunRecord:
         status: ``running``, ``succeeded``, ``failed``, or ``interrupted`` if its process died or lost the
             election. The next leader records that.
         process: The process that has claimed it.
-        started: When it began, by that process's clock.
+        started: When it began, by the cluster's clock.
         ended: When it ended. None if it is running or was interrupted.
         error: If it has failed, the exception.
     """
@@ -104,13 +104,14 @@ class Schedule:
         cron: Cron,
         function: Callable[[Run], Awaitable[object]],
         *,
+        clock: ClusterClock,
         missed: Missed,
         retry: bool,
     ) -> None:
         if missed not in get_args(Missed):
             raise ValueError(f"missed must be one of {', '.join(get_args(Missed))}, got {missed!r}")
         cron.after(time.time())
-        self._runtime, self._calls = runtime, calls
+        self._runtime, self._calls, self._clock = runtime, calls, clock
         self._name, self._cron, self._function = name, cron, function
         self._missed, self._retry = missed, retry
         self._prefix = prefix_of("schedules", name)
@@ -121,27 +122,36 @@ class Schedule:
         state = await self._take_over(leadership)
         while True:
             due = self._cron.after(state["last"])
-            while (left_s := due - time.time()) > 0:
+            while (left_s := due - await self._clock.read()) > 0:
                 with suppress(TimeoutError):
-                    async with self._runtime.timeout(min(left_s, _CLOCK_CHECK_S)):
+                    async with self._runtime.timeout(min(left_s, REFRESH_S)):
                         await leadership.wait_lost()
                 leadership.check()
             if self._missed != "all":
-                due = self._cron.last(due, time.time())
+                due = self._cron.last(due, self._clock.now())
             state["last"] = due
-            if self._missed == "skip" and time.time() - due > _ON_TIME_S:
+            if self._missed == "skip" and self._clock.now() - due > _ON_TIME_S:
                 logger.warning("The schedule %r skips its run of %s", self._name, self._cron.local(due))
             else:
                 await self._run(leadership, state, due)
 
     async def _take_over(self, leadership: AsyncLeadership) -> dict[str, Any]:
         """Returns the state. If the schedule is unchanged, so is its next instant."""
+        now = await self._clock.read()
         stored = {item.key: item.json() async for item in self._calls.scan(self._prefix)}
         state: dict[str, Any] = stored.get(self._state_key, {"runs": 0})
         setting = {"cron": self._cron.expression, "timezone": self._cron.timezone}
         if state | setting != state:
-            state |= setting | {"last": max(time.time(), state.get("last", 0))}
+            state |= setting | {"last": max(now, state.get("last", 0))}
             await self._write(leadership, _put(self._state_key, state))
+        if state["last"] > now + _ON_TIME_S:
+            logger.warning(
+                "The schedule %r pauses until %s, which it had reached before the cluster's clocks were set "
+                "back. To begin anew, delete the keys below %r, and restart this process",
+                self._name,
+                self._cron.local(state["last"]),
+                self._prefix,
+            )
         key = self._run_key(state["runs"])
         if (run := stored.get(key)) is not None and run["status"] == "running":
             interrupted = _put(key, run | {"status": "interrupted"})
@@ -184,7 +194,7 @@ class Schedule:
         return result.revision
 
     def _now(self) -> str:
-        return self._cron.local(time.time()).isoformat()
+        return self._cron.local(self._clock.now()).isoformat()
 
     @property
     def _state_key(self) -> str:

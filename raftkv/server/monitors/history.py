@@ -95,6 +95,10 @@ class HistoryMonitor:
         """For the other nodes."""
         return {} if self._clock is None else self._clock.report()
 
+    def status(self) -> dict[str, Any]:
+        """For clients."""
+        return {} if self._clock is None else {"wall_ms": self._clock.agreed_ms()}
+
     async def flush(self) -> None:
         if self.archive is not None:
             await self.archive.flush()

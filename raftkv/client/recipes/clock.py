@@ -1,0 +1,63 @@
+"""The date and time on which all processes agree: the median of the members' clocks, which also stamps the
+history (``archive/clock.py``). A recipe never stores or compares the time of its own host, because one host
+with a wrong clock would then mislead all others.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Awaitable, Callable
+from math import inf
+
+from raftkv.client.calls.cluster import NodeStatus
+from raftkv.client.recipes.base import is_temporary, logger
+from raftkv.client.runtime.interface import Runtime
+from raftkv.errors import NoQuorum, RaftkvError
+
+# The members' clocks may be set, and this host's monotonic clock stands still while it is suspended.
+REFRESH_S = 10.0
+_WARNED_S = 60.0
+
+
+class ClusterClock:
+    """Times are in seconds since 1970. They lag by the way of one response, so nothing is due too early."""
+
+    def __init__(self, runtime: Runtime, status: Callable[[], Awaitable[NodeStatus]]) -> None:
+        self._runtime, self._status = runtime, status
+        self._offset_s: float | None = None  # from the monotonic clock
+        self._asked_s = -inf
+        self._has_warned = False
+
+    async def read(self) -> float:
+        """The time now. It asks a node if the last answer is older than ``REFRESH_S``.
+
+        During an outage, it counts on from the last answer. Without one, it raises ``RaftkvError``.
+        """
+        if self._runtime.time() >= self._asked_s + REFRESH_S:
+            try:
+                await self._ask()
+            except RaftkvError as error:
+                if self._offset_s is None or not is_temporary(error):
+                    raise
+            self._asked_s = self._runtime.time()
+        return self.now()
+
+    def now(self) -> float:
+        """The time now, without a request. ``read`` must have returned before."""
+        assert self._offset_s is not None
+        return self._offset_s + self._runtime.time()
+
+    async def _ask(self) -> None:
+        # Simulated nodes have no clocks of their own: all hosts of a simulation share one.
+        wall_ms = (await self._status()).get("wall_ms", time.time() * 1000)
+        if wall_ms is None:
+            raise NoQuorum("the node doesn't know the time yet: it hasn't heard from a majority. Try again")
+        self._offset_s = wall_ms / 1000 - self._runtime.time()
+        ahead_s = time.time() - wall_ms / 1000
+        if abs(ahead_s) > _WARNED_S and not self._has_warned:
+            self._has_warned = True
+            logger.warning(
+                "This host's clock is %.0f s %s the cluster's, whose time is used instead",
+                abs(ahead_s),
+                "ahead of" if ahead_s > 0 else "behind",
+            )

@@ -1,0 +1,165 @@
+"""Every form of cron expression, at every kind of clock change, compared with a model that looks at the clock
+once a minute. The model parses nothing: each form is listed with what it means.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left, bisect_right
+from calendar import monthrange
+from collections.abc import Callable, Collection, Iterator
+from datetime import UTC, date, datetime, timedelta
+from itertools import pairwise
+from typing import NamedTuple
+from zoneinfo import ZoneInfo, available_timezones
+
+import pytest
+
+from raftkv.client.recipes.cron import Cron
+
+MINUTE = timedelta(minutes=1)
+WINDOW_S = 3 * 3600  # on each side of a change
+HOURS, MINUTES = range(24), range(60)
+
+
+class Times(NamedTuple):
+    text: str
+    hours: Collection[int]
+    minutes: Collection[int]
+    is_interval: bool
+    seconds: Collection[int] = (0,)
+
+
+TIMES = [
+    Times("0 0", [0], [0], False),
+    Times("30 2", [2], [30], False),
+    Times("0,45 1,3,23", [1, 3, 23], [0, 45], False),
+    Times("10-50/20 0-23", HOURS, [10, 30, 50], False),
+    Times("5/30 0/2", HOURS[::2], [5, 35], False),
+    Times("0 *", HOURS, [0], True),
+    Times("15 */2", HOURS[::2], [15], True),
+    Times("*/30 1", [1], [0, 30], True),
+    Times("*/20 0-3,22-23", [0, 1, 2, 3, 22, 23], [0, 20, 40], True),
+    Times("0,59 0,59 1-2,23", [1, 2, 23], [0, 59], True, [0, 59]),
+    Times("*/30 30 *", HOURS, [30], True, [0, 30]),
+]
+NAMES: dict[str, tuple[Times, Callable[[date], bool]]] = {
+    "@hourly": (TIMES[5], lambda day: True),
+    "@daily": (TIMES[0], lambda day: True),
+    "@midnight": (TIMES[0], lambda day: True),
+    "@weekly": (TIMES[0], lambda day: day.isoweekday() == 7),
+    "@monthly": (TIMES[0], lambda day: day.day == 1),
+    "@yearly": (TIMES[0], lambda day: (day.month, day.day) == (1, 1)),
+    "@annually": (TIMES[0], lambda day: (day.month, day.day) == (1, 1)),
+}
+
+
+def days_left(day: date) -> int:
+    return monthrange(day.year, day.month)[1] - day.day
+
+
+def is_last_working_day(day: date) -> bool:
+    rest = [day + timedelta(count) for count in range(days_left(day) + 1)]
+    return [each for each in rest if each.isoweekday() <= 5] == [day]
+
+
+def day_forms(before: date, named: date) -> dict[str, Callable[[date], bool]]:
+    """The last three fields. Most name the day on which the change ends."""
+    weekday, week = named.isoweekday(), (named.day - 1) // 7
+    weekday_name = ["mon", "tue", "wed", "thu", "fri", "sat", "sun"][weekday - 1]
+    month_name = ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"][
+        named.month - 1
+    ]
+    return {
+        "* * *": lambda day: True,
+        f"{named.day} {named.month} *": lambda day: (day.day, day.month) == (named.day, named.month),
+        f"{before.day} * *": lambda day: day.day == before.day,
+        f"* {month_name} *": lambda day: day.month == named.month,
+        f"* * {weekday % 7}": lambda day: day.isoweekday() == weekday,
+        f"* * {weekday_name}": lambda day: day.isoweekday() == weekday,
+        "* */1 5-7": lambda day: day.isoweekday() >= 5,
+        f"* * {weekday}#{week + 1}": lambda day: (day.isoweekday(), (day.day - 1) // 7) == (weekday, week),
+        f"* * {weekday}L": lambda day: day.isoweekday() == weekday and days_left(day) < 7,
+        "L * *": lambda day: days_left(day) == 0,
+        "LW * *": is_last_working_day,
+        f"1,15 * {weekday}": lambda day: day.day in (1, 15) or day.isoweekday() == weekday,
+        f"*/2 * {weekday}": lambda day: day.day % 2 == 1 and day.isoweekday() == weekday,
+    }
+
+
+def shown_at(zone: ZoneInfo, instant: int) -> datetime:
+    return datetime.fromtimestamp(instant, zone).replace(tzinfo=None)
+
+
+def changes(zone: ZoneInfo, years: range) -> Iterator[int]:
+    def offset(instant: int) -> timedelta | None:
+        return datetime.fromtimestamp(instant, zone).utcoffset()
+
+    start, end = (int(datetime(year, 1, 1, tzinfo=UTC).timestamp()) for year in (years.start, years.stop))
+    probes = [(each, offset(each)) for each in range(start, end, 14 * 86_400)]
+    for (low, before), (high, after) in pairwise(probes):
+        if before != after:
+            yield low + bisect_left(range(low, high), True, key=lambda each: offset(each) != before)
+
+
+def check(zone: ZoneInfo, change: int) -> None:
+    # Each minute: its instant, what the clocks show, and the times of day that they reach for the first time.
+    minutes, reached = [], shown_at(zone, change - WINDOW_S) - MINUTE
+    for instant in range(change - WINDOW_S, change + WINDOW_S, 60):
+        shown = shown_at(zone, instant)
+        new = [reached + MINUTE * count for count in range(1, (shown - reached) // MINUTE + 1)]
+        minutes.append((instant, shown, new))
+        reached = max(reached, shown)
+    named = shown_at(zone, change + 3600).date()
+    forms = day_forms(named - timedelta(1), named)
+    expressions = {f"{times.text} {text}": (times, forms[text]) for times in TIMES for text in forms} | NAMES
+    for expression, (times, is_day) in expressions.items():
+        due = sorted(
+            {
+                instant + second
+                for instant, shown, new in minutes
+                for each in ([shown] if times.is_interval else new)
+                if each.minute in times.minutes and each.hour in times.hours and is_day(each.date())
+                for second in times.seconds
+            }
+        )
+        cron, end = Cron(expression, zone.key), change + WINDOW_S
+        for start in {change - WINDOW_S, change - 1000, change - 0.5, change, change + 1000, *due}:
+            expected = [*due, end][bisect_right(due, start)]
+            assert min(cron.after(start), end) == expected, (expression, zone.key, cron.local(start))
+        if due:
+            assert cron.last(due[0], end - 1) == due[-1], (expression, zone.key)
+
+
+@pytest.mark.parametrize(
+    ("name", "year"),
+    [
+        pytest.param("America/Santiago", 2024, id="at midnight"),
+        pytest.param("Australia/Lord_Howe", 2024, id="by half an hour"),
+        pytest.param("Europe/Berlin", 2024, id="at two", marks=pytest.mark.deep),
+    ],
+)
+def test_the_changes_of_one_zone(name: str, year: int) -> None:
+    one, other = changes(ZoneInfo(name), range(year, year + 1))
+    check(ZoneInfo(name), one)
+    check(ZoneInfo(name), other)
+
+
+@pytest.mark.deep
+def test_the_changes_of_all_zones() -> None:
+    """Changes are of one kind if they move the clocks equally far from the same time of day, and agree on
+    whether the month changes. In 2011, Samoa skipped a whole day.
+    """
+    kinds = {}
+    for zone in map(ZoneInfo, sorted(available_timezones())):
+        for change in changes(zone, range(2010, 2036)):
+            before, after = shown_at(zone, change - 60), shown_at(zone, change)
+            is_new_month = shown_at(zone, change - WINDOW_S).month != shown_at(zone, change + WINDOW_S).month
+            kinds[before.time(), after - before, is_new_month] = zone, change
+    assert len(kinds) > 20
+    for zone, change in kinds.values():
+        check(zone, change)
+
+
+def test_an_interval_that_the_clocks_always_skip_is_never_due() -> None:
+    with pytest.raises(ValueError, match="is never due"):
+        Cron("*/30 2 * 3 0L", "Europe/Berlin").after(1_700_000_000)
