@@ -12,6 +12,7 @@ from pydantic import AliasChoices, AliasPath, BaseModel, Json, RootModel
 from pydantic.fields import FieldInfo
 from pydantic_settings import BaseSettings, PydanticBaseSettingsSource
 
+from raftkv.client.encoding import folder_prefix
 from raftkv.client.recipes.view import AsyncView
 from raftkv.client.results import Item
 from raftkv.client.sync.view import View
@@ -35,11 +36,12 @@ class RaftkvSettingsSource(PydanticBaseSettingsSource):
         Args:
             settings_cls: The class of the settings.
             keys: A view, or one of its states, as ``on_change`` and ``changes`` provide them.
-            prefix: What comes before the names of the fields, such as ``"config/"``.
+            prefix: What comes before the names of the fields, such as ``"config/"``. ``"config"`` means
+                the same.
         """
         super().__init__(settings_cls)
         self._keys = keys
-        self._prefix = prefix
+        self._prefix = folder_prefix(prefix)
 
     def get_field_value(self, field: FieldInfo, field_name: str) -> tuple[Any, str, bool]:
         """Return no value. The base class requires this method, but all fields are read from one revision."""

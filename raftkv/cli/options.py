@@ -5,6 +5,7 @@ from __future__ import annotations
 import functools
 import os
 from collections.abc import Callable, Sequence
+from math import inf
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -33,9 +34,16 @@ def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> floa
     return found
 
 
-def wait_time(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
-    """Like ``duration``, but may be 0."""
-    return parse_duration(value) and duration(ctx, parameter, value)
+def wait_time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
+    """In seconds, from 0 on. Infinite if the option isn't given."""
+    return inf if value is None else parse_duration(value)
+
+
+def optional_limit(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float:
+    """Like ``wait_time``, but more than 0."""
+    if not (found := wait_time(ctx, parameter, value)):
+        raise click.BadParameter(f"{value!r} must be more than 0")
+    return found
 
 
 def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:

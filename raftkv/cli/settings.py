@@ -86,7 +86,7 @@ class _Reader:
                 for child in children
             }
         options = {
-            option_word(option): str(option.name)
+            option_word(option): option
             for option in (command.params if command else ())
             if isinstance(option, click.Option) and option.name != "config"
         }
@@ -95,7 +95,13 @@ class _Reader:
             raise self._error(f"[{name}] has no option {key!r}")
         self._used |= self._shared.keys() & options.keys()
         given = self._shared | own
-        return {option: given[word] for word, option in options.items() if word in given}
+        return {
+            str(option.name): [given[word]]
+            if option.multiple and isinstance(given[word], str)
+            else given[word]
+            for word, option in options.items()
+            if word in given
+        }
 
     def _error(self, what: str) -> click.UsageError:
         return click.UsageError(f"{self._path}: {what}", self._root)

@@ -26,6 +26,14 @@ def key_bytes(key: Key) -> bytes:
     return key.encode("utf-8", "surrogateescape") if isinstance(key, str) else _plain(key, "a key")
 
 
+def folder_prefix(prefix: str) -> str:
+    """The prefix of the keys below a name: ``shop`` gives ``shop/``, which leaves out ``shop-admin/``.
+
+    A prefix that is empty, or ends with a separator such as in ``shop:`` or ``SHOP_``, stays as it is.
+    """
+    return prefix if not prefix or prefix[-1] in "/:._-" else f"{prefix}/"
+
+
 def key_text(key: bytes) -> str:
     return key.decode("utf-8", "surrogateescape")
 

@@ -1,10 +1,11 @@
-"""The command that ``raftkv lock`` and others run while they hold a lease. Rules:
+"""The command that ``raftkv lock`` and others run. Rules:
 
-- It runs in its own process group. To stop it, all processes of the group are stopped, and the lease is
-  released only afterwards.
-- A watchdog process (``watchdog.py``) stops the group in time, even if this process is killed or suspended.
-- It behaves as if it ran in our own group: our signals are passed on, and it gets the terminal when it uses
-  it (``terminal.py``).
+- It runs in its own process group. Signals go to its first process only, which knows how to stop its workers.
+- When that process has exited, the rest of the group gets SIGTERM, and SIGKILL when the grace period ends.
+  The command has ended only when the group is gone.
+- A watchdog process (``watchdog.py``) stops the group before a lease ends, even if this process is killed or
+  suspended.
+- On a terminal, it behaves as if it ran in our own group (``terminal.py``).
 """
 
 from __future__ import annotations
@@ -15,19 +16,26 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+from math import inf
+from pathlib import Path
 from types import FrameType
+from typing import IO
 
 from raftkv.cli.coordination import watchdog
-from raftkv.cli.coordination.terminal import Terminal
+from raftkv.cli.coordination.orphans import start_own
+from raftkv.cli.coordination.terminal import Terminal, is_in_foreground
 
 POLL_S = 0.05
 GRACE_SHARE = 1 / 3  # of the TTL: from the SIGTERM to the end of the lease
 MARGIN_SHARE = 1 / 20  # from the SIGKILL to the end of the lease
+TIMED_OUT = 124  # the exit code, as with timeout(1)
+_LAST_CHANCE_S = 1.0  # from the SIGTERM to the SIGKILL, for a job that has used up its grace period
 _WATCHDOG = (sys.executable, "-I", "-S", watchdog.__file__)
-_ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM)
-_OTHERS = (signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
+_STOPPING = (signal.SIGINT, signal.SIGTERM)
+_OTHERS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
+_FROM_TERMINAL = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 
 
 class Watchdog:
@@ -37,21 +45,22 @@ class Watchdog:
     whose end kills the group.
     """
 
-    def __init__(self, ttl_s: float) -> None:
-        self._ttl_s = ttl_s
+    def __init__(self, grace_s: float, margin_s: float) -> None:
+        self._times = str(grace_s), str(margin_s)
         self._has_acted = False
         self._pipe_reader, self._pipe_writer = os.pipe()
         self._start()
 
     def _start(self) -> None:
-        shares = (str(self._ttl_s * GRACE_SHARE), str(self._ttl_s * MARGIN_SHARE))
-        self._process = subprocess.Popen(
-            [*_WATCHDOG, "watch", *shares],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            bufsize=0,
-            pass_fds=(self._pipe_writer,),
-            start_new_session=True,
+        self._process = start_own(
+            lambda: subprocess.Popen(
+                [*_WATCHDOG, "watch", *self._times],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                bufsize=0,
+                pass_fds=(self._pipe_writer,),
+                start_new_session=True,
+            )
         )
         assert self._process.stdin is not None
         assert self._process.stdout is not None
@@ -59,14 +68,14 @@ class Watchdog:
         os.set_blocking(self._output.fileno(), False)
 
     def start(
-        self, command: tuple[str, ...], env: Mapping[str, str], until_s: float
+        self, command: tuple[str, ...], env: Mapping[str, str], until_s: float, stdin: IO[bytes] | None
     ) -> subprocess.Popen[bytes]:
         """Run ``command`` in its own process group, which is watched from the beginning."""
         # NB: only this process tells the time. From the new one, it might arrive after a later time.
         self._input.write(f"until {until_s!r}\n".encode())
         fds = self._input.fileno(), self._pipe_reader
         line = [*_WATCHDOG, "start", *map(str, fds), *command]
-        return subprocess.Popen(line, env=env, process_group=0, pass_fds=fds)
+        return start_own(lambda: subprocess.Popen(line, env=env, stdin=stdin, process_group=0, pass_fds=fds))
 
     def tell(self, group: int, until_s: float) -> None:
         line = f"group {group}\nuntil {until_s!r}\n".encode()
@@ -84,15 +93,11 @@ class Watchdog:
             self._has_acted = True
         return self._has_acted
 
-    def end_group(self) -> None:
-        """Stop the group now. ``wait`` returns when it is gone."""
-        self._input.close()
-
-    def wait(self) -> None:
-        self._process.wait()
+    def reap(self) -> None:
+        """If it was killed, its zombie would keep those of orphans from being found."""
+        self._process.poll()
 
     def close(self) -> None:
-        """Stop watching: what is left of the group keeps running."""
         fcntl.fcntl(self._pipe_reader, fcntl.F_SETFL, 0)
         self._kill()
         os.close(self._pipe_reader)
@@ -105,95 +110,232 @@ class Watchdog:
         self._output.close()
 
 
-class Child:
-    """A running command and its process group. Created by ``child``."""
+class Group:
+    """The processes of a command. This class acts on them, and ``Child`` decides when."""
 
     def __init__(self, process: subprocess.Popen[bytes], watchdog: Watchdog, until_s: float) -> None:
         self._process = process
         self._watchdog = watchdog
         self._terminal = Terminal(process.pid)
         self._until_s = until_s
-        self._has_exited = False
-        self.endings: set[int] = set()  # the signals that have told it to end
 
     def may_run_until(self, until_s: float) -> None:
-        """The lease certainly lives until then, by the monotonic clock. Cheap if nothing has changed."""
         if until_s != self._until_s:
             self._until_s = until_s
             self._watchdog.tell(self._process.pid, until_s)
 
-    def wait(self, timeout_s: float) -> int | None:
-        """Its exit code, or 128 plus the signal that killed it, as in a shell; None: it still runs."""
-        end_s, pause_s = time.monotonic() + timeout_s, 0.0005
-        while True:
+    def was_lost(self) -> bool:
+        """Whether the watchdog has begun to stop it, because its lease ends."""
+        return self._watchdog.has_acted()
+
+    def poll(self) -> int | None:
+        """The exit code of the first process, or 128 plus the signal that killed it. None: it still runs."""
+        self._watchdog.reap()
+        if self._process.returncode is None:
             pid, status = os.waitpid(self._process.pid, os.WNOHANG | os.WUNTRACED)
             if pid and os.WIFSTOPPED(status):
                 self._terminal.stopped(os.WSTOPSIG(status))
             elif pid:
-                self._has_exited = True
-                code = self._process.returncode = os.waitstatus_to_exitcode(status)
-                return code if code >= 0 else 128 - code
+                self._process.returncode = os.waitstatus_to_exitcode(status)
+                self._terminal.take_back()
+        code = self._process.returncode
+        return code if code is None or code >= 0 else 128 - code
+
+    def is_gone(self) -> bool:
+        """Zombies don't count: the first process of a container may never reap them."""
+        if not watchdog.send(self._process.pid, 0):
+            return True
+        if set(self._states()) != {b"Z"}:
+            return False
+        self.signal_all(signal.SIGKILL)  # for a process that was forked while the states were read
+        return True
+
+    def _states(self) -> Iterator[bytes]:
+        """Those of its processes, on Linux."""
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if os.getpgid(int(path.name)) == self._process.pid:
+                    # NB: a process whose first thread has ended looks like a zombie.
+                    has_threads = len(list((path / "task").iterdir())) > 1
+                    yield b"R" if has_threads else (path / "stat").read_bytes().rpartition(b") ")[2][:1]
+
+    def signal_first(self, number: int) -> None:
+        if self._process.returncode is None:
+            with suppress(ProcessLookupError, PermissionError):
+                os.kill(self._process.pid, number)
+
+    def signal_all(self, number: int) -> None:
+        watchdog.send(self._process.pid, number)
+
+
+class Child:
+    """A running command. Created by ``child``. Its deadlines are enforced while ``wait`` is called."""
+
+    def __init__(
+        self, group: Group, grace_s: float, time_limit_s: float, on_stop: Callable[[], object] | None
+    ) -> None:
+        self._group = group
+        self._grace_s, self._time_limit_s = grace_s, time_limit_s
+        self._on_stop = on_stop
+        self._limit_at_s = time.monotonic() + time_limit_s
+        self._interrupt_at_s = self._kill_at_s = inf
+        self._is_gone = False
+        self.code: int | None = None  # as in a shell, once the first process has exited
+        self.must_end = False  # this process was told to stop
+        self.was_interrupted = False  # that has cut the command short
+        self.timed_out = False
+
+    @property
+    def was_lost(self) -> bool:
+        """Whether it was stopped because its lease ended."""
+        return self._group.was_lost()
+
+    @property
+    def is_stopping(self) -> bool:
+        """Whether its grace period has begun."""
+        return self._kill_at_s < inf
+
+    def may_run_until(self, until_s: float) -> None:
+        """The lease certainly lives until then, by the monotonic clock. Cheap if nothing has changed."""
+        self._group.may_run_until(until_s)
+
+    def wait(self, timeout_s: float) -> int | None:
+        """Its ``code``, or None if a process of its group still runs after that time."""
+        end_s, pause_s = time.monotonic() + timeout_s, 0.0005 if self.code is None else POLL_S
+        while not self._has_ended():
             left_s = end_s - time.monotonic()
             if left_s <= 0:
                 return None
             time.sleep(min(pause_s, left_s))
-            pause_s = min(2 * pause_s, POLL_S)
+            pause_s = min(4 * pause_s, POLL_S)
+        return self.code
 
-    def finish(self) -> bool:
-        """Stop the rest of the group, unless the command has exited by itself: it may leave processes
-        running. Returns whether it was stopped because its lease ended.
-        """
-        was_lost = self._watchdog.has_acted()
-        if was_lost or self.endings or not self._has_exited:
-            self._watchdog.end_group()
-            while not self._has_exited:
-                self.wait(POLL_S)
-            self._watchdog.wait()
-        self._terminal.take_back()
-        return was_lost
+    def stop(self) -> None:
+        """Send SIGTERM, and begin the grace period. Does nothing if that has begun."""
+        if not self.is_stopping:
+            self._tell(signal.SIGTERM, self._grace_s)
+
+    def _has_ended(self) -> bool:
+        if self._is_gone:
+            return True
+        if self.code is None:
+            if (code := self._group.poll()) is None:
+                self._enforce_limits()
+            else:
+                self.code = TIMED_OUT if self.timed_out else code
+                self._stop_the_rest()
+        if time.monotonic() >= self._kill_at_s:
+            self._group.signal_all(signal.SIGKILL)
+        self._is_gone = self.code is not None and self._group.is_gone()
+        return self._is_gone
+
+    def _enforce_limits(self) -> None:
+        now_s = time.monotonic()
+        if now_s >= self._interrupt_at_s and not self.is_stopping:
+            self.was_interrupted = True
+            self._tell(signal.SIGTERM, _LAST_CHANCE_S)
+        elif now_s >= self._limit_at_s and not self.is_stopping:
+            self.timed_out = True
+            self.stop()
+            with suppress(OSError):
+                sys.stderr.write(f"The command has exceeded its time limit of {self._time_limit_s:g} s\n")
+
+    def _stop_the_rest(self) -> None:
+        self._kill_within(self._grace_s)
+        if not self.was_lost:  # otherwise, the watchdog tells them
+            self._group.signal_all(signal.SIGTERM)
+            self._group.signal_all(signal.SIGCONT)
+
+    def _tell(self, number: int, grace_s: float) -> None:
+        self._kill_within(grace_s)
+        self._send(number)
+        self._group.signal_all(signal.SIGCONT)  # a suspended process can't act on a signal
+
+    def _kill_within(self, grace_s: float) -> None:
+        latest_s = self._interrupt_at_s + _LAST_CHANCE_S
+        self._kill_at_s = min(self._kill_at_s, time.monotonic() + grace_s, latest_s)
 
     # -- signals to this process ---------------------------------------------------------------------------
 
     def pass_on(self, number: int, frame: FrameType | None = None) -> None:
-        if number in _ENDING:
-            self.endings.add(number)
-        self._send(number)
+        """SIGTERM and SIGINT also begin the grace period. Others may only mean to reload, or to report."""
+        if number not in _STOPPING:
+            self._send(number)
+            if number in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
+                self._on_stop()  # between two jobs, they end this process, too
+            return
+        is_first, self.must_end = not self.must_end, True
+        if is_first and self._on_stop is not None:
+            self._on_stop()
+            if number == signal.SIGTERM:
+                self._interrupt_at_s = time.monotonic() + self._grace_s
+                return
+        self.was_interrupted |= self.code is None
+        self._tell(number, self._grace_s)
 
     def suspend(self, number: int, frame: FrameType | None = None) -> None:
         """Ctrl-Z stops both; ``fg`` and ``bg`` continue both."""
-        self._send(number)
+        self._group.signal_all(number)
         former = signal.signal(number, signal.SIG_DFL)
         os.kill(os.getpid(), number)
         signal.signal(number, former)
-        self._send(signal.SIGCONT)
+        self._group.signal_all(signal.SIGCONT)
 
     def _send(self, number: int) -> None:
-        if not self._has_exited:
-            with suppress(ProcessLookupError, PermissionError):  # PermissionError: only zombies, on macOS
-                os.killpg(self._process.pid, number)
+        # A terminal sends Ctrl-C to a whole group. Shells rely on that: they wait for their current command.
+        if number in _FROM_TERMINAL and is_in_foreground():
+            self._group.signal_all(number)
+        else:
+            self._group.signal_first(number)
 
 
 @contextmanager
 def child(
-    command: tuple[str, ...], variables: Mapping[str, str], *, ttl_s: float, until_s: float
+    command: tuple[str, ...],
+    variables: Mapping[str, str],
+    *,
+    grace_s: float,
+    time_limit_s: float = inf,
+    lease: tuple[float, float] | None = None,
+    on_stop: Callable[[], object] | None = None,
+    stdin: IO[bytes] | None = None,
 ) -> Iterator[Child]:
-    """Run ``command`` with additional environment ``variables``, for a lease of ``ttl_s`` seconds that lives
-    at least until ``until_s`` (see ``may_run_until``). At the end of the block, its process group is stopped,
-    unless the command has exited by itself. If it can't be started, its exit code is that of a shell.
+    """Run ``command`` with additional environment ``variables``. The block ends when its process group is
+    gone, and stops it if necessary. If it can't be started, its exit code is that of a shell.
+
+    ``lease``: the TTL of the lease that it needs, and until when that lives (see ``may_run_until``).
+    ``on_stop`` makes it a job. That is called, in a signal handler, when this process is told to stop. The
+    job gets the first SIGTERM only after the grace period, so that it can finish.
     """
-    watchdog = Watchdog(ttl_s)
+    with _signals_kept() as (numbers, kept), started(command, variables, grace_s, lease, stdin) as group:
+        running = Child(group, grace_s, time_limit_s, on_stop)
+        try:
+            for number in numbers:
+                signal.signal(number, running.suspend if number == signal.SIGTSTP else running.pass_on)
+            for number in kept:
+                running.pass_on(number)
+            yield running
+        finally:
+            running.stop()
+            running.wait(inf)
+
+
+@contextmanager
+def started(
+    command: tuple[str, ...],
+    variables: Mapping[str, str],
+    grace_s: float,
+    lease: tuple[float, float] | None,
+    stdin: IO[bytes] | None,
+) -> Iterator[Group]:
+    """Start the processes of a command, which a watchdog watches within the block."""
+    if lease is None:
+        watchdog, until_s = Watchdog(grace_s, 0), inf
+    else:
+        ttl_s, until_s = lease
+        watchdog = Watchdog(ttl_s * GRACE_SHARE, ttl_s * MARGIN_SHARE)
     try:
-        with _signals_kept() as (numbers, kept):
-            process = watchdog.start(command, {**os.environ, **variables}, until_s)
-            running = Child(process, watchdog, until_s)
-            try:
-                for number in numbers:
-                    signal.signal(number, running.suspend if number == signal.SIGTSTP else running.pass_on)
-                for number in kept:
-                    running.pass_on(number)
-                yield running
-            finally:
-                running.finish()
+        yield Group(watchdog.start(command, {**os.environ, **variables}, until_s, stdin), watchdog, until_s)
     finally:
         watchdog.close()
 
@@ -205,7 +347,7 @@ def _signals_kept() -> Iterator[tuple[list[int], list[int]]]:
     NB: signals that are ignored, for example because of ``nohup``, remain ignored, also by the command.
     """
     kept: list[int] = []
-    handlers = {number: signal.getsignal(number) for number in (*_ENDING, *_OTHERS, signal.SIGTSTP)}
+    handlers = {number: signal.getsignal(number) for number in (*_STOPPING, *_OTHERS, signal.SIGTSTP)}
     former = {number: handler for number, handler in handlers.items() if handler != signal.SIG_IGN}
     for number in former:
         signal.signal(number, lambda number, frame: kept.append(number))

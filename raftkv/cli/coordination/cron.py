@@ -2,34 +2,30 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
+import sys
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from typing import get_args
 
 import click
 
 from raftkv import Client, Run
-from raftkv.base.platforms import require_unix
-from raftkv.cli.coordination.holding import MIN_TTL_S, CommandPrevented, run_while_valid
+from raftkv.cli.coordination.supervision import (
+    MIN_TTL_S,
+    CommandPrevented,
+    Supervision,
+    begin_supervising,
+    run_job,
+    supervision_options,
+    warnings_shown,
+)
 from raftkv.cli.options import ParentCommand, connect, nonempty_name, ttl_option, write_options
 from raftkv.cli.output import print_json, print_rows, printable
-from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.cron import Cron
 from raftkv.client.recipes.schedule import Missed, RunInterrupted
 
 _SHOWN_INSTANTS = 3
-
-
-class CommandFailed(Exception):
-    """A scheduled command has exited with another code than 0."""
-
-    def __repr__(self) -> str:
-        """As the log and the list of runs show it."""
-        return str(self)
 
 
 @click.command(cls=ParentCommand)
@@ -46,6 +42,7 @@ class CommandFailed(Exception):
 @click.option("--retry", is_flag=True, help="Repeat a run whose host has died.")
 @click.option("--show", is_flag=True, help="List the last runs.")
 @ttl_option("If this process dies, another one takes over after this time.")
+@supervision_options
 @write_options
 def cron(
     *,
@@ -57,6 +54,7 @@ def cron(
     retry: bool,
     show: bool,
     ttl_s: float,
+    supervision: Supervision,
     client: Client,
     output: str,
 ) -> None:
@@ -66,6 +64,8 @@ def cron(
     claimed by one of them, and runs don't overlap. If another host takes over, COMMAND is stopped first.
 
     COMMAND finds the scheduled time in RAFTKV_DUE, and a fencing token in RAFTKV_FENCING_TOKEN.
+
+    On SIGTERM, a COMMAND that is running may finish within --grace. Then this exits with 0.
     """
     if (expression or command) if show else not command:
         raise click.UsageError("Give an EXPRESSION and a COMMAND after --, or use --show.")
@@ -77,8 +77,6 @@ def cron(
     if expression is None:
         _show_runs(client, name, output)
         return
-    require_unix("Running a COMMAND")
-    end_on_sigterm()
     click.echo(f"Next runs: {', '.join(instants)}", err=True)
     if shutil.which(command[0]) is None:
         click.echo(f"Warning: there is no command {command[0]!r} now. Runs fail until there is.", err=True)
@@ -87,34 +85,20 @@ def cron(
     def run_command(run: Run) -> None:
         variables = {"RAFTKV_DUE": run.due.isoformat(), "RAFTKV_FENCING_TOKEN": str(run.fencing_token)}
         try:
-            code = run_while_valid(run, command, variables, ttl_s)
+            run_job(run, command, variables, supervision, ttl_s=ttl_s, on_stop=retrying.stop)
         except CommandPrevented as prevented:
-            raise RunInterrupted(f"{prevented}, because another host may take over") from None
-        if code:
-            raise CommandFailed(f"exit code {code}")
+            why = "this process is stopping" if retrying.stopping else "another host may take over"
+            raise RunInterrupted(f"{prevented}, because {why}") from None
+        finally:
+            if retrying.stopping:
+                sys.exit(0)
 
     # NB: without retries, a change of the cluster's leader while an instant is claimed would lose its run.
-    with _warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as retrying:
+    with warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as retrying:
+        begin_supervising(lambda: sys.exit(0))
         retrying.schedule(
             name, expression, run_command, timezone=timezone, missed=missed, retry=retry, ttl=ttl_s
         )
-
-
-class _Warnings(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        with suppress(OSError):
-            click.echo(record.getMessage(), err=True)
-
-
-@contextmanager
-def _warnings_shown() -> Iterator[None]:
-    """The client's: failed runs and outages don't end this command."""
-    logger, handler = logging.getLogger("raftkv.client"), _Warnings(logging.WARNING)
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
 
 
 def _next_instants(cron: Cron) -> list[str]:

@@ -17,6 +17,7 @@ from raftkv.cli.coordination.holding import (
     show_holder,
     wait_with_lease,
 )
+from raftkv.cli.coordination.supervision import Supervision
 from raftkv.cli.data.watch import FOLLOWING
 from raftkv.cli.options import (
     ParentCommand,
@@ -58,6 +59,7 @@ def campaign(
     lease: int | None,
     ttl_s: float,
     wait_s: float,
+    supervision: Supervision,
     client: Client,
     output: str,
 ) -> None:
@@ -70,7 +72,9 @@ def campaign(
     if (lease is None) == (not command):
         raise click.UsageError("Give a COMMAND to run, after --, or use --lease.")
     if lease is None:
-        sys.exit(run_while_held(client, target, command, ttl_s=ttl_s, wait_s=wait_s, value=value))
+        sys.exit(
+            run_while_held(client, target, command, supervision, ttl_s=ttl_s, wait_s=wait_s, value=value)
+        )
     held = wait_with_lease(target, lease, wait_s, value)
     show(held.document, output, f"lease {lease} holds {target} (fencing token {held.fencing_token})")
 

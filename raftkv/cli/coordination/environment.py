@@ -4,74 +4,161 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import sys
-from collections.abc import Mapping
+import time
+from collections.abc import Mapping, Sequence
+from contextlib import ExitStack
+from math import inf
 
 import click
 
-from raftkv import Client, Item
-from raftkv.base.platforms import require_unix
-from raftkv.cli.options import ParentCommand, duration, read_options
+from raftkv import Client, Item, RaftkvError, View
+from raftkv.cli.coordination.supervision import (
+    Supervision,
+    begin_supervising,
+    supervision_options,
+    warn,
+    warnings_shown,
+)
+from raftkv.cli.options import ParentCommand, read_options, wait_time
 from raftkv.cli.output import Failure
-from raftkv.cli.signals import end_on_sigterm
+from raftkv.client.encoding import folder_prefix
+from raftkv.client.recipes.life_cycle import backoff_s
 
 _MAX_VARIABLE_BYTES = 128 << 10  # Linux starts no program with a longer one
 
 
 @click.command("exec", cls=ParentCommand)
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
-@click.option("--prefix", required=True, help="Of the keys, such as config/.")
 @click.option(
-    "--grace",
-    "grace_s",
-    callback=duration,
-    default="10s",
-    metavar="DURATION",
-    help="The time from SIGTERM to SIGKILL.",
+    "--prefix",
+    "prefixes",
+    required=True,
+    multiple=True,
+    help="Of the keys, such as config/. If you give several, later ones take precedence.",
 )
+@click.option(
+    "--settle",
+    "settle_s",
+    callback=wait_time,
+    default="1s",
+    metavar="DURATION",
+    help="Restart only when the keys haven't changed for so long.",
+)
+@supervision_options
 @read_options
-def run_with_keys(command: tuple[str, ...], prefix: str, grace_s: float, client: Client, output: str) -> None:
+def run_with_keys(
+    *,
+    command: tuple[str, ...],
+    prefixes: tuple[str, ...],
+    settle_s: float,
+    supervision: Supervision,
+    client: Client,
+    output: str,
+) -> None:
     """Run COMMAND with keys as environment variables.
 
-    With --prefix config/, the key config/db/host becomes DB_HOST. COMMAND is restarted when the keys change,
-    and continues while no node answers. Whoever can write the keys controls it, for example through PATH.
+    With --prefix config or config/, the key config/db/host becomes DB_HOST. COMMAND is restarted when the
+    keys change. It continues while no node answers, or the token has expired. Whoever can write the keys
+    controls it, for example through PATH.
 
-    If two keys give the same name, or a value has a NUL byte or over 128 KiB, COMMAND isn't started. If that
-    happens later, it keeps its variables.
+    If two keys of a prefix give the same name, or a value has a NUL byte or over 128 KiB, COMMAND isn't
+    started. If that happens later, it keeps its variables.
 
     Returns the exit code of COMMAND.
     """
-    require_unix("Running a COMMAND")
-    from raftkv.cli.coordination.child import (  # noqa: PLC0415 - it needs Unix
-        GRACE_SHARE,
-        MARGIN_SHARE,
-        POLL_S,
-        child,
-    )
+    begin_supervising()
+    from raftkv.cli.coordination.child import POLL_S, child  # noqa: PLC0415 - it needs Unix
 
-    end_on_sigterm()
-    ttl_s = grace_s / (GRACE_SHARE - MARGIN_SHARE)
-    reload = {signal.SIGHUP}  # many servers continue after it
-    with client.view(prefix) as view, view.changes() as changes:
-        wanted = _variables(next(changes), prefix)
+    with ExitStack() as stack:
+        folders = [
+            _Folder(each, stack.enter_context(client.view(each))) for each in map(folder_prefix, prefixes)
+        ]
+        for folder in folders:
+            stack.callback(folder.close)
+        stack.enter_context(warnings_shown())
+        wanted = _Variables(folders, settle_s)
         while True:
-            with child(command, given := wanted, ttl_s=ttl_s, until_s=float("inf")) as running:
-                while wanted == given or running.endings - reload:
-                    if (code := running.wait(POLL_S)) is not None:
-                        sys.exit(code)
-                    if (items := changes.poll(0)) is not None:
-                        try:
-                            wanted = _variables(items, prefix)
-                        except Failure as failure:
-                            click.echo(f"The command keeps its variables: {failure.message}", err=True)
-                click.echo("The keys have changed: restarting the command", err=True)
-            if running.endings - reload:
-                sys.exit(1)
+            given, restarts = wanted.settled, False
+            with child(
+                command, given, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s
+            ) as running:
+                while (code := running.wait(POLL_S)) is None:
+                    wanted.update()
+                    if wanted.settled != given and not running.is_stopping:
+                        warn("The keys have changed: restarting the command")
+                        restarts = True
+                        running.stop()
+            if running.must_end or not restarts:
+                sys.exit(code)
 
 
-def _variables(items: Mapping[str, Item], prefix: str) -> dict[str, str]:
-    """Raises ``Failure`` if a key can't be one."""
+class _Folder:
+    """The keys below one prefix. No error ends it: it keeps its last ``items``, and tries again."""
+
+    def __init__(self, prefix: str, view: View) -> None:
+        self.prefix, self._view = prefix, view
+        self._changes = view.changes()
+        self.items = next(self._changes)
+        self._failures, self._next_try_s = 0, 0.0
+        if not self.items:
+            warn(f"Warning: there are no keys below {prefix!r}")
+
+    def maybe_update(self) -> bool:
+        if time.monotonic() < self._next_try_s:
+            return False
+        try:
+            if self._next_try_s:
+                self._view.start()
+                self._changes, self._next_try_s = self._view.changes(), 0.0
+            items = self._changes.poll(0)
+        except RaftkvError as error:
+            self._failures += 1
+            self._next_try_s = time.monotonic() + backoff_s(self._failures)
+            warn(f"The command keeps its variables: can't follow {self.prefix!r}: {error}")
+            return False
+        if items is None or items == self.items:
+            return False
+        self.items, self._failures = items, 0
+        return True
+
+    def close(self) -> None:
+        self._changes.close()
+
+
+class _Variables:
+    """What the keys give. Raises ``Failure`` if they can't be variables at first."""
+
+    def __init__(self, folders: Sequence[_Folder], settle_s: float) -> None:
+        self._folders, self._settle_s = folders, settle_s
+        self._settles_at_s = inf
+        self.settled = self._current()
+
+    def update(self) -> None:
+        for folder in self._folders:
+            if folder.maybe_update():
+                self._settles_at_s = time.monotonic() + self._settle_s
+        if time.monotonic() >= self._settles_at_s:
+            self._settles_at_s = inf
+            try:
+                self.settled = self._current()
+            except Failure as failure:
+                warn(f"The command keeps its variables: {failure.message}")
+
+    def _current(self) -> dict[str, str]:
+        values: dict[str, bytes] = {}
+        for folder in self._folders:
+            values |= _values(folder.items, folder.prefix)
+        most_bytes = os.sysconf("SC_ARG_MAX") // 2  # the rest is for the arguments and the other variables
+        if (size_bytes := sum(len(name) + len(value) + 10 for name, value in values.items())) > most_bytes:
+            raise Failure(
+                f"the keys need {size_bytes} bytes as variables, and at most {most_bytes} are possible"
+            )
+        return {name: os.fsdecode(value) for name, value in values.items()}
+
+
+def _values(items: Mapping[str, Item], prefix: str) -> dict[str, bytes]:
+    """By the names of their variables. Raises ``Failure`` if a key can't be one."""
     keys: dict[str, str] = {}
     for key in sorted(items.keys() - {prefix}):
         name = re.sub("[^A-Za-z0-9]", "_", key.removeprefix(prefix).lstrip("/")).upper()
@@ -85,7 +172,4 @@ def _variables(items: Mapping[str, Item], prefix: str) -> dict[str, str]:
             raise Failure(
                 f"the key {key!r} can't be a variable: that needs a name, no NUL, and at most 128 KiB"
             )
-    most_bytes = os.sysconf("SC_ARG_MAX") // 2  # the rest is for the arguments and the other variables
-    if (size_bytes := sum(len(name) + len(items[key].value) + 10 for name, key in keys.items())) > most_bytes:
-        raise Failure(f"the keys need {size_bytes} bytes as variables, and at most {most_bytes} are possible")
-    return {name: os.fsdecode(items[key].value) for name, key in keys.items()}
+    return {name: items[key].value for name, key in keys.items()}

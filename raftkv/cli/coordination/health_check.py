@@ -15,6 +15,7 @@ import click
 import urllib3
 
 from raftkv.base.threads import in_background
+from raftkv.cli.coordination.orphans import start_own
 
 Probe = Callable[[float], None]
 """Gets a time limit in seconds. Raises an exception if it fails."""
@@ -77,8 +78,8 @@ def command_probe(ctx: click.Context, parameter: click.Parameter, line: str | No
 
     def probe(timeout_s: float) -> None:
         nowhere = subprocess.DEVNULL
-        with subprocess.Popen(
-            ["/bin/sh", "-c", line], stdin=nowhere, stdout=nowhere, process_group=0
+        with start_own(
+            lambda: subprocess.Popen(["/bin/sh", "-c", line], stdin=nowhere, stdout=nowhere, process_group=0)
         ) as process:
             try:
                 code = process.wait(timeout_s)

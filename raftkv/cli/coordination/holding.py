@@ -6,24 +6,37 @@ from __future__ import annotations
 
 import sys
 import time
+from collections.abc import Callable
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 
 import click
 
-from raftkv import Client, LockHeld, LockLost, RaftkvError, Run
-from raftkv.base.platforms import require_unix
+from raftkv import Client, LockHeld, LockLost, NoSuchLease, RaftkvError
 from raftkv.base.threads import in_background
+from raftkv.cli.coordination.supervision import (
+    MIN_TTL_S,
+    CommandNotStarted,
+    CommandPrevented,
+    Supervision,
+    begin_supervising,
+    run_while_valid,
+    supervision_options,
+    warn,
+)
 from raftkv.cli.options import combined, ttl_option, wait_time
 from raftkv.cli.output import Failure, print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.encoding import key_bytes
+from raftkv.client.recipes.base import is_temporary
+from raftkv.client.recipes.life_cycle import backoff_s
 from raftkv.client.results import Holder, LockInfo
 from raftkv.client.sync.calls import Elections, Locks
 from raftkv.client.sync.locks import KeptLease
 
-MIN_TTL_S = 0.1  # of a lease
+_LONGEST_PAUSE_S = 10.0  # between attempts to queue again
 _CHECK_S = 0.05  # how often a process that waits checks its lease
 _RENEWED_LATE = (
     "the lease was not renewed in time. Check the cluster with 'raftkv status'. If it was only slow, "
@@ -41,7 +54,8 @@ class LockTarget:
     limit: int | None = None  # of a semaphore
 
     def acquire(self, lease: int, value: bytes, wait_s: float) -> Holder:
-        return self.calls.acquire(self.name, lease, value=value, wait=wait_s, limit=self.limit)
+        limit_s = None if wait_s == inf else wait_s
+        return self.calls.acquire(self.name, lease, value=value, wait=limit_s, limit=self.limit)
 
     def __str__(self) -> str:
         return f"the {self.what} {printable(key_bytes(self.name))}"
@@ -68,10 +82,6 @@ def holder_cells(holder: Holder) -> tuple[str, str, str]:
 # -- a command that runs while its process holds the lock ---------------------------------------------------
 
 
-class CommandPrevented(Exception):
-    """A lease has ended, or is about to. The text says whether the command had started."""
-
-
 holding_options = combined(
     ttl_option(
         "If this process dies, another one can take over after this time. The command outlasts outages of "
@@ -81,10 +91,10 @@ holding_options = combined(
         "--wait",
         "wait_s",
         callback=wait_time,
-        default="1h",
         metavar="DURATION",
-        help="How long to wait for the lock or leadership. 0s: don't wait.",
+        help="How long to wait for the lock or leadership. 0s: don't wait. Default: no limit.",
     ),
+    supervision_options,
 )
 
 
@@ -92,43 +102,50 @@ def run_while_held(
     client: Client,
     target: LockTarget,
     command: tuple[str, ...],
+    supervision: Supervision,
     *,
     ttl_s: float,
     wait_s: float,
     value: bytes,
 ) -> int:
-    """Wait for ``target``, run ``command``, and release it. Returns the exit code. Raises ``RaftkvError``,
-    and ``Failure`` if it was lost.
+    """Wait for ``target``, run ``command`` once, and release it. Returns the exit code. Raises
+    ``RaftkvError``, and ``Failure`` if it was lost.
     """
-    require_unix("Running a COMMAND")
-    end_on_sigterm()
-    lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=target.name)
-    was_lost = False
-    try:
-        lease.start()
-        held = _acquire(target, lease, wait_s, value)
-        variables = {
-            "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
-            "RAFTKV_HELD_LEASE": str(lease.id),  # NB: RAFTKV_LEASE would be --lease of every put within it
-        }
-        return run_while_valid(lease, command, variables, lease.ttl_s)
-    except CommandPrevented as prevented:
-        was_lost = True
-        why = lease.why_lost if lease.lost else _RENEWED_LATE
-        raise Failure(f"{target} was lost, so {prevented}: {why}") from None
-    finally:
+    begin_supervising()
+    waiter = _Waiter(target, value, wait_s)
+    while True:
+        lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=target.name)
+        was_lost = False
         try:
-            lease.end(client.timeout_s)
+            lease.start()
+            held = waiter.acquire_while_alive(lease)
+            variables = {
+                "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
+                "RAFTKV_HELD_LEASE": str(lease.id),  # NB: RAFTKV_LEASE would be --lease of every put in it
+            }
+            return run_while_valid(lease, command, variables, supervision, ttl_s=lease.ttl_s).code or 0
+        except CommandNotStarted as prevented:
+            failure: RaftkvError = LockLost(f"{target} was lost, so {prevented}: {lease.why_lost}")
+        except CommandPrevented as prevented:
+            was_lost = True
+            why = lease.why_lost if lease.lost else _RENEWED_LATE
+            raise Failure(f"{target} was lost, so {prevented}: {why}") from None
         except RaftkvError as error:
-            if not was_lost:
-                click.echo(f"Can't release {target} ({error}). It expires within {ttl_s:g} s", err=True)
+            failure = error
+        finally:
+            try:
+                lease.end(client.timeout_s)
+            except RaftkvError as error:
+                if not was_lost:
+                    warn(f"Can't release {target} ({error}). It expires within {ttl_s:g} s")
+        waiter.pause_after(failure)
 
 
 def wait_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes) -> Holder:
     """Wait for ``target``. ``lease`` outlives this process, so giving up includes leaving the queue."""
     end_on_sigterm()
     try:
-        return target.acquire(lease, value, wait_s)
+        return _Waiter(target, value, wait_s).acquire(lease)
     except (LockHeld, KeyboardInterrupt, SystemExit):
         try:
             if wait_s:
@@ -138,39 +155,53 @@ def wait_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes)
         raise
 
 
-def _acquire(target: LockTarget, lease: KeptLease, wait_s: float, value: bytes) -> Holder:
-    """Raises ``LockLost`` as soon as the lease is lost. On a terminal, it says that it waits."""
-    if wait_s and sys.stderr.isatty():
-        with suppress(LockHeld):
-            return target.acquire(lease.id, value, 0)
-        click.echo(f"Waiting for {target}, for up to {wait_s:g} s", err=True)
-    waiting = in_background(target.acquire, lease.id, value, wait_s)
-    while not (waiting.done() or lease.lost):
-        wait([waiting], _CHECK_S)
-    if lease.lost and not (waiting.done() and waiting.exception()):  # a response may be old
-        raise LockLost(f"the place in the queue for {target} was lost: {lease.why_lost}")
-    return waiting.result()
-
-
-def run_while_valid(
-    lease: KeptLease | Run, command: tuple[str, ...], variables: dict[str, str], ttl_s: float
-) -> int:
-    """The command's exit code. If this process is told to end meanwhile, it exits with that code. Raises
-    ``CommandPrevented``.
+class _Waiter:
+    """Waits through outages and expired tokens, once the cluster has answered. An earlier error is more
+    likely a mistake in the options, so it is raised.
     """
-    from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
 
-    while lease.valid_until - time.monotonic() <= ttl_s * GRACE_SHARE:  # it would be stopped at once
-        if lease.lost:
-            raise CommandPrevented("the command was not started")
-        time.sleep(POLL_S)
-    with child(command, variables, ttl_s=ttl_s, until_s=lease.valid_until) as running:
-        code = None
-        while code is None:
-            running.may_run_until(lease.valid_until)
-            code = running.wait(POLL_S)
-        if running.finish() or lease.lost:
-            raise CommandPrevented("the command was stopped")
-        if running.endings:
-            sys.exit(code)
-        return code
+    def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
+        self._target, self._value, self._wait_s = target, value, wait_s
+        self._deadline_s = time.monotonic() + wait_s
+        self._was_answered = False
+        self._failures = 0
+
+    @property
+    def _left_s(self) -> float:
+        return max(0.0, self._deadline_s - time.monotonic())
+
+    def acquire_while_alive(self, lease: KeptLease) -> Holder:
+        """Raises ``LockLost`` as soon as the lease is lost."""
+        self._was_answered, self._failures = True, 0
+        waiting = in_background(self.acquire, lease.id, lambda: lease.lost)
+        while not (waiting.done() or lease.lost):
+            wait([waiting], _CHECK_S)
+        if lease.lost and not (waiting.done() and waiting.exception()):  # a response may be old
+            raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
+        return waiting.result()
+
+    def acquire(self, lease: int, is_lost: Callable[[], bool] = lambda: False) -> Holder:
+        """The lease keeps its place after an error. On a terminal, this says that it waits."""
+        target, is_terminal = self._target, sys.stderr.isatty()
+        if self._wait_s and (is_terminal or not self._was_answered):
+            with suppress(LockHeld):
+                return target.acquire(lease, self._value, 0)
+            self._was_answered = True
+            if is_terminal:
+                limit = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
+                warn(f"Waiting for {target}{limit}")
+        while True:
+            try:
+                return target.acquire(lease, self._value, self._left_s)
+            except RaftkvError as error:
+                if isinstance(error, NoSuchLease) or is_lost():
+                    raise
+                self.pause_after(error)
+
+    def pause_after(self, error: RaftkvError) -> None:
+        """Wait before the next attempt. Raises ``error`` if there is none."""
+        if not (self._was_answered and self._left_s and is_temporary(error)):
+            raise error
+        self._failures += 1
+        warn(f"Still waiting for {self._target}, after an error: {error}")
+        time.sleep(min(self._left_s, backoff_s(self._failures, longest_s=_LONGEST_PAUSE_S)))

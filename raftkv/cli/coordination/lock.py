@@ -8,6 +8,7 @@ import click
 
 from raftkv import Client
 from raftkv.cli.coordination.holding import LockTarget, holding_options, run_while_held, show_holder
+from raftkv.cli.coordination.supervision import Supervision
 from raftkv.cli.options import ParentCommand, nonempty_name, write_options
 from raftkv.cli.output import reported
 from raftkv.client.recipes.locks import this_process
@@ -34,18 +35,19 @@ def lock(
     limit: int | None,
     ttl_s: float,
     wait_s: float,
+    supervision: Supervision,
     client: Client,
     output: str,
 ) -> None:
     """Run COMMAND while holding the lock NAME.
 
-    Waits for the lock, and releases it when COMMAND ends. If the lock is lost or this process dies, COMMAND
-    and its child processes are stopped before another process can get the lock.
+    Waits for the lock, also through outages. Releases it when COMMAND and its child processes have ended.
+    If the lock is lost or this process dies, they are stopped before another process can get the lock.
 
     COMMAND finds a fencing token in RAFTKV_FENCING_TOKEN. It is larger for each later holder: send it with
     writes, so that late ones can be rejected.
 
-    Returns the exit code of COMMAND, or 1 if the lock wasn't acquired or was lost.
+    Returns the exit code of COMMAND, 124 after --time-limit, or 1 if the lock wasn't acquired or was lost.
     """
     target = LockTarget(client.locks, "lock", name, limit)
     if show == bool(command):
@@ -54,4 +56,8 @@ def lock(
         with reported(client.endpoints):
             show_holder(target, client.lock_info(name), "holder", output)
     else:
-        sys.exit(run_while_held(client, target, command, ttl_s=ttl_s, wait_s=wait_s, value=this_process()))
+        sys.exit(
+            run_while_held(
+                client, target, command, supervision, ttl_s=ttl_s, wait_s=wait_s, value=this_process()
+            )
+        )

@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from collections.abc import Mapping
-from contextlib import closing, nullcontext, suppress
+from contextlib import closing, suppress
 from itertools import islice
 from secrets import token_hex
 from typing import Any
@@ -14,9 +14,15 @@ from typing import Any
 import click
 
 from raftkv import Client, Instance, RaftkvError
-from raftkv.base.platforms import require_unix
 from raftkv.cli.coordination.health_check import HealthCheck, Probe, command_probe, http_probe, tcp_probe
-from raftkv.cli.coordination.holding import MIN_TTL_S
+from raftkv.cli.coordination.supervision import (
+    MIN_TTL_S,
+    Supervision,
+    begin_supervising,
+    supervision_options,
+    warn,
+    warnings_shown,
+)
 from raftkv.cli.data.watch import FOLLOWING
 from raftkv.cli.options import (
     ParentCommand,
@@ -37,15 +43,15 @@ from raftkv.cli.output import (
     show,
     show_rows,
 )
-from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.encoding import key_bytes, key_text
-from raftkv.client.recipes.base import is_temporary
+from raftkv.client.recipes.life_cycle import backoff_s
+from raftkv.client.recipes.view import TEMPORARY_STATUS
 from raftkv.client.sync.locks import KeptLease
 
 COLUMNS = ("id", "address", "lease", "meta")
 STYLES = {"id": "cyan", "address": "green"}
 COLOURS = {"added": "green", "removed": "red", "changed": "yellow"}
-AGAIN_S = 1.0  # between attempts to register again
+_LONGEST_PAUSE_S = 10.0  # between attempts to register again
 
 name_argument = click.argument("name", callback=nonempty_name)
 
@@ -93,6 +99,7 @@ def json_value(ctx: click.Context, parameter: click.Parameter, value: str | None
     metavar="DURATION",
     help="The time between health checks, and the limit for each.",
 )
+@supervision_options
 @write_options
 def register(
     *,
@@ -108,6 +115,7 @@ def register(
     check_tcp: Probe | None,
     check_command: Probe | None,
     interval_s: float,
+    supervision: Supervision,
     client: Client,
     output: str,
 ) -> None:
@@ -127,12 +135,11 @@ def register(
         raise click.UsageError(f"Use either --lease or a {'COMMAND' if command else 'health check'}.")
     entry: dict[str, Any] = {"id": instance or token_hex(8), "address": address, "meta": meta}
     if command or probes:
+        begin_supervising(None if command else client.stop)
         check = HealthCheck(probes[0], interval_s) if probes else None
-        sys.exit(
-            _while_running(
-                command, client, name, entry, check=check, relist=relist or not command, ttl_s=ttl_s
-            )
-        )
+        listing = _Listing(client, name, entry, check=check, relist=relist or not command, ttl_s=ttl_s)
+        with warnings_shown(), closing(listing):
+            sys.exit(_while_running(command, supervision, client, listing))
     unknown = "The instance may be registered. It is safe to run this again with the same --id"
     with reported(client.endpoints, unknown, writes=True):
         done = client.add_instance(name, **entry, lease=lease, ttl=ttl_s)
@@ -140,67 +147,82 @@ def register(
 
 
 def _while_running(
-    command: tuple[str, ...],
-    client: Client,
-    name: str,
-    entry: Mapping[str, Any],
-    *,
-    check: HealthCheck | None,
-    relist: bool,
-    ttl_s: float,
+    command: tuple[str, ...], supervision: Supervision, client: Client, listing: _Listing
 ) -> int:
-    """The command's exit code. Raises ``RaftkvError`` if the instance can't be registered, and ``Failure`` if
-    its lease ends.
-    """
-    require_unix("Running a COMMAND")
+    """The command's exit code. Raises the errors of ``_Listing.update``."""
     from raftkv.cli.coordination.child import POLL_S, child  # noqa: PLC0415 - it needs Unix
 
-    end_on_sigterm()
-    lease = _registered(client, name, entry, ttl_s) if check is None else None
-    try:
-        with child(command, {}, ttl_s=ttl_s, until_s=float("inf")) if command else nullcontext() as running:
-            tried_s, was_listed = 0.0, lease is not None
-            while True:
-                if running is None:
-                    time.sleep(POLL_S)
-                elif (code := running.wait(POLL_S)) is not None:
-                    return code
-                if check is not None and not check.is_healthy:
-                    _deregister(client, lease)
-                    lease = None
-                elif lease is not None and lease.lost and not relist:
-                    raise Failure(f"lease {lease.id} has ended, so the command was stopped")
-                elif (lease is None or lease.lost) and time.monotonic() >= tried_s + AGAIN_S:
-                    tried_s = time.monotonic()
-                    try:
-                        lease, was_listed = _registered(client, name, entry, ttl_s), True
-                    except RaftkvError as error:
-                        if not (was_listed or is_temporary(error)):
-                            raise
-                        click.echo(f"currently not registered: {error}", err=True)
-    finally:
-        _deregister(client, lease)
+    listing.update()
+    if not command:
+        while not client.stopping:
+            time.sleep(POLL_S)
+            listing.update()
+        return 0
+    with child(command, {}, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s) as running:
+        while (code := running.wait(POLL_S)) is None:
+            if running.is_stopping:  # so that it gets no new requests while it finishes the others
+                listing.close()
+            else:
+                listing.update()
+        return code
 
 
-def _deregister(client: Client, lease: KeptLease | None) -> None:
-    if lease is not None:
+class _Listing:
+    """Keeps an instance registered while it is healthy."""
+
+    def __init__(
+        self,
+        client: Client,
+        name: str,
+        entry: Mapping[str, Any],
+        *,
+        check: HealthCheck | None,
+        relist: bool,
+        ttl_s: float,
+    ) -> None:
+        self._client, self._name, self._entry = client, name, entry
+        self._check, self._relist, self._ttl_s = check, relist, max(MIN_TTL_S, ttl_s)
+        self._lease: KeptLease | None = None
+        self._was_listed = False
+        self._failures, self._next_try_s = 0, 0.0
+
+    def update(self) -> None:
+        """Raises ``RaftkvError`` if it can't be registered at first, and ``Failure`` if its lease ends."""
+        lease = self._lease
+        if self._check is not None and not self._check.is_healthy:
+            self.close()
+        elif lease is not None and lease.lost and not self._relist:
+            raise Failure(f"lease {lease.id} has ended, so the command was stopped")
+        elif (lease is None or lease.lost) and time.monotonic() >= self._next_try_s:
+            try:
+                self._lease, self._was_listed, self._failures = self._register(), True, 0
+            except RaftkvError as error:
+                may_pass = self._check is not None and error.status >= TEMPORARY_STATUS
+                if not (self._was_listed or may_pass):
+                    raise
+                self._failures += 1
+                warn(f"currently not registered: {error}")
+            self._next_try_s = time.monotonic() + backoff_s(self._failures, longest_s=_LONGEST_PAUSE_S)
+
+    def close(self) -> None:
+        """Remove it from the list."""
+        lease, self._lease = self._lease, None
+        if lease is not None:
+            try:
+                lease.end(self._client.timeout_s)
+            except RaftkvError as error:
+                warn(f"the instance remains registered for up to {lease.ttl_s:g} s: {error}")
+
+    def _register(self) -> KeptLease:
+        lease = self._client.kept_lease(self._ttl_s, key=self._name, survives_outages=True)
+        lease.start()
         try:
-            lease.end(client.timeout_s)
-        except RaftkvError as error:
-            click.echo(f"the instance remains registered for up to {lease.ttl_s:g} s: {error}", err=True)
-
-
-def _registered(client: Client, name: str, entry: Mapping[str, Any], ttl_s: float) -> KeptLease:
-    """Register it. Returns its lease. Raises ``RaftkvError``."""
-    lease = client.kept_lease(max(MIN_TTL_S, ttl_s), key=name, survives_outages=True)
-    lease.start()
-    try:
-        client.add_instance(name, **entry, lease=lease.id)
-    except BaseException:
-        with suppress(RaftkvError):  # then it expires
-            lease.end(client.timeout_s)
-        raise
-    return lease
+            self._client.add_instance(self._name, **self._entry, lease=lease.id)
+        except BaseException:
+            with suppress(RaftkvError):  # then it expires
+                lease.end(self._client.timeout_s)
+            raise
+        return lease
 
 
 @service.command("list")

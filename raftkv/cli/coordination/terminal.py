@@ -12,6 +12,15 @@ import signal
 from contextlib import suppress
 
 
+def is_in_foreground() -> bool:
+    """Whether this process has a terminal, and gets its Ctrl-C."""
+    try:
+        with open("/dev/tty", "rb", buffering=0) as terminal:  # noqa: PTH123 - a device
+            return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()
+    except OSError:
+        return False
+
+
 class Terminal:
     def __init__(self, group: int) -> None:
         """``group``: the command's."""

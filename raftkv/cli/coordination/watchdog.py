@@ -5,10 +5,11 @@ modules. Usage:
 
 ``watchdog.py watch GRACE_S MARGIN_S`` runs in its own session, so that signals to the job or from the
 terminal don't reach it. Standard input has lines of ``group NUMBER`` and ``until SECONDS``; the last of each
-counts. The lease certainly lives until then on the monotonic clock, which all processes share. The group gets
-a SIGTERM ``GRACE_S`` before that time, and a SIGKILL ``MARGIN_S`` before. The end of the input means that the
-group must stop now: it gets a SIGTERM, and a SIGKILL at most ``GRACE_S`` later. Before either signal, a line
-is written to standard output. The process exits when the group is gone.
+counts. The lease certainly lives until then on the monotonic clock, which all processes share. The group's
+first process gets a SIGTERM ``GRACE_S`` before that time, and the others when it is gone. All get a SIGKILL
+``MARGIN_S`` before that time. The end of the input means that the group must stop now: it gets a SIGTERM in
+the same way, and a SIGKILL at most ``GRACE_S`` later. Before either signal, a line is written to standard
+output. The process exits when the group is gone.
 
 ``watchdog.py start FD PIPE COMMAND...`` runs in its own process group. It writes that group to the watchdog's
 input ``FD``, and then becomes COMMAND. So the command is watched from its first moment. On Linux, the kernel
@@ -30,6 +31,7 @@ UNUSED_FD = 100  # scripts don't reuse such a high number
 
 def watch(grace_s: float, margin_s: float) -> None:
     group, until_s, warned, follows, data = 0, float("inf"), False, True, b""
+    all_warned = False
     while True:
         now_s = time.monotonic()
         if group and now_s >= until_s - margin_s:
@@ -41,8 +43,11 @@ def watch(grace_s: float, margin_s: float) -> None:
         if group and not warned and now_s >= until_s - grace_s:
             warned = True
             report()
-            send(group, signal.SIGTERM)
+            send_first(group, signal.SIGTERM)
             send(group, signal.SIGCONT)  # a suspended process can't act on a SIGTERM
+        if warned and not all_warned and not send_first(group, 0):
+            all_warned = True
+            send(group, signal.SIGTERM)
         if warned and not send(group, 0):
             return
         due_s = until_s - (margin_s if warned else grace_s) - now_s if group else POLL_S
@@ -75,6 +80,15 @@ def send(group: int, number: int) -> bool:
     except ProcessLookupError:
         return False
     except PermissionError:  # macOS: only zombies are left; elsewhere: it now belongs to another user
+        return False
+    return True
+
+
+def send_first(group: int, number: int) -> bool:
+    """Signal only the group's first process. Returns whether that exists."""
+    try:
+        os.kill(group, number)
+    except (ProcessLookupError, PermissionError):
         return False
     return True
 

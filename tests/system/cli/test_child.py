@@ -41,7 +41,9 @@ HOLDERS = {
 
 
 def holding(node: RestNode, holder: str, *command: str) -> AbstractContextManager[subprocess.Popen[bytes]]:
-    return started(node, *HOLDERS[holder], "--ttl", TTL, "--", *command, program=ENDLESS_LEASE)
+    return started(
+        node, *HOLDERS[holder], "--ttl", TTL, "--grace", "300ms", "--", *command, program=ENDLESS_LEASE
+    )
 
 
 def ended(process: subprocess.Popen[bytes]) -> bytes:
@@ -84,11 +86,11 @@ def test_all_processes_of_a_command_end_when_the_watchdog_is_killed_too(node: Re
 SUSPENDS_ITSELF = """
 import os, signal, sys, time
 from raftkv.cli.coordination.child import child
-with child(tuple(sys.argv[1:]), {}, ttl_s=0.5, until_s=float("inf")) as running:
+with child(tuple(sys.argv[1:]), {}, grace_s=10, lease=(0.5, float("inf"))) as running:
     input()
     running.may_run_until(time.monotonic() + 0.5)
     os.killpg(0, signal.SIGSTOP)
-    print(running.wait(0) is not None, running.finish())
+    print(running.wait(60) is not None, running.was_lost)
 """
 
 
@@ -118,13 +120,56 @@ def test_the_lock_is_released_when_all_processes_of_the_command_are_gone(
     assert leases_in(node, JOB) == []
 
 
-def test_what_a_command_leaves_running_when_it_exits_stays(node: RestNode) -> None:
-    script = "exec 3<&0; (read line; echo still here) <&3 & exit 5"
+def test_what_a_command_leaves_running_is_stopped_before_the_lock_is_released(node: RestNode) -> None:
+    worker = f"trap 'echo told; read line <&3; exit' TERM; echo runs; {WORKER}"
+    script = f"exec 3<&0; ({worker}) & read line; exit 5"
+    line = ("lock", "job", "--ttl", TTL, "--grace", "1h", "--", "sh", "-c", script)
+    with started(node, *line, stdin=subprocess.PIPE) as process:
+        assert says(process) == b"runs\n"
+        os.write(process.stdin.fileno(), b"\n")
+        assert (says(process), leases_in(node, JOB)) == (b"told\n", [1])
+        assert (ended(process), process.returncode, leases_in(node, JOB)) == (b"", 5, [])
+
+
+def test_a_signal_goes_to_the_first_process_only(node: RestNode) -> None:
+    """A server tells its workers itself, when they have finished their tasks."""
+    worker = "(echo runs; read line <&3; echo finished) &"
+    script = f"exec 3<&0; trap 'echo told; wait; exit 5' TERM; {worker} wait"
+    line = ("lock", "job", "--ttl", TTL, "--grace", "1h", "--", "sh", "-c", script)
+    with started(node, *line, stdin=subprocess.PIPE) as process:
+        assert says(process) == b"runs\n"
+        process.terminate()
+        assert says(process) == b"told\n"
+        assert (ended(process), process.returncode) == (b"finished\n", 5)
+
+
+ADOPTS_ORPHANS = """
+import ctypes, os, sys
+ctypes.CDLL(None).prctl(36, 1, 0, 0, 0)  # PR_SET_CHILD_SUBREAPER
+os.execv(sys.executable, [sys.executable, "-m", "raftkv", *sys.argv[1:]])
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
+def test_the_first_process_of_a_container_reaps_orphans(node: RestNode) -> None:
+    line = ("lock", "job", "--ttl", TTL, "--", "sh", "-c", "(sleep 3600 & echo $!); read line; exit 5")
     with started(
-        node, "lock", "job", "--ttl", TTL, "--", "sh", "-c", script, stdin=subprocess.PIPE
+        node, *line, program=(sys.executable, "-c", ADOPTS_ORPHANS), stdin=subprocess.PIPE
     ) as process:
-        assert process.wait(DEADLINE_S) == 5
-        assert process.communicate(b"\n", DEADLINE_S)[0] == b"still here\n"
+        orphan = int(says(process))
+        block_until(lambda: orphan in children(process.pid, watchdogs=False))
+        os.kill(orphan, signal.SIGKILL)
+        block_until(lambda: not Path(f"/proc/{orphan}").exists())
+        assert (ended(process), process.returncode) == (b"", 5)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="other systems can't do this")
+def test_a_zombie_is_not_waited_for() -> None:
+    with child.child(("sleep", "3600"), {}, grace_s=3600) as running:
+        group = running._group._process.pid
+        with subprocess.Popen(["true"], process_group=group):
+            running.stop()
+            assert running.wait(DEADLINE_S) == 128 + signal.SIGTERM
 
 
 def test_a_renewal_counts_that_comes_while_the_command_starts(
@@ -132,7 +177,7 @@ def test_a_renewal_counts_that_comes_while_the_command_starts(
 ) -> None:
     slow_start = ("sh", "-c", f'until [ -e {tmp_path}/renewed ]; do sleep 0.02; done; exec "$@"', "sh")
     monkeypatch.setattr(child, "_WATCHDOG", (*slow_start, *child._WATCHDOG))
-    with child.child(("sleep", "0.5"), {}, ttl_s=3600, until_s=time.monotonic()) as running:
+    with child.child(("sleep", "0.5"), {}, grace_s=10, lease=(3600, time.monotonic())) as running:
         running.may_run_until(time.monotonic() + 3600)
         (tmp_path / "renewed").touch()
         assert running.wait(DEADLINE_S) == 0
@@ -140,9 +185,9 @@ def test_a_renewal_counts_that_comes_while_the_command_starts(
 
 def test_a_command_that_is_killed_without_a_warning_counts_as_stopped() -> None:
     """As by a watchdog that got no CPU time for long. The lease may have been renewed by now."""
-    with child.child(("sleep", "3600"), {}, ttl_s=10, until_s=time.monotonic()) as running:
+    with child.child(("sleep", "3600"), {}, grace_s=10, lease=(10, time.monotonic())) as running:
         assert running.wait(DEADLINE_S) == 128 + signal.SIGKILL
-        assert running.finish()
+        assert running.was_lost
 
 
 def test_a_watchdog_that_was_killed_is_replaced(node: RestNode) -> None:

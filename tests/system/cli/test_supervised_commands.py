@@ -13,8 +13,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv import Run
-from raftkv.cli.coordination.holding import CommandPrevented
 from tests.support.api.node import RestNode
 from tests.support.cli.holders import CRON, JOB, WEB, hold, leases_in
 from tests.support.cli.run_commands import run, says, started
@@ -95,6 +93,8 @@ def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path)
         "* * * * * *",
         "--ttl",
         "1h",
+        "--grace",
+        "100ms",
         "--timezone",
         "Asia/Kolkata",
         "--",
@@ -104,7 +104,7 @@ def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path)
     ) as process:
         dues = [says(process).decode().strip() for _ in range(2)]
         process.terminate()
-        assert process.wait(DEADLINE_S) == 128 + signal.SIGTERM
+        assert process.wait(DEADLINE_S) == 0
         assert b"has failed: exit code 7" in process.stderr.read()
     assert dues[0] < dues[1]
     assert dues[0].endswith("+05:30")
@@ -112,20 +112,3 @@ def test_cron_runs_a_command_until_it_is_stopped(node: RestNode, tmp_path: Path)
     assert [each["due"] for each in runs] == dues[::-1]
     assert (runs[1]["status"], runs[1]["error"]) == ("failed", "exit code 7")
     assert run(node, "cron", "job", "--show").exit_code == 0
-
-
-def test_cron_retries_a_command_that_it_has_stopped(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is stopped before the lease ends, and a late renewal may still save that."""
-    dues = []
-
-    def run_while_valid(claimed: Run, *_: object) -> None:
-        dues.append(claimed.due)
-        if len(dues) == 2:
-            sys.exit(0)
-        raise CommandPrevented
-
-    monkeypatch.setattr("raftkv.cli.coordination.cron.run_while_valid", run_while_valid)
-    monkeypatch.setattr("raftkv.cli.coordination.cron.end_on_sigterm", lambda: None)
-    assert run(node, "cron", "job", "* * * * * *", "--retry", "--ttl", "1h", "--", "true").exit_code == 0
-    assert dues[0] == dues[1]
-    assert node.service.machine.numbered_keys.rows()  # so its writes can be retried

@@ -40,7 +40,6 @@ def start_node(command_loop: MemoryLoop) -> Iterator[StartNode]:
 
 
 @pytest.fixture
-def children(command_loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> FakeChildren:
-    children = FakeChildren(command_loop)
-    monkeypatch.setattr("raftkv.cli.coordination.child.child", children.start)
-    return children
+def children(command_loop: MemoryLoop) -> Iterator[FakeChildren]:
+    with pytest.MonkeyPatch.context() as patch:
+        yield FakeChildren(command_loop, patch)

@@ -12,12 +12,17 @@ from raftkv.cli.coordination import watchdog
 
 
 def signals_of(
-    patch: pytest.MonkeyPatch, inputs: dict[float, bytes], *, pause_s: float = 0, obeys: bool = False
+    patch: pytest.MonkeyPatch,
+    inputs: dict[float, bytes],
+    *,
+    pause_s: float = 0,
+    obeys: bool = False,
+    first_obeys: bool = False,
 ) -> list[tuple[str, int]]:
     """Which signals a group gets, and when, with 20 s of grace and a margin of 3 s.
 
     ``inputs`` are what the watchdog reads, by time. Its first wait takes ``pause_s`` too long. If the group
-    ``obeys``, it ends on SIGTERM.
+    ``obeys``, it ends on SIGTERM. With ``first_obeys``, only its first process does.
     """
     now_s, sent = 0.0, []
 
@@ -38,7 +43,13 @@ def signals_of(
     patch.setattr(
         watchdog, "os", SimpleNamespace(read=lambda *_: inputs.pop(min(inputs)), write=lambda *_: 0)
     )
+
+    def send_first(group: int, number: int) -> bool:
+        send(group, number)
+        return not first_obeys
+
     patch.setattr(watchdog, "send", send)
+    patch.setattr(watchdog, "send_first", send_first)
     watchdog.watch(20, 3)
     return sent
 
@@ -60,6 +71,11 @@ def test_a_group_is_told_and_then_killed_before_the_lease_ends(
 
 def test_a_group_that_ends_is_not_killed(monkeypatch: pytest.MonkeyPatch) -> None:
     assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, obeys=True) == [("SIGTERM", 40)]
+
+
+def test_the_rest_is_told_when_the_first_process_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+    sent = signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, first_obeys=True)
+    assert sent == [("SIGTERM", 40), ("SIGTERM", 40), ("SIGKILL", 57)]
 
 
 def test_a_watchdog_that_was_paused_acts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,181 @@
+"""What the commands that run a COMMAND share: their options, and how the COMMAND depends on a lease."""
+
+from __future__ import annotations
+
+import functools
+import logging
+import signal
+import time
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from math import inf
+from typing import IO, TYPE_CHECKING, Any, Protocol
+
+import click
+
+from raftkv.base.platforms import require_unix
+from raftkv.cli.coordination.orphans import reap_orphans
+from raftkv.cli.options import combined, optional_limit
+from raftkv.cli.signals import end_on_sigterm
+
+if TYPE_CHECKING:
+    from raftkv.cli.coordination.child import Child
+
+MIN_TTL_S = 0.1  # of a lease
+
+
+@dataclass(frozen=True, slots=True)
+class Supervision:
+    """How long a command may take to stop, and how long it may run."""
+
+    grace_s: float
+    time_limit_s: float = inf
+
+
+def supervision_options(command: Callable[..., None]) -> Callable[..., None]:
+    """``--grace`` and ``--time-limit``, as ``supervision``."""
+
+    @functools.wraps(command)
+    def run(*, grace_s: float, time_limit_s: float, **rest: Any) -> None:
+        command(supervision=Supervision(grace_s, time_limit_s), **rest)
+
+    return combined(
+        click.option(
+            "--grace",
+            "grace_s",
+            callback=optional_limit,
+            default="10s",
+            metavar="DURATION",
+            help="How long COMMAND may take to stop, before it is killed.",
+        ),
+        click.option(
+            "--time-limit",
+            "time_limit_s",
+            callback=optional_limit,
+            metavar="DURATION",
+            help="Stop COMMAND when it has run for so long. Default: no limit.",
+        ),
+    )(run)
+
+
+def begin_supervising(stop: Callable[[], object] | None = None) -> None:
+    """Prepare this process for running commands. While none runs, SIGTERM calls ``stop``, or else exits."""
+    require_unix("Running a COMMAND")
+    if stop is None:
+        end_on_sigterm()
+    else:
+        signal.signal(signal.SIGTERM, lambda number, frame: stop())
+    reap_orphans()
+
+
+def warn(message: str) -> None:
+    """A closed standard error must not end the supervision."""
+    with suppress(OSError):
+        click.echo(message, err=True)
+
+
+class _Warnings(logging.Handler):
+    def emit(self, record: logging.LogRecord) -> None:
+        warn(record.getMessage())
+
+
+@contextmanager
+def warnings_shown() -> Iterator[None]:
+    """Print the client's warnings, such as outages and failed runs, which don't end this process."""
+    logger, handler = logging.getLogger("raftkv.client"), _Warnings(logging.WARNING)
+    logger.addHandler(handler)
+    try:
+        yield
+    finally:
+        logger.removeHandler(handler)
+
+
+# -- a command that needs a lease ---------------------------------------------------------------------------
+
+
+class Leased(Protocol):
+    """A lease, or something that depends on one."""
+
+    @property
+    def lost(self) -> bool: ...
+
+    @property
+    def valid_until(self) -> float: ...
+
+
+class CommandPrevented(Exception):
+    """A command couldn't run to its end, through no fault of its own."""
+
+
+class CommandNotStarted(CommandPrevented):
+    """Its lease had ended before."""
+
+
+class CommandFailed(Exception):
+    """A job's command has exited with another code than 0, or has exceeded its time limit."""
+
+    def __repr__(self) -> str:
+        """As the log and the records show it."""
+        return str(self)
+
+
+def run_while_valid(
+    lease: Leased,
+    command: tuple[str, ...],
+    variables: Mapping[str, str],
+    supervision: Supervision,
+    *,
+    ttl_s: float,
+    on_stop: Callable[[], object] | None = None,
+    stdin: IO[bytes] | None = None,
+) -> Child:
+    """Run ``command`` until its process group is gone. See ``child`` for the arguments. Raises
+    ``CommandPrevented`` if the lease has ended, or was about to.
+    """
+    from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
+
+    while lease.valid_until - time.monotonic() <= ttl_s * GRACE_SHARE:  # it would be stopped at once
+        if lease.lost:
+            raise CommandNotStarted("the command was not started")
+        time.sleep(POLL_S)
+    with child(
+        command,
+        variables,
+        grace_s=supervision.grace_s,
+        time_limit_s=supervision.time_limit_s,
+        lease=(ttl_s, lease.valid_until),
+        on_stop=on_stop,
+        stdin=stdin,
+    ) as running:
+        while running.wait(POLL_S) is None:
+            running.may_run_until(lease.valid_until)
+        if running.was_lost or lease.lost:
+            raise CommandPrevented("the command was stopped")
+        return running
+
+
+def run_job(
+    lease: Leased,
+    command: tuple[str, ...],
+    variables: Mapping[str, str],
+    supervision: Supervision,
+    *,
+    ttl_s: float,
+    on_stop: Callable[[], object],
+    stdin: IO[bytes] | None = None,
+) -> None:
+    """Run ``command`` as one of many jobs. If this process is told to stop, that calls ``on_stop``, and the
+    command may finish within the grace period.
+
+    Raises ``CommandFailed``, or ``CommandPrevented`` if the lease or the stop has ended the command.
+    """
+    ended = run_while_valid(lease, command, variables, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
+    if ended.timed_out:
+        raise CommandFailed(f"time limit of {supervision.time_limit_s:g} s exceeded")
+
+    # By default, systemd sends its SIGTERM to the command, too.
+    if ended.was_interrupted or (ended.must_end and ended.code == 128 + signal.SIGTERM):
+        raise CommandPrevented("the command was stopped")
+    if ended.code:
+        raise CommandFailed(f"exit code {ended.code}")

@@ -1,0 +1,284 @@
+"""The table of the life cycle, for the commands that run a COMMAND, in virtual time."""
+
+from __future__ import annotations
+
+import signal
+import time
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+from click.testing import Result
+
+from raftkv import Client, RunRecord
+from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, Unauthenticated
+from tests.support.api.node import RestNode
+from tests.support.cli.holders import CRON, JOB, WEB, hold, leases_in
+from tests.support.cli.in_memory import FakeChildren, schedule_on
+from tests.support.cli.run_commands import run
+from tests.support.kv.encoded import encode_put, encode_revoke
+from tests.support.virtual_time import MemoryLoop, advance
+
+COMMANDS = {
+    "lock": ("lock", "job"),
+    "election": ("election", "campaign", "cron"),
+    "service": ("service", "register", "web", "h:80"),
+    "exec": ("exec", "--prefix", "shop"),
+    "cron": ("cron", "report", "* * * * *"),
+}
+QUEUES = {"lock": JOB, "election": CRON}
+ONCE = ("lock", "election", "service", "exec")  # they run their command once
+FOREVER_MS = 10**9
+OUTAGES = pytest.mark.parametrize(
+    "error", [NoQuorum("no leader"), Unauthenticated("the token has expired")], ids=["outage", "token"]
+)
+
+
+@pytest.fixture(autouse=True)
+def _prepared(command_loop: MemoryLoop, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    schedule_on(command_loop, monkeypatch)
+    node.run(put(node, "shop/colour", "red"))
+
+
+def supervise(node: RestNode, name: str, *options: str) -> Result:
+    return run(node, *COMMANDS[name], *options, "--", "work")
+
+
+async def put(node: RestNode, key: str, value: str) -> None:
+    await node.service.propose(encode_put(key.encode(), value.encode()))
+
+
+def fail_with(node: RestNode, error: RaftkvError | None) -> None:
+    node.service.propose_error = node.service.barrier_error = error
+
+
+def runs(node: RestNode) -> tuple[RunRecord, ...]:
+    with Client(node.url, learn=False) as client:
+        return client.schedule_runs("report")[::-1]
+
+
+def stopped_while_it_works(children: FakeChildren, work_ms: int, code: int = 0) -> None:
+    async def program() -> int:
+        await advance(1_000)
+        children.signal_raftkv()
+        await advance(work_ms)
+        return code
+
+    children.program = program
+
+
+# -- an orderly stop, and the end of the grace period --------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_command_is_told_to_stop_and_may_finish(node: RestNode, children: FakeChildren, name: str) -> None:
+    stopped_while_it_works(children, 9_000, code=7)
+    children.ignores_sigterm = True
+    result = supervise(node, name)
+    assert (result.exit_code, result.output, len(node.service.machine.leases)) == (7, "", 0)
+    assert [each.signals for each in children] == [[("first", "SIGTERM", 1)]]
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_command_is_killed_when_the_grace_period_ends(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
+    stopped_while_it_works(children, FOREVER_MS)
+    children.ignores_sigterm = True
+    assert supervise(node, name, "--grace", "3s").exit_code == 128 + signal.SIGKILL
+    assert children[0].signals == [("first", "SIGTERM", 1), ("all", "SIGKILL", 4)]
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_signal_to_reload_begins_no_grace_period(node: RestNode, children: FakeChildren, name: str) -> None:
+    async def program() -> None:
+        children.signal_raftkv(signal.SIGHUP)
+        await advance(3_000)
+
+    children.program = program
+    assert supervise(node, name, "--grace", "1s").exit_code == 0
+    assert children[0].signals == [("first", "SIGHUP", 0)]
+
+
+@pytest.mark.parametrize("name", QUEUES)
+def test_a_lock_is_kept_until_the_group_is_gone(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str
+) -> None:
+    """Its lease is renewed meanwhile, so the grace period may be longer than the TTL."""
+    holders = []
+    loop.call_later(7, lambda: holders.extend(leases_in(node, QUEUES[name])))
+    children.have_workers = True
+    assert supervise(node, name, "--ttl", "3s", "--grace", "8s").exit_code == 0
+    assert children[0].signals == [("all", "SIGTERM", 0), ("all", "SIGKILL", 8)]
+    assert (holders, leases_in(node, QUEUES[name])) == ([1], [])
+
+
+def test_a_service_leaves_the_list_when_its_stop_begins(node: RestNode, children: FakeChildren) -> None:
+    async def program() -> int:
+        children.signal_raftkv()
+        await advance(1_000)
+        return len(leases_in(node, WEB))
+
+    children.program, children.ignores_sigterm = program, True
+    assert supervise(node, "service").exit_code == 0
+
+
+def test_a_sidecar_stops_without_an_error(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.cli.coordination.service.HealthCheck", lambda *_: AsyncMock(is_healthy=True))
+    loop.call_later(1, children.signal_raftkv)
+    result = run(node, *COMMANDS["service"], "--check-command", "true")
+    assert (result.exit_code, result.output, leases_in(node, WEB)) == (0, "", [])
+
+
+# -- a command fails, or hangs -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_failed_command_is_not_repeated(node: RestNode, children: FakeChildren, name: str) -> None:
+    children.program = AsyncMock(return_value=7)
+    assert (supervise(node, name).exit_code, len(children)) == (7, 1)
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_time_limit_kills_a_command(node: RestNode, children: FakeChildren, name: str) -> None:
+    children.program, children.ignores_sigterm = lambda: advance(FOREVER_MS), True
+    result = supervise(node, name, "--time-limit", "2s", "--grace", "1s")
+    assert (result.exit_code, result.output) == (124, "The command has exceeded its time limit of 2 s\n")
+    assert [each.signals for each in children] == [[("first", "SIGTERM", 2), ("all", "SIGKILL", 3)]]
+    assert len(node.service.machine.leases) == 0
+
+
+# -- an outage, or a token that has expired ------------------------------------------------------------------
+
+
+@OUTAGES
+@pytest.mark.parametrize("name", QUEUES)
+def test_a_waiter_queues_again(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str, error: RaftkvError
+) -> None:
+    async def disturb() -> None:
+        await advance(1_000)
+        await node.service.propose(encode_revoke(2))
+        fail_with(node, error)
+        await advance(30_000)
+        fail_with(node, None)
+        await advance(15_000)
+        assert (children, len(leases_in(node, QUEUES[name]))) == ([], 2)
+        await node.service.propose(encode_revoke(1))
+
+    node.run(hold(node, QUEUES[name]))
+    disturbing = loop.start(disturb())
+    result = supervise(node, name, "--timeout", "2s")
+    disturbing.result()
+    assert (result.exit_code, len(children)) == (0, 1)
+    assert 1 <= result.stderr.count("Still waiting for the ") < 10
+
+
+def test_a_waiter_gives_up_when_its_wait_is_over(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    node.run(hold(node, JOB))
+    loop.call_later(1, fail_with, node, NoQuorum("no leader"))
+    began_s = time.monotonic()
+    assert supervise(node, "lock", "--wait", "20s", "--timeout", "1s").exit_code != 0
+    assert (children, time.monotonic() - began_s) == ([], pytest.approx(22, abs=2))
+
+
+def test_a_standby_waits_for_more_than_an_hour(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    node.run(hold(node, JOB))
+    loop.call_later(3700, lambda: loop.start(node.service.propose(encode_revoke(1))))
+    assert (supervise(node, "lock", "--ttl", "1h").exit_code, len(children)) == (0, 1)
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_wrong_token_at_the_start_is_an_error(node: RestNode, children: FakeChildren, name: str) -> None:
+    fail_with(node, Unauthenticated("no such token"))
+    assert (supervise(node, name).exit_code, children) == (1, [])
+
+
+@OUTAGES
+@pytest.mark.parametrize("name", ["service", "exec"])
+def test_what_needs_no_lease_keeps_running(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str, error: RaftkvError
+) -> None:
+    async def program() -> None:
+        await advance(1_000)
+        fail_with(node, error)
+        loop.sockets.reset_all(loop)
+        await advance(20_000)
+        fail_with(node, None)
+
+    children.program = program
+    result = supervise(node, name, "--timeout", "2s")
+    assert (result.exit_code, [each.signals for each in children]) == (0, [[]])
+    assert error.detail in result.stderr
+
+
+def test_exec_follows_its_keys_again_after_any_error(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    async def program() -> None:
+        if len(children) == 1:
+            await advance(1_000)
+            fail_with(node, PermissionDenied("the role was changed"))
+            loop.sockets.reset_all(loop)
+            await advance(5_000)
+            fail_with(node, None)
+            await put(node, "shop/colour", "blue")
+            await advance(60_000)
+
+    children.program = program
+    assert "The command keeps its variables" in supervise(node, "exec").stderr
+    assert [each.variables["COLOUR"] for each in children] == ["red", "blue"]
+
+
+# -- the keys of exec ----------------------------------------------------------------------------------------
+
+
+def test_a_prefix_leaves_out_its_neighbours(node: RestNode, children: FakeChildren, tmp_path: Path) -> None:
+    for key in ("shop-admin/password", "shopping/cart"):
+        node.run(put(node, key, "secret"))
+    (tmp_path / "raftkv.toml").write_text('[exec]\nprefix = "shop"')
+    for options in (("--prefix", "shop"), ("--prefix", "shop/"), ("--config", f"{tmp_path}/raftkv.toml")):
+        assert run(node, "exec", *options, "--", "work").output == ""
+        assert children[-1].variables == {"COLOUR": "red"}
+
+
+def test_later_prefixes_take_precedence(node: RestNode, children: FakeChildren) -> None:
+    for key in ("common/colour", "common/size"):
+        node.run(put(node, key, "default"))
+    result = run(node, "exec", "--prefix", "common", "--prefix", "shop", "--prefix", "shpo", "--", "work")
+    assert children[0].variables == {"COLOUR": "red", "SIZE": "default"}
+    assert result.stderr == "Warning: there are no keys below 'shpo/'\n"
+
+
+def test_one_restart_follows_when_changes_have_settled(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    async def change() -> None:
+        for number in range(6):
+            await advance(500)
+            await put(node, f"{('shop', 'common')[number % 2]}/v{number}", "new")
+
+    loop.start(change())
+    children.program = lambda: advance(6_000)
+    assert supervise(node, "exec", "--prefix", "common").exit_code == 0
+    assert [(len(each.variables), each.signals) for each in children] == [
+        (1, [("first", "SIGTERM", 4)]),
+        (7, []),
+    ]
+
+
+def test_a_stop_during_a_restart_starts_nothing(node: RestNode, children: FakeChildren) -> None:
+    async def program() -> int:
+        await put(node, "shop/colour", "blue")
+        await advance(3_000)
+        children.signal_raftkv()
+        return 7
+
+    children.program, children.ignores_sigterm = program, True
+    assert (supervise(node, "exec").exit_code, len(children)) == (7, 1)
