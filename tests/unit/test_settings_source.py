@@ -116,3 +116,8 @@ async def test_settings_follow_a_view(loop: MemoryLoop) -> None:
             assert load(view).workers == 2
             await view.wait_for((await client.put("app/threads", "3")).revision)
             assert load(view).workers == 3
+
+
+def test_a_prefix_without_a_slash_leaves_out_its_neighbours() -> None:
+    keys = {key: Item(key, b"2", 1, 1, 1) for key in ("app/threads", "appraw")}
+    assert RaftkvSettingsSource(Settings, keys, "app")() == {"n_workers": "2"}

@@ -171,8 +171,13 @@ class _Waiter:
         return max(0.0, self._deadline_s - time.monotonic())
 
     def acquire_while_alive(self, lease: KeptLease) -> Holder:
-        """Raises ``LockLost`` as soon as the lease is lost."""
+        """Raises ``LockLost`` as soon as the lease is lost. On a terminal, it says that it waits."""
         self._was_answered, self._failures = True, 0
+        if self._wait_s and sys.stderr.isatty():
+            with suppress(LockHeld):
+                return self._target.acquire(lease.id, self._value, 0)
+            limit = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
+            warn(f"Waiting for {self._target}{limit}")
         waiting = in_background(self.acquire, lease.id, lambda: lease.lost)
         while not (waiting.done() or lease.lost):
             wait([waiting], _CHECK_S)
@@ -181,15 +186,12 @@ class _Waiter:
         return waiting.result()
 
     def acquire(self, lease: int, is_lost: Callable[[], bool] = lambda: False) -> Holder:
-        """The lease keeps its place after an error. On a terminal, this says that it waits."""
-        target, is_terminal = self._target, sys.stderr.isatty()
-        if self._wait_s and (is_terminal or not self._was_answered):
+        """The lease keeps its place after an error."""
+        target = self._target
+        if self._wait_s and not self._was_answered:
             with suppress(LockHeld):
-                return target.acquire(lease, self._value, 0)
+                target.acquire(lease, self._value, 0)
             self._was_answered = True
-            if is_terminal:
-                limit = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
-                warn(f"Waiting for {target}{limit}")
         while True:
             try:
                 return target.acquire(lease, self._value, self._left_s)

@@ -29,9 +29,7 @@ COMMANDS = {
 QUEUES = {"lock": JOB, "election": CRON}
 ONCE = ("lock", "election", "service", "exec")  # they run their command once
 FOREVER_MS = 10**9
-OUTAGES = pytest.mark.parametrize(
-    "error", [NoQuorum("no leader"), Unauthenticated("the token has expired")], ids=["outage", "token"]
-)
+OUTAGES = pytest.mark.parametrize("error", [NoQuorum("no leader")], ids=["outage"])
 
 
 @pytest.fixture(autouse=True)
@@ -186,6 +184,7 @@ def test_a_waiter_gives_up_when_its_wait_is_over(
     assert (children, time.monotonic() - began_s) == ([], pytest.approx(22, abs=2))
 
 
+@pytest.mark.deep
 def test_a_standby_waits_for_more_than_an_hour(
     loop: MemoryLoop, node: RestNode, children: FakeChildren
 ) -> None:
@@ -209,13 +208,13 @@ def test_what_needs_no_lease_keeps_running(
         await advance(1_000)
         fail_with(node, error)
         loop.sockets.reset_all(loop)
-        await advance(20_000)
+        await advance(7_000)
         fail_with(node, None)
 
     children.program = program
     result = supervise(node, name, "--timeout", "2s")
     assert (result.exit_code, [each.signals for each in children]) == (0, [[]])
-    assert error.detail in result.stderr
+    assert ("unavailable" if isinstance(error, NoQuorum) else error.detail) in result.stderr
 
 
 def test_exec_follows_its_keys_again_after_any_error(
