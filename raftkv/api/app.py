@@ -37,7 +37,7 @@ from raftkv.api.http.response import problem
 from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
 from raftkv.api.rest import history, kv, leases, locks, ranges, services, terraform, txn, watch
 from raftkv.api.sharding.forwarding import OF_THE_HOME_CLUSTER, Forwarding
-from raftkv.base.cluster_id import CERTIFIED, FORWARDED, SENDER
+from raftkv.base.cluster_id import CERTIFIED, FORWARDED, MEMBERS, SENDER
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
 from raftkv.database.auth.usage import require_share
@@ -110,6 +110,7 @@ class Dispatcher:
         record = AuditRecord(client, http.method, http.rel_url.raw_path)
         exchange = Exchange(http, connection, self._budget, record)
         exchange.extra_headers |= self._common_headers
+        exchange.extra_headers[MEMBERS] = self._service.members_checksum
         try:
             response = await self._answer(exchange)
             if not response.prepared and (response.content_length or 0) <= _DEFERRED_BYTES:

@@ -11,6 +11,9 @@ from typing import Any
 HEADER = "Raftkv-Cluster"
 REFUSED = 421  # the status of a node that belongs to another cluster
 
+MEMBERS = "Raftkv-Members"
+"""A header of each response: a checksum of the members' URLs. When it changes, clients read them again."""
+
 FORWARDED = "Raftkv-Forwarded"
 """A header of the requests that a node forwards to another group of the store: the address of the client. In
 the response to the client: the name of the group that has answered.

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftkv.errors import Outcome, RaftkvError, WrongCluster
+from raftkv.errors import Outcome, RaftkvError, TooManyRequests, Unauthenticated, WrongCluster
 
 _KNOWN = frozenset({"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"})
 
@@ -118,3 +118,12 @@ def _classes() -> dict[str, type[RaftkvError]]:
         found.setdefault(each.code, each)
         waiting += each.__subclasses__()
     return found
+
+
+def is_outage(error: RaftkvError) -> bool:
+    """Whether the same request may succeed later: the cluster is unavailable or overloaded, or credentials
+    that were valid have expired (``Availability.rejected``).
+    """
+    if isinstance(error, Unauthenticated):
+        return error.retry_after_ms is not None
+    return error.status >= TooManyRequests.status

@@ -413,6 +413,10 @@ class UserNode:
         return self._all.cluster_id
 
     @property
+    def members_checksum(self) -> str:
+        return self._all.members_checksum
+
+    @property
     def previous_cluster_ids(self) -> Sequence[str]:
         return self._all.previous_cluster_ids
 

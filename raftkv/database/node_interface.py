@@ -176,6 +176,11 @@ class NodeInterface(Protocol):
         """The other members, sorted by id."""
         ...
 
+    @property
+    def members_checksum(self) -> str:
+        """Of the URLs of all members. It lags behind ``peers`` by a moment."""
+        ...
+
     def members(self) -> dict[str, Any]:
         """The members, as ``GET /v1/cluster/members`` returns them (JSON types only)."""
         ...

@@ -259,6 +259,8 @@ class NodeRuntime:
             self._network.publish(self.service.summary() | self._history.report() | self._handover.report())
             self._note_links()
             self._members.check()
+            if self.service.maybe_update_members_checksum():
+                self._hub.beat()  # the streams tell their clients
             self._memory.check()
             self._rejection.check()
             self._comparison.compare(self._network.views())

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from typing import Any
+from zlib import crc32
 
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId
@@ -66,6 +67,7 @@ class NodeService:
         self._memory = memory
         self._damage = damage
         self.stopping = False
+        self.members_checksum = "0"  # until the first update
         self.own_space = OwnSpace()
         self._started_s = asyncio.get_running_loop().time()
         self.propose = driver.propose  # the hot path: no layer in between
@@ -104,6 +106,11 @@ class NodeService:
         if node == self.node_id:
             return self._config.client_url
         return self._network.client_url(node)
+
+    def maybe_update_members_checksum(self) -> bool:
+        urls = sorted([self._config.client_url, *(peer.client_url or "" for peer in self.peers())])
+        former, self.members_checksum = self.members_checksum, f"{crc32(' '.join(urls).encode()):08x}"
+        return former != self.members_checksum
 
     def members(self) -> dict[str, Any]:
         view = self._members.view(self.summary(), self._network.views())

@@ -56,6 +56,7 @@ _TAGS = {
 _HEADERS: dict[str, tuple[Schema, str]] = {
     "Raftkv-Revision": (number(), "The revision of the write, or of the state that was read"),
     "Raftkv-Cluster": (text(), "The id of the node's cluster"),
+    "Raftkv-Members": (text(), "A checksum of the members' URLs. If it changes, read `/v1/cluster` again"),
     "Raftkv-Node": (text(), "The node that answered"),
     "Raftkv-Leader": (text(), "The leader known to that node"),
     "Raftkv-Consistency": (text(enum=list(LEVELS)), "The consistency level of the read"),
@@ -266,4 +267,7 @@ def _success(returns: Returns, more_headers: tuple[str, ...] = ()) -> dict[str, 
 
 
 def _headers(*names: str) -> Schema:
-    return {name: {"$ref": f"#/components/headers/{name}"} for name in ("Raftkv-Cluster", *names)}
+    return {
+        name: {"$ref": f"#/components/headers/{name}"}
+        for name in ("Raftkv-Cluster", "Raftkv-Members", *names)
+    }

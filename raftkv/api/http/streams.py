@@ -24,6 +24,7 @@ from raftkv.api.http.exchange import JOINED_BYTES
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import common_headers
 from raftkv.api.http.routes import STORE_HEADERS, Returns
+from raftkv.base.cluster_id import MEMBERS
 from raftkv.base.logs import get_logger
 from raftkv.database.large_requests import LARGE_BYTES, next_slice
 from raftkv.database.watching import Compacted, Watch
@@ -36,10 +37,13 @@ _MOVED = "these keys have moved to another group of nodes: watch again"
 
 
 class Progress(Document):
-    """All events up to `revision` were sent. `end`: why the node ends the stream."""
+    """All events up to `revision` were sent. `end`: why the node ends the stream. `members`: the new value
+    of the header `Raftkv-Members`, if it has changed.
+    """
 
     revision: Natural
     end: str | UnsetType = UNSET
+    members: str | UnsetType = UNSET
 
 
 class CompactedEvent(Document):
@@ -162,6 +166,7 @@ class _Sender:
 
     async def _run(self, source: StreamSource, with_previous: bool) -> None:
         watch, reservation = source.watch, self._request.exchange.reservation
+        service, members = self._request.database.service, self._request.exchange.extra_headers[MEMBERS]
         await self._write(source.begin())
         while True:
             if size_bytes := watch.load_bytes:
@@ -183,6 +188,10 @@ class _Sender:
             if why is not None:
                 await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
                 return
+            if members != service.members_checksum:
+                members, has_sent = service.members_checksum, True
+                progress = Progress(source.revision, members=members)
+                await self._write([StreamEvent("progress", source.id, progress)])
             if more:
                 await asyncio.sleep(0)
                 continue

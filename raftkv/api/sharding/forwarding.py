@@ -40,7 +40,7 @@ from raftkv.api.http.request import Request, check_encoding
 from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES, MustWait
 from raftkv.api.http.routes import Route
 from raftkv.api.http.traffic import Traffic
-from raftkv.base.cluster_id import FORWARDED, HEADER, REQUEST_ID, SENDER
+from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, REQUEST_ID, SENDER
 from raftkv.database import Database
 from raftkv.database.auth.usage import require_share
 from raftkv.database.large_requests import pause_if_large
@@ -60,7 +60,7 @@ _LEAVE_S = 60.0  # to remove an entry from a lock that is moving
 _SENT = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
 _NOT_RETURNED = frozenset(
     {"connection", "keep-alive", "content-length", "transfer-encoding", "date", "server"}
-    | {HEADER.lower(), SENDER.lower()}
+    | {HEADER.lower(), MEMBERS.lower(), SENDER.lower()}
 )
 
 

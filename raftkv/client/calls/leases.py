@@ -16,7 +16,7 @@ from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Runtime, Signal, cut_short
-from raftkv.errors import NoSuchLease, RaftkvError
+from raftkv.errors import NoSuchLease, RaftkvError, Unauthenticated
 
 T = TypeVar("T")
 
@@ -186,7 +186,8 @@ class AsyncKeptLease(Background):
                 if time.monotonic() >= self.valid_until:
                     self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {error}")
                     return
-                due = time.monotonic() + _LEAST_PAUSE_S
+                is_rejected = isinstance(error, Unauthenticated)  # a renewal of the token takes a while
+                due = time.monotonic() + max(_LEAST_PAUSE_S, self.ttl_s / 10 if is_rejected else 0.0)
             except RuntimeError as error:  # the client was closed
                 self._lose(f"the lease can't be renewed: {error}")
                 return

@@ -8,6 +8,9 @@ from enum import StrEnum
 
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.logs import logger
+from raftkv.errors import Unauthenticated
+
+_RENEWAL_MS = 1000
 
 
 class ConnectionState(StrEnum):
@@ -32,6 +35,7 @@ class Availability:
         self.answers = 0
         self.listeners: list[Callable[[ConnectionState], object]] = []
         self._reason = ""
+        self._was_accepted = self._is_rejected = False  # its credentials
         self._telling = threading.Lock()  # nobody waits for it, so a listener may use the client
         notify_after_fork(self)
 
@@ -41,6 +45,28 @@ class Availability:
     def answered(self) -> None:
         self.answers += 1
         self._change(ConnectionState.CONNECTED)
+
+    def accepted(self) -> None:
+        """A call has succeeded."""
+        if self._is_rejected:
+            logger.info("The client's credentials are accepted again")
+        self._was_accepted, self._is_rejected = True, False
+        self.answered()
+
+    def rejected(self, error: Unauthenticated) -> None:
+        """A node has rejected the credentials. If they were valid before, they may be renewed, so the error
+        gets a time for a retry. If they never were, the call's error says enough.
+        """
+        if self._was_accepted:
+            error.retry_after_ms = _RENEWAL_MS
+        if self._was_accepted and not self._is_rejected:
+            self._is_rejected = True
+            logger.warning(
+                "The client's credentials are no longer accepted: %s. Watches and views wait for new ones, "
+                "and leases can't be renewed. Replace the token in its file, or restart the program",
+                error.detail,
+            )
+        self.answered()
 
     def failed(self, reason: str, answers: int) -> None:
         """``answers``: their number when the call began to fail. If others have succeeded since, only a part

@@ -11,7 +11,7 @@ from contextlib import closing
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
-from raftkv.base.cluster_id import FORWARDED, HEADER, KnownCluster
+from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, KnownCluster
 from raftkv.base.durations import Duration
 from raftkv.client.errors import MAYBE_DONE, Unreachable
 from raftkv.client.http.attempts import Attempt
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 IDEMPOTENCY_KEY = "Idempotency-Key"
-_HEADER, _FORWARDED = HEADER.lower(), FORWARDED.lower()
+_HEADER, _FORWARDED, _MEMBERS = HEADER.lower(), FORWARDED.lower(), MEMBERS.lower()
 
 
 class Download(NamedTuple):
@@ -136,6 +136,7 @@ class Caller:
                 f"{endpoint} belongs to another cluster than the first node that answered", outcome=outcome
             )
         if reply.status < 300 or reply.status == 304 or (reply.status == 404 and request.absent_ok):
+            self.discovery.note_members(endpoint, reply.headers.get(_MEMBERS))
             return reply
         return read_error(reply)
 
@@ -180,7 +181,8 @@ class Caller:
         if response.status >= 300:
             with closing(response):
                 raise read_error(Reply(endpoint, response.status, response.headers, await response.read()))
-        self.cluster.hear(response.headers.get(_HEADER, ""))
+        if self.cluster.hear(response.headers.get(_HEADER, "")):
+            self.discovery.note_members(endpoint, response.headers.get(_MEMBERS))
         return response
 
     async def _pieces(self, endpoint: str, response: Response) -> AsyncGenerator[bytes]:

@@ -1,7 +1,7 @@
 """Learns which nodes a store has, and if it has several groups of nodes, which of them has a key.
 
 A client starts with the endpoints that were given. It learns the other members in the background: after the
-first response, and again after a node has failed.
+first response, after a node has failed, and when a response or a stream has a new checksum of the members.
 
 A node forwards requests for keys that another group has, and says so in its response. Then the client reads
 the store's table of shards, and sends such requests to their group itself. When a shard moves, they are
@@ -11,6 +11,7 @@ forwarded again, so the client reads the table again. An outdated table costs so
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from itertools import chain
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
@@ -25,6 +26,7 @@ T = TypeVar("T")
 
 _TIMEOUT_S = 2.0
 _PAUSE_S = 5.0  # between two readings of the table because of forwarded requests
+_KEPT_CHECKSUMS = 1000  # each group has its own
 
 
 class _Shards(NamedTuple):
@@ -57,6 +59,8 @@ class EndpointDiscovery:
         self._is_sharded = False
         self._shards: _Shards | None = None
         self._read_s = float("-inf")  # when the table was read
+        self._checksums: set[str] = set()  # of members, as far as they were seen
+        self._informed: str | None = None  # the endpoint that has shown a new checksum, until it is asked
 
     def endpoints_for(self, request: Request) -> Endpoints:
         """Those of the group that has the request's key, if it is known."""
@@ -78,6 +82,16 @@ class EndpointDiscovery:
             self._learning = None
         self.begin()
 
+    def note_members(self, endpoint: str, checksum: str | None) -> None:
+        """``endpoint`` has sent the checksum of its group's members, if any."""
+        if not checksum or checksum in self._checksums:
+            return
+        if len(self._checksums) >= _KEPT_CHECKSUMS:
+            self._checksums.clear()
+        self._checksums.add(checksum)
+        self._informed = endpoint
+        self.refresh()
+
     def note_forwarded(self) -> None:
         """The node that was asked is of another group than the one that has the key."""
         self._is_sharded = True
@@ -93,12 +107,25 @@ class EndpointDiscovery:
             await self._runtime.stop(self._learning)
 
     async def _learn(self) -> None:
-        known = self._endpoints
-        known.learn(await self._ask(known.all, "/v1/cluster", _members) or ())
+        await self._learn_once()
+        while self._informed is not None:  # the members have changed meanwhile
+            await self._learn_once()
+
+    def _sources(self, informed: str | None) -> Iterable[str]:
+        """Which nodes to ask. Those of other groups come last, for when all known members were replaced."""
+        known, groups = self._endpoints.all, () if self._shards is None else self._shards.owners
+        first = (informed,) if informed is not None and informed in known else ()
+        return dict.fromkeys(chain(first, known, *(each.all for each in dict.fromkeys(groups))))
+
+    async def _learn_once(self) -> None:
+        known, informed, self._informed = self._endpoints, self._informed, None
+        # NB: during an outage, it keeps those that it knows. The given ones may have been replaced long ago.
+        if found := await self._ask(self._sources(informed), "/v1/cluster", _members):
+            known.learn(found)
         if not self._is_sharded:
             return
         self._read_s = self._runtime.time()
-        table = await self._ask(known.all, "/v1/shards", _Table.read)
+        table = await self._ask(self._sources(informed), "/v1/shards", _Table.read)
         if table is None:
             return
         # NB: this client may not be able to reach a group's nodes. Then others forward its requests.

@@ -116,10 +116,12 @@ class Call(Generic[T]):
         except RaftkvError as error:
             if _is_unavailable(error):
                 availability.failed(error.detail, self._note_failing()[1])
+            elif isinstance(error, Unauthenticated):
+                availability.rejected(error)
             else:
                 availability.answered()
             raise
-        availability.answered()
+        availability.accepted()
         return result
 
     def _note_failing(self) -> tuple[float, int]:

@@ -8,7 +8,8 @@ that was delivered. So there are no duplicates, and no partial revisions.
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+import random
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, closing
 from dataclasses import dataclass
 from typing import Any, NamedTuple, TypedDict
@@ -21,12 +22,14 @@ from raftkv.client.http.caller import Caller
 from raftkv.client.http.transport import Response
 from raftkv.client.logs import logger
 from raftkv.client.requests import Query, Request
-from raftkv.errors import RaftkvError
+from raftkv.client.runtime.interface import Runtime
+from raftkv.errors import RaftkvError, Unauthenticated
 
 # A restored cluster has always compacted this, so the client reads everything again.
 _BEFORE_ALL = "0"
 _STALL_S = 30.0  # without any data, heartbeats included: then another node is used
 _PAUSES_S = (0.0, 0.05, 0.1, 0.2, 0.5)
+_REJECTED_PAUSES_S = (0.5, 1.0, 2.0, 5.0, 10.0)  # while the credentials aren't accepted
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,6 +87,8 @@ async def follow(
     the same if the cluster was restored, because old ids mean nothing there. Also raises it if no node
     accepts the request within the client's timeout, or later within ``patience``. ``on_moved`` is called
     with the reason when the stream moves to another node.
+
+    Credentials that expire after the stream has begun count as an outage: they may be renewed.
     """
     patience_s = float("inf") if patience is None else seconds(patience)
     last_id: str | None = None
@@ -106,13 +111,16 @@ async def follow(
         # NB: another request may have followed a restored cluster during this one.
         return _Opened(attempt.endpoint, response, asked_for or caller.cluster.id, after)
 
+    async def connect() -> _Opened:
+        return await caller.first_success(
+            request, caller.timeout_s, begin, discard=lambda late: late.response.close()
+        )
+
     request = Request("GET", path, query, {"Accept": "text/event-stream"})
     breaks = 0  # since the last event
     state: tuple[ServerEvent, ...] = ()  # the last one that was delivered, if there are no ids
+    endpoint, response, cluster, last_id = await connect()
     while True:
-        endpoint, response, cluster, last_id = await caller.first_success(
-            request, caller.timeout_s, begin, discard=lambda late: late.response.close()
-        )
         reason = "the connection ended"
         try:
             with closing(response):
@@ -121,6 +129,8 @@ async def follow(
                         _raise_if_compacted(group)
                         breaks, last_id = 0, group.id or last_id
                         reason = str(group.events[-1].data.get("end", reason))
+                        if group.events[-1].name == "progress":
+                            caller.discovery.note_members(endpoint, group.events[-1].data.get("members"))
                         if has_ids or group.events[-1].name == "progress":
                             yield group
                         elif group.events != state:  # each connection begins with the current state
@@ -136,6 +146,23 @@ async def follow(
         caller.discovery.refresh()
         await caller.runtime.sleep(_PAUSES_S[min(breaks // len(endpoints), len(_PAUSES_S) - 1)])
         breaks += 1
+        endpoint, response, cluster, last_id = await _once_accepted(caller.runtime, connect, patience_s)
+
+
+async def _once_accepted(
+    runtime: Runtime, connect: Callable[[], Awaitable[_Opened]], patience_s: float
+) -> _Opened:
+    """Repeat ``connect`` while the credentials are rejected, for up to ``patience_s``."""
+    deadline, rejections = runtime.time() + patience_s, 0
+    while True:
+        try:
+            return await connect()
+        except Unauthenticated:
+            pause_s = _REJECTED_PAUSES_S[min(rejections, len(_REJECTED_PAUSES_S) - 1)]
+            if runtime.time() + pause_s > deadline:
+                raise
+        rejections += 1
+        await runtime.sleep(pause_s * random.uniform(0.75, 1.0))  # noqa: S311
 
 
 def _raise_if_compacted(group: EventGroup) -> None:

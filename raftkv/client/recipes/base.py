@@ -11,9 +11,9 @@ from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import LeaseCalls
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key
-from raftkv.client.errors import LeaseLost
+from raftkv.client.errors import LeaseLost, is_outage
 from raftkv.client.operations import Txn
-from raftkv.client.recipes.view import TEMPORARY_STATUS, ViewCalls
+from raftkv.client.recipes.view import ViewCalls
 from raftkv.client.results import Item, LeaseInfo, Page, ReadResult, TxnResult
 from raftkv.errors import NoSuchLease, NotHolder, RaftkvError, RevisionCompacted
 
@@ -70,7 +70,7 @@ def prefix_of(kind: str, name: str) -> str:
 def is_temporary(error: RaftkvError) -> bool:
     """Whether to begin again, with a new lease. Other errors, such as a missing permission, would recur."""
     ended = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
-    return isinstance(error, ended) or error.status >= TEMPORARY_STATUS
+    return isinstance(error, ended) or is_outage(error)
 
 
 async def until_changed(calls: RecipeCalls, key: Key, revision: int, wait_s: float) -> None:

@@ -27,7 +27,7 @@ from typing import Protocol
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, starting
 from raftkv.client.encoding import Data, Key, data_bytes, key_bytes
-from raftkv.client.errors import LeaseLost
+from raftkv.client.errors import LeaseLost, is_outage
 from raftkv.client.operations import (
     Compare,
     CreateRevision,
@@ -42,7 +42,7 @@ from raftkv.client.operations import (
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.locks import this_process
 from raftkv.client.recipes.partition_table import PartitionTable
-from raftkv.client.recipes.view import TEMPORARY_STATUS, AsyncView, ViewCalls
+from raftkv.client.recipes.view import AsyncView, ViewCalls
 from raftkv.client.results import BatchResult, Holder, Item, PartitionChange, PutResult, TxnResult
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Runtime
@@ -245,7 +245,7 @@ class AsyncPartitions(Background):
             try:
                 change = await self._step()
             except RaftkvError as error:
-                if error.status < TEMPORARY_STATUS and not isinstance(error, NoSuchLease):
+                if not is_outage(error) and not isinstance(error, NoSuchLease):
                     raise
                 await self._runtime.sleep(max(0.0, min(_PAUSE_S, deadline - time.monotonic())))
             else:

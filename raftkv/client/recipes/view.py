@@ -12,6 +12,7 @@ from typing import Protocol, TypeVar
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key, key_text
+from raftkv.client.errors import is_outage
 from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
 from raftkv.client.recipes.view_cache import ViewCache, ViewState
@@ -24,7 +25,6 @@ OnChange = Callable[[dict[str, Item]], object]
 F = TypeVar("F", bound=OnChange)
 
 _PAUSE_S = 0.2
-TEMPORARY_STATUS = 429  # and above: retry later
 
 
 class ViewCalls(Protocol):
@@ -257,7 +257,7 @@ class AsyncView(Background, Mapping[str, Item]):
         try:
             return await self._read(), True
         except RaftkvError as error:
-            if error.status < TEMPORARY_STATUS:
+            if not is_outage(error):
                 raise
             state = ViewState(self.copy(), self.revision) if self._is_inherited else None
             if state is None and self._cache is not None:
@@ -312,7 +312,7 @@ class AsyncView(Background, Mapping[str, Item]):
                 state = await self._read()
                 break
             except RaftkvError as error:
-                if error.status < TEMPORARY_STATUS:
+                if not is_outage(error):
                     raise
                 await self._runtime.sleep(_PAUSE_S)
         with self._lock:
@@ -335,7 +335,7 @@ class AsyncView(Background, Mapping[str, Item]):
                     self._is_connected, self.revision = True, watch.revision
                     self._moved.notify()
         except RaftkvError as error:
-            if not isinstance(error, RevisionCompacted) and error.status < TEMPORARY_STATUS:
+            if not isinstance(error, RevisionCompacted) and not is_outage(error):
                 raise
         self._note_disconnected()
 

@@ -27,6 +27,8 @@ class Task(Protocol[T_co]):
 
     def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
 
+    def remove_done_callback(self, callback: Callable[[Any], object], /) -> object: ...
+
 
 class Timeout(Protocol):
     def expired(self) -> bool: ...
@@ -145,4 +147,7 @@ async def wait_for(runtime: Runtime, task: Task[object], timeout_s: float | None
     """Whether the task ends within ``timeout_s``."""
     ended = Signal(runtime)
     task.add_done_callback(ended.notify)
-    return await ended.until(task.done, timeout_s)
+    try:
+        return await ended.until(task.done, timeout_s)
+    finally:
+        task.remove_done_callback(ended.notify)

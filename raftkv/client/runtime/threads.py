@@ -176,7 +176,7 @@ class ThreadTask(Generic[T]):
         self.process = os.getpid()
         self._is_done = False
         self._error: BaseException | None = None
-        self._callbacks: list[Callable[[Any], object]] = []
+        self._callbacks: dict[Callable[[Any], object], bool] = {}
 
     def run(self) -> None:
         try:
@@ -206,17 +206,17 @@ class ThreadTask(Generic[T]):
         return self._result
 
     def add_done_callback(self, callback: Callable[[Any], object], /) -> None:
-        self._callbacks.append(callback)
+        self._callbacks[callback] = True
         if self._is_done:
             self._call_back()
 
+    def remove_done_callback(self, callback: Callable[[Any], object], /) -> None:
+        self._callbacks.pop(callback, None)
+
     def _call_back(self) -> None:
-        while True:
-            try:
-                callback = self._callbacks.pop(0)  # NB: atomic, so each is called once
-            except IndexError:
-                return
-            callback(self)
+        for callback in self._callbacks.copy():
+            if self._callbacks.pop(callback, False):  # NB: atomic, so each is called once
+                callback(self)
 
 
 class ThreadRuntime:

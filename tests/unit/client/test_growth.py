@@ -1,0 +1,104 @@
+"""Weeks pass, and nothing grows: a client keeps nothing of the rounds that a program repeats."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from itertools import count
+
+import pytest
+
+from raftkv import AsyncClient
+
+ROUNDS = 20
+Rounds = Callable[[AsyncClient], AsyncGenerator[None]]
+
+
+async def a_view(client: AsyncClient) -> AsyncGenerator[None]:
+    async with client.view("k") as view:
+        view.on_change(len)
+        while True:
+            with suppress(TimeoutError):
+                await view.changed(0.01)
+            await view.wait_for((await client.put("k", "v")).revision)
+            yield
+
+
+async def watches_that_end(client: AsyncClient) -> AsyncGenerator[None]:
+    while True:
+        async with client.watch(prefix="k"), client.view("k"):
+            yield
+
+
+async def locks(client: AsyncClient) -> AsyncGenerator[None]:
+    while True:
+        async with client.lock("lock"), client.semaphore("semaphore", 2):
+            yield
+
+
+async def a_limiter_for_each_customer(client: AsyncClient) -> AsyncGenerator[None]:
+    for customer in count():
+        limiter = client.rate_limiter(f"customer-{customer}", 1, per=0.1)
+        await limiter.acquire()
+        await limiter.acquire()
+        yield
+
+
+async def a_queue_object_for_each_job(client: AsyncClient) -> AsyncGenerator[None]:
+    while True:
+        assert await client.queue("mail", ttl=1).get(wait=0.2) is None
+        await client.queue("mail").put("job")
+        async with await client.queue("mail", ttl=1).get():
+            yield
+
+
+async def a_barrier(client: AsyncClient) -> AsyncGenerator[None]:
+    async with client.barrier("epoch", 2) as one, client.barrier("epoch", 2) as other:
+        while True:
+            await asyncio.gather(one.wait(), other.wait())
+            yield
+
+
+async def partitions(client: AsyncClient) -> AsyncGenerator[None]:
+    async with client.partitions("jobs", 2, ttl=1) as divided:
+        while True:
+            await divided.changed(0.4)
+            yield
+
+
+def size_of_clients() -> int:
+    """Counts the objects of the client's classes, the items in their attributes, and the tasks."""
+    gc.collect()
+    size = len(asyncio.all_tasks())
+    for each in gc.get_objects():
+        if str(type(each).__module__).startswith("raftkv.client."):
+            held = getattr(each, "__dict__", {}).values()
+            size += 1 + sum(len(one) for one in held if isinstance(one, list | dict | set | deque))
+    return size
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize(
+    "program",
+    [
+        a_view,
+        watches_that_end,
+        locks,
+        a_limiter_for_each_customer,
+        a_queue_object_for_each_job,
+        a_barrier,
+        partitions,
+    ],
+)
+async def test_rounds_leave_nothing_behind(client: AsyncClient, program: Rounds) -> None:
+    rounds, sizes = program(client), []
+    for _ in range(2):
+        for _ in range(ROUNDS):
+            await anext(rounds)
+        await asyncio.sleep(3)  # unused leases end
+        sizes.append(size_of_clients())
+    await rounds.aclose()
+    assert sizes[1] - sizes[0] < ROUNDS / 2

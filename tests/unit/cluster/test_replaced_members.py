@@ -1,0 +1,43 @@
+"""Clients follow a cluster whose members are all replaced, although their own node is the last one."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from raftkv import AsyncClient
+from tests.support.cluster.harness import running
+from tests.support.cluster.members import add, start_new_node, until_voters
+
+
+async def test_busy_and_idle_clients_follow_also_through_an_outage(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (old,) = cluster.nodes
+        async with AsyncClient(old.url) as busy, AsyncClient(old.url) as idle, idle.view("k") as view:
+
+            async def keep_reading() -> None:
+                while True:
+                    await busy.get("k", consistency="stale")
+                    await asyncio.sleep(0.2)
+
+            reading = asyncio.create_task(keep_reading())
+            await asyncio.sleep(1)
+            new = start_new_node(cluster, "n2", old)
+            assert (await add(cluster, new, old)).status == 200
+            await until_voters(cluster, old, "n1", "n2")
+            await asyncio.sleep(1)
+            reading.cancel()
+
+            # The clients can't ask either node, and must not forget the new one.
+            old.kill()
+            new.kill()
+            await asyncio.sleep(1)
+            assert new.url in busy.endpoints
+            assert new.url in idle.endpoints
+
+            old.start()
+            new.start()
+            await cluster.leader()
+            await busy.remove_member("n1")
+            assert await old.exit_code() == 0
+            await view.wait_for((await busy.put("k", "v")).revision, timeout=10)
