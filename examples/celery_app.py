@@ -4,7 +4,7 @@ celery --app celery_app worker
 raftkv lock beat --ttl 10 -- celery --app celery_app beat --scheduler celery.beat:Scheduler
 """
 
-from celery import Celery
+from celery import Celery, Task
 from celery.utils.log import get_task_logger
 
 import raftkv
@@ -19,7 +19,7 @@ app.conf.beat_schedule = {"greet": {"task": "celery_app.greet", "schedule": 0.5}
 
 
 @app.task(bind=True, autoretry_for=[raftkv.RaftkvError], retry_backoff=True)
-def greet(task):
+def greet(task: Task) -> None:
     # A task keeps its id when it is retried or delivered again, so it is counted once.
     number = client.increment("greetings", idempotency_key=task.request.id).value
     log.info("Greeting %d: %s", number, config.value("config/greeting", b"hello").decode())

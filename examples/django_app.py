@@ -5,7 +5,7 @@ import time
 
 from django.conf import settings
 from django.core.wsgi import get_wsgi_application
-from django.http import JsonResponse
+from django.http import HttpRequest, JsonResponse
 from django.urls import path
 
 import raftkv
@@ -18,16 +18,16 @@ config = client.view("config/")
 
 
 @config.on_change
-def log_settings(items):
+def log_settings(items: dict[str, raftkv.Item]) -> None:
     log.info("Settings: %s", {key: item.text for key, item in items.items()})
 
 
-def home(request):
+def home(request: HttpRequest) -> JsonResponse:
     """Sends no request to raftkv, so it also works during an outage."""
     return JsonResponse({"greeting": config.value("config/greeting", b"hello").decode()})
 
 
-def report(request):
+def report(request: HttpRequest) -> JsonResponse:
     """All workers on all hosts together render at most two reports at a time."""
     try:
         with client.semaphore("reports", 2, wait=20):
@@ -38,7 +38,7 @@ def report(request):
         return JsonResponse({"error": "Try again later."}, status=503)
 
 
-def render():
+def render() -> None:
     log.info("Rendering begins")
     time.sleep(0.05)  # the expensive work
     log.info("Rendering ends")

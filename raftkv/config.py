@@ -11,6 +11,7 @@ import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from pathlib import Path
+from typing import Literal, get_args
 from urllib.parse import urlsplit
 
 from raftkv.base.addresses import (
@@ -63,10 +64,13 @@ _DURATIONS = (
     "archive_ms",
     "keep_alive_s",
 )
-CHOICES = {
-    "consensus": ("raft", "paxos"),
-    "log_level": ("debug", "info", "warning", "error"),
-    "log_format": ("auto", "json", "console"),
+Consensus = Literal["raft", "paxos"]
+LogLevel = Literal["debug", "info", "warning", "error"]
+LogFormat = Literal["auto", "json", "console"]
+CHOICES: dict[str, tuple[str, ...]] = {
+    "consensus": get_args(Consensus),
+    "log_level": get_args(LogLevel),
+    "log_format": get_args(LogFormat),
 }
 
 
@@ -144,7 +148,7 @@ class Config:
     election_timeout_max_ms: float = 600.0
     """Maximum election timeout, in milliseconds. Each timeout is drawn between the two."""
 
-    consensus: str = "raft"
+    consensus: Consensus = "raft"
     """Election algorithm: ``raft``, or ``paxos``, with which a node can become leader even if its log lacks
     entries. It may differ between nodes, and change at a restart."""
 
@@ -252,10 +256,10 @@ class Config:
     slow_fsync_ms: float = 50.0
     """An fsync that takes longer is logged as a warning, in milliseconds."""
 
-    log_level: str = "info"
+    log_level: LogLevel = "info"
     """Minimum level of log messages: debug, info, warning or error."""
 
-    log_format: str = "auto"
+    log_format: LogFormat = "auto"
     """``json`` (one object for each line), ``console`` (text), or ``auto``: console on a terminal."""
 
     timing: Timing = field(init=False)

@@ -32,6 +32,7 @@ from raftkv.backup.parts import (
 from raftkv.backup.progress import Progress
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.base.threads import in_background
+from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
 from raftkv.storage.disk import OsFiles
 
@@ -43,7 +44,7 @@ def save(
     client: Client,
     file: str | Path | IO[bytes],
     *,
-    consistency: str = "linearizable",
+    consistency: Consistency = "linearizable",
     progress: Progress | None = None,
 ) -> dict[str, Any]:
     """Save a backup of the whole store while it is in use, with all groups if it is sharded.
@@ -170,7 +171,9 @@ class _Store:
         self._asked_id = asked_id
         self._groups_by_id: dict[str, GroupReader] = {}  # they remember which node answers
 
-    def save(self, consistency: str, path: Path, sink: _Sink, progress: Progress | None) -> dict[str, Any]:
+    def save(
+        self, consistency: Consistency, path: Path, sink: _Sink, progress: Progress | None
+    ) -> dict[str, Any]:
         """Write the tar file, if its parts cover the store. Returns their description."""
         for _ in range(ATTEMPTS):
             groups = self._groups()
@@ -224,7 +227,7 @@ class _Store:
 
 
 def _download_all(
-    groups: Mapping[str, GroupReader], consistency: str, files: Mapping[str, IO[bytes]]
+    groups: Mapping[str, GroupReader], consistency: Consistency, files: Mapping[str, IO[bytes]]
 ) -> None:
     """All at once. Raises the first error, when all downloads have ended: they may be repeated then."""
 

@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from raftkv import Client, LogExcerpt, ShardTable, SnapshotDownload, Unreachable
 from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, RevisionCompacted
 
 Answer = TypeVar("Answer", ShardTable, SnapshotDownload, LogExcerpt)
@@ -27,7 +28,7 @@ class GroupReader:
     def table(self) -> ShardTable:
         return self._ask(lambda client: client.shards.table())
 
-    def download(self, consistency: str) -> SnapshotDownload:
+    def download(self, consistency: Consistency) -> SnapshotDownload:
         return self._ask(lambda client: client.snapshots.download(consistency=consistency))
 
     def read_log(self, after: int) -> bytes:

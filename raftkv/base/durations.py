@@ -1,5 +1,6 @@
 """Durations, in the forms that Python, REST and the command line all accept: a number of seconds (``30``,
-``0.5``), text (``"30"``, ``"500ms"``, ``"30s"``, ``"5m"``, ``"2h"``) and ``datetime.timedelta``.
+``0.5``), text (``"30"``, ``"500ms"``, ``"30s"``, ``"5m"``, ``"2h"``, ``"7d"``) and
+``datetime.timedelta``. A day is always 24 hours.
 """
 
 from __future__ import annotations
@@ -9,11 +10,11 @@ from datetime import timedelta
 
 Duration = float | str | timedelta
 
-PATTERN = r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h)?"
+PATTERN = r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)?"
 """Of a duration as text. Without a unit: seconds."""
 
 _TEXT = re.compile(PATTERN)
-_UNIT_S = {"ms": 0.001, "s": 1.0, None: 1.0, "m": 60.0, "h": 3600.0}
+_UNIT_S = {"ms": 0.001, "s": 1.0, None: 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 _MAX_S = 1e12
 
 
@@ -32,7 +33,7 @@ def seconds(duration: object) -> float:
     if found < 0:
         raise ValueError(f"{duration!r} is not a duration: it can't be negative")
     if not found <= _MAX_S:  # also for a NaN
-        forms = "use seconds, or a number with one unit, such as 500ms, 30s, 90m or 2h"
+        forms = "use seconds, or a number with one unit, such as 500ms, 30s, 90m, 2h or 7d"
         raise ValueError(f"{duration!r} is not a duration: {forms}")
     return float(found)
 

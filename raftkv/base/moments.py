@@ -7,18 +7,18 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime, timedelta, tzinfo
 
-from raftkv.base.durations import seconds
+from raftkv.base.durations import PATTERN, seconds
 
 PINNED = "m-"  # how the text of a moment begins that a node has pinned: see ``database/history/moments.py``
-_AGE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?)(ms|s|m|h|d)")
+_AGE = re.compile(PATTERN)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
 
 
 def parse_age(text: str) -> timedelta | None:
-    """None if it isn't an age. Raises ``ValueError`` if it is too large."""
-    if (age := _AGE.fullmatch(text.strip())) is None:
+    """None if it isn't an age, which is a duration with a unit. Raises ``ValueError`` if it is too large."""
+    if (age := _AGE.fullmatch(text.strip())) is None or age[2] is None:
         return None
-    return timedelta(days=float(age[1])) if age[2] == "d" else timedelta(seconds=seconds(age[0]))
+    return timedelta(seconds=seconds(age[0]))
 
 
 def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:

@@ -16,20 +16,28 @@ import raftkv
 from raftkv.base.durations import seconds
 from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
+from raftkv.client import encoding
 from raftkv.client.encoding import key_text, moment_text
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
 
-MAX_DURATION_S = 3600.0
+MAX_DURATION_S = 365 * 86_400.0
+MAX_TIMEOUT_S = 3600.0
 PATIENCE_S = 60.0  # how long a command that waits or follows looks for another node
 
 Command = TypeVar("Command", bound=Callable[..., Any])
 
 
 def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
-    """In seconds: more than 0, at most an hour. See ``raftkv.base.durations``."""
+    """In seconds: more than 0, at most a year. See ``raftkv.base.durations``."""
     found = parse_duration(value)
     if not 0 < found <= MAX_DURATION_S:
+        raise click.BadParameter(f"{value!r} must be more than 0 and at most 365d")
+    return found
+
+
+def _timeout(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
+    if not 0 < (found := parse_duration(value)) <= MAX_TIMEOUT_S:
         raise click.BadParameter(f"{value!r} must be more than 0 and at most 1h")
     return found
 
@@ -50,9 +58,9 @@ def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | N
     """For a node, which checks the upper limit."""
     if value is None:
         return None
-    if not (found_ms := round(parse_duration(value) * 1000)):
+    if not round((found_s := parse_duration(value)) * 1000):
         raise click.BadParameter(f"{value!r} must be at least 1ms")
-    return f"{found_ms}ms"
+    return encoding.duration_text(found_s)
 
 
 def parse_duration(value: str) -> float:
@@ -153,7 +161,7 @@ once_option = click.option(
 def timeout_option(default: str, what: str) -> Callable[[Command], Command]:
     """``--timeout``, as ``timeout_s``."""
     return click.option(
-        "--timeout", "timeout_s", callback=duration, default=default, metavar="DURATION", help=what
+        "--timeout", "timeout_s", callback=_timeout, default=default, metavar="DURATION", help=what
     )
 
 

@@ -38,6 +38,7 @@ from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import (
     Data,
     Key,
+    content_type_of,
     data_bytes,
     duration_text,
     field,
@@ -449,9 +450,10 @@ class AsyncClient(BaseClient):
         Args:
             key: The key, as text or bytes. It can't be empty. By default, nodes
                 accept up to 4 KiB.
-            value: The value, as bytes, or as text that is stored in UTF-8. By default, nodes accept up to 1
-                MiB.
-            content_type: A media type of up to 256 characters, which is stored with the value.
+            value: Bytes, text that is stored in UTF-8, or a dict or a list that is stored as JSON. By
+                default, nodes accept up to 1 MiB.
+            content_type: A media type of up to 256 characters, which is stored with the value. For a dict or
+                a list, the default is ``application/json``.
             if_revision: Write only if this is the key's ``mod_revision``. 0 means that the key must not
                 exist.
             if_absent: Write only if the key doesn't exist. It can't be combined with ``if_revision``.
@@ -477,7 +479,7 @@ class AsyncClient(BaseClient):
         request = requests.put(
             key,
             data_bytes(value),
-            content_type=content_type,
+            content_type=content_type_of(value, content_type),
             if_revision=if_revision,
             if_absent=if_absent,
             ttl=ttl,

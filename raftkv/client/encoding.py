@@ -18,7 +18,8 @@ from raftkv.base.durations import Duration, milliseconds
 from raftkv.base.moments import PINNED, parse_age, parse_moment
 
 Key = str | bytes
-Data = str | bytes  # text stands for its UTF-8
+# Text stands for its UTF-8, and a dict or a list for its JSON. Type checkers take a TypedDict for a Mapping.
+Data = str | bytes | Mapping[str, Any] | list[Any]
 Moment = datetime | timedelta | int | str  # a time, an age, a revision, or the text of one
 
 
@@ -39,7 +40,23 @@ def key_text(key: bytes) -> str:
 
 
 def data_bytes(data: Data) -> bytes:
-    return data.encode() if isinstance(data, str) else _plain(data, "a value")
+    """Raises ``TypeError`` and ``ValueError`` for what JSON can't express, such as a set or a NaN."""
+    if isinstance(data, str):
+        return data.encode()
+    if not _is_json(data):
+        return _plain(data, "a value other than a dict or a list")
+    document = dict(data) if isinstance(data, Mapping) else data
+    return json.dumps(document, ensure_ascii=False, separators=(",", ":"), allow_nan=False).encode()
+
+
+def content_type_of(data: Data, given: str | None) -> str | None:
+    """The content type to store with a value."""
+    return "application/json" if given is None and _is_json(data) else given
+
+
+def _is_json(data: Data) -> bool:
+    # The first test spares most values the slow test for a Mapping.
+    return not isinstance(data, (str, bytes)) and isinstance(data, list | Mapping)
 
 
 def _plain(data: object, what: str) -> bytes:

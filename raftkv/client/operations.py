@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any, NoReturn, Self
 
 from raftkv.base.durations import Duration
-from raftkv.client.encoding import Data, Key, data_bytes, duration_text, field, key_bytes
+from raftkv.client.encoding import Data, Key, content_type_of, data_bytes, duration_text, field, key_bytes
 
 
 @dataclass(frozen=True, slots=True)
@@ -19,8 +19,9 @@ class Put:
 
     Attributes:
         key: The key, as text or bytes.
-        value: The value, as bytes, or as text that is stored in UTF-8.
-        content_type: A media type of up to 256 characters, which is stored with the value.
+        value: Bytes, text that is stored in UTF-8, or a dict or a list that is stored as JSON.
+        content_type: A media type of up to 256 characters, which is stored with the value. For a dict or a
+            list, the default is ``application/json``.
         lease: Delete the key when the lease with this id ends.
         ttl: Instead of ``lease``, delete the key after this time, in seconds. The minimum is 0.1.
     """
@@ -34,7 +35,9 @@ class Put:
     def document(self) -> dict[str, Any]:
         """Return it as a document of the REST API."""
         ttl = None if self.ttl is None else duration_text(self.ttl)
-        options = _given(content_type=self.content_type, lease=self.lease, ttl=ttl)
+        options = _given(
+            content_type=content_type_of(self.value, self.content_type), lease=self.lease, ttl=ttl
+        )
         return {"put": field("key", key_bytes(self.key)) | field("value", data_bytes(self.value)) | options}
 
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Mapping
-from typing import Any, NamedTuple, TypedDict
+from typing import Any, Literal, NamedTuple, TypedDict
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key, Moment, duration_text, json_object, key_bytes, key_path, moment_text
@@ -17,6 +17,7 @@ from raftkv.errors import BadRequest, Outcome, RaftkvError
 JSON = {"Content-Type": "application/json"}
 DELETED_KEYS = 1_000  # in each request for a large range. Takes each node about 10 ms
 
+Consistency = Literal["linearizable", "lease", "stale"]
 Query = tuple[tuple[str, str | bytes], ...]
 
 
@@ -36,7 +37,7 @@ class ReadOptions(TypedDict, total=False):
 
     revision: int | None
     at: Moment | None
-    consistency: str | None
+    consistency: Consistency | None
     max_staleness: Duration | None
     min_revision: int | None
 
@@ -169,7 +170,7 @@ def freshness(
     *,
     revision: int | None = None,
     at: Moment | None = None,
-    consistency: str | None = None,
+    consistency: Consistency | None = None,
     max_staleness: Duration | None = None,
     min_revision: int | None = None,
 ) -> Query:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, fields
-from typing import Any, Self, TypeVar
+from typing import Any, Literal, Self, TypeVar
 
 from raftkv.client.encoding import key_text, read_field
 from raftkv.client.errors import BadAnswer, ResultsNotKept, error_from
@@ -247,7 +247,7 @@ class Event(Result):
         previous: The key before the change, if the watch asked for it and the key existed. Otherwise None.
     """
 
-    kind: str
+    kind: Literal["put", "delete"]
     key: str
     revision: int
     item: Item | None = None

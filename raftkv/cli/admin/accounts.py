@@ -8,7 +8,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
-from typing import IO
+from typing import IO, cast
 
 import click
 
@@ -20,7 +20,7 @@ from raftkv.cli.output import (
     show,
     show_rows,
 )
-from raftkv.client.calls.accounts import AccountResult
+from raftkv.client.calls.accounts import AccountResult, Action
 from raftkv.client.encoding import key_bytes
 
 _ACTIONS = ("read", "write", "watch")
@@ -175,7 +175,7 @@ def _parse_permission(text: str) -> Permission:
     if text == "admin":
         return Permission(("admin",))
     actions, _, keys = text.partition(":")
-    allowed = tuple(actions.split(","))
+    allowed = cast(tuple[Action, ...], tuple(actions.split(",")))
     if not keys or not set(allowed) <= set(_ACTIONS):
         raise click.BadParameter(f"{text!r} must be admin, or like read,write:KEYS", param_hint="PERMISSION")
     start, between, end = keys.partition("..")

@@ -11,13 +11,13 @@ import click
 from raftkv import Client
 from raftkv.backup.errors import BackupError
 from raftkv.base.addresses import Address
-from raftkv.base.moments import parse_age
 from raftkv.base.platforms import require_unix
 from raftkv.base.text import counted
 from raftkv.cli.backup.reporting import backup_errors_reported, bars, group_lines, inform, warn
 from raftkv.cli.options import parse_duration, read_options
 from raftkv.cli.output import Failure, reported, show, start_errors_reported
 from raftkv.cli.signals import signals_end_it
+from raftkv.client.requests import Consistency
 
 MIN_INTERVAL_S = 1
 SNAPSHOTS_EVERY_S, RETAIN_S = 6 * 3600.0, 7 * 24 * 3600.0  # of a continuous backup
@@ -25,11 +25,10 @@ _STDOUT = "-"
 
 
 def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None) -> float | None:
-    """In seconds. See ``raftkv.base.durations``. It may also be in days, like an age."""
+    """In seconds. See ``raftkv.base.durations``."""
     if value is None:
         return None
-    age = parse_age(value) if value.endswith("d") else None
-    found = parse_duration(value) if age is None else age.total_seconds()
+    found = parse_duration(value)
     if found < MIN_INTERVAL_S:
         raise click.BadParameter(f"{value!r} must be at least {MIN_INTERVAL_S} seconds")
     return found
@@ -84,7 +83,7 @@ def backup(
     metrics_listen: str | None,
     every_s: float | None,
     keep: int | None,
-    consistency: str,
+    consistency: Consistency,
     client: Client,
     output: str,
 ) -> None:
@@ -121,7 +120,7 @@ def backup(
     _save(client, None if file == _STDOUT else path, consistency, output)
 
 
-def _save(client: Client, path: Path | None, consistency: str, output: str) -> None:
+def _save(client: Client, path: Path | None, consistency: Consistency, output: str) -> None:
     """Make one backup, and say what it contains. Without a ``path``, it goes to standard output."""
     from raftkv.backup import save  # noqa: PLC0415 - slow
 
@@ -139,7 +138,13 @@ def _save(client: Client, path: Path | None, consistency: str, output: str) -> N
 
 
 def _repeat(
-    client: Client, directory: Path, *, every_s: float, keep: int | None, consistency: str, output: str
+    client: Client,
+    directory: Path,
+    *,
+    every_s: float,
+    keep: int | None,
+    consistency: Consistency,
+    output: str,
 ) -> NoReturn:
     from raftkv.backup.schedule import repeat  # noqa: PLC0415 - slow
 

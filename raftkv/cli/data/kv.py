@@ -50,7 +50,7 @@ REVISION = "Only if the key was last changed at revision N."
     "--ttl",
     callback=duration_text,
     metavar="DURATION",
-    help="Delete the key after this time: 500ms, 30s, 5m, 2h.",
+    help="Delete the key after this time: 500ms, 30s, 5m, 2h, 7d.",
 )
 @lease_option("Attach the key to this lease.")
 @click.option("--content-type", metavar="TYPE", help="Store the type of the value, such as text/plain.")

@@ -19,6 +19,7 @@ import click
 from raftkv.cli.options import duration, endpoints_option, output_option, timeout_option
 from raftkv.cli.output import Failure, print_json, reported
 from raftkv.client.async_client import AsyncClient
+from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError
 
 
@@ -30,7 +31,7 @@ class BenchLoad:
     reads: int
     keys: int
     value: bytes
-    consistency: str
+    consistency: Consistency
     times_s: dict[str, list[float]] = field(default_factory=lambda: {"put": [], "get": []})
     errors: Counter[str] = field(default_factory=Counter)
     numbers: count[int] = field(default_factory=count)
@@ -81,7 +82,7 @@ def bench(
     reads: int,
     keys: int,
     value_bytes: int,
-    consistency: str,
+    consistency: Consistency,
     endpoints: Sequence[str],
     timeout_s: float,
     output: str,

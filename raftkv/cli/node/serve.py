@@ -23,7 +23,6 @@ import click
 
 from raftkv import config as config_module
 from raftkv.base.durations import seconds
-from raftkv.base.moments import parse_age
 from raftkv.cli.group import END_IF_TOLD
 from raftkv.config import CHOICES, Address, Config, parse_allowed, parse_cluster, parse_join
 from raftkv.errors import StartError
@@ -43,7 +42,7 @@ def ms(value: str | float) -> float:
     try:
         return float(value)
     except ValueError:
-        return seconds(parse_age(str(value)) or value) * 1000
+        return seconds(value) * 1000
 
 
 def size(value: str | int) -> int:

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from raftkv.base.durations import Duration
 from raftkv.client import encoding
@@ -47,6 +47,9 @@ class User(AccountResult):
     limits: Mapping[str, int]
 
 
+Action = Literal["read", "write", "watch", "admin"]
+
+
 @dataclass(frozen=True, slots=True)
 class Permission:
     """What a role allows, such as ``Permission(("read", "watch"), prefix="app/")``.
@@ -60,7 +63,7 @@ class Permission:
         end: The key after that range. None means all keys that follow ``start``.
     """
 
-    actions: tuple[str, ...]
+    actions: tuple[Action, ...]
     key: Key | None = None
     prefix: Key | None = None
     start: Key | None = None

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from raftkv.base.cluster_id import HEADER, SNAPSHOT_GROUP
 from raftkv.base.durations import Duration
 from raftkv.client.http.caller import Calls, Download
-from raftkv.client.requests import Request, query_of
+from raftkv.client.requests import Consistency, Request, query_of
 
 _STALL_S = 30.0  # how long a node may send nothing in the middle
 
@@ -74,7 +74,7 @@ class AsyncSnapshots(Calls):
     """``client.snapshots``. It needs the permission ``admin``."""
 
     async def download(
-        self, *, consistency: str | None = None, timeout: Duration | None = None
+        self, *, consistency: Consistency | None = None, timeout: Duration | None = None
     ) -> AsyncSnapshotDownload:
         """Begin to download a snapshot of one cluster, which may be only one group of a sharded store.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Callable
 from dataclasses import dataclass
 from datetime import datetime
+from typing import Literal
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key, Moment, key_bytes, key_text, moment_text, read_field
@@ -47,7 +48,7 @@ class KeyHistory(Result):
     versions: tuple[KeyVersion, ...]
     cursor: str | None
     since: datetime | None
-    removed: str | None
+    removed: Literal["purged", "thinned"] | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +92,7 @@ class Difference(Result):
     """
 
     key: str
-    change: str
+    change: Literal["created", "changed", "deleted", "unknown"]
     reversible: bool
     before: Item | None
     after: Item | None

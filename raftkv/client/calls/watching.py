@@ -114,7 +114,7 @@ def _event(sent: ServerEvent) -> Event:
     previous: Mapping[str, Any] | None = data.get("prev")
     return Event(
         document={"event": sent.name, **({} if sent.id is None else {"id": sent.id}), **data},
-        kind=sent.name,
+        kind="put" if sent.name == PUT else "delete",
         key=key_text(read_field(data, "key")),
         revision=int(data["revision"]),
         item=read_item(data) if sent.name == PUT else None,

@@ -7,7 +7,7 @@ import os
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, overload
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.watching import AsyncWatch
@@ -22,6 +22,7 @@ from raftkv.client.runtime.interface import Runtime, Signal, Task
 from raftkv.errors import RaftkvError, RevisionCompacted
 
 OnChange = Callable[[dict[str, Item]], object]
+T = TypeVar("T")
 F = TypeVar("F", bound=OnChange)
 
 _PAUSE_S = 0.2
@@ -98,7 +99,11 @@ class AsyncView(Background, Mapping[str, Item]):
     def __len__(self) -> int:
         return len(self._items)
 
-    def value(self, key: Key, default: bytes | None = None) -> bytes | None:
+    @overload
+    def value(self, key: Key, default: None = None) -> bytes | None: ...
+    @overload
+    def value(self, key: Key, default: T) -> bytes | T: ...
+    def value(self, key: Key, default: object = None) -> object:
         """Look up the value of a key.
 
         Args:

@@ -7,7 +7,7 @@ import os
 import weakref
 from collections.abc import Iterator, Mapping
 from types import TracebackType
-from typing import Self, TypeVar
+from typing import Self, TypeVar, overload
 
 from raftkv.client.encoding import Key
 from raftkv.client.recipes.view import AsyncView, OnChange
@@ -17,6 +17,7 @@ from raftkv.client.sync.runner import Runner
 from raftkv.client.sync.wrapper import Wrapper, blocking
 from raftkv.errors import RaftkvError
 
+T = TypeVar("T")
 F = TypeVar("F", bound=OnChange)
 
 
@@ -125,7 +126,22 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
         """The revision of the store that the view shows."""
         return self._inner.revision
 
-    value = blocking(AsyncView.value)
+    @overload
+    def value(self, key: Key, default: None = None) -> bytes | None: ...
+    @overload
+    def value(self, key: Key, default: T) -> bytes | T: ...
+    def value(self, key: Key, default: object = None) -> object:
+        """Look up the value of a key.
+
+        Args:
+            key: The whole key, including the view's prefix.
+            default: What to return if the key doesn't exist.
+
+        Returns:
+            The value, or ``default``.
+        """
+        return self._inner.value(key, default)
+
     wait_for = blocking(AsyncView.wait_for)
     changed = blocking(AsyncView.changed)
 

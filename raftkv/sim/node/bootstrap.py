@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 from pathlib import Path
+from typing import cast
 
-from raftkv.config import Address, Config
+from raftkv.config import Address, Config, Consensus
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.server.bootstrap.rules import InitialMember, make_beginning
@@ -47,7 +48,7 @@ def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: boo
         archive_ms=plan.archive_ms,
         repair=plan.repairs,
         scrub_interval_s=plan.scrub_ms / 1000,
-        consensus=consensus,
+        consensus=cast(Consensus, consensus),
         drain_ms=plan.timing.election_timeout_max_ms / 2,
     )
     object.__setattr__(config, "timing", plan.timing)

@@ -7,6 +7,7 @@ transactions, batches, range deletes or expiry. The store's revisions are left o
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
+from copy import deepcopy
 from dataclasses import dataclass
 from math import inf
 from typing import Any
@@ -39,6 +40,9 @@ class CallHistory:
         self._calls: list[Call] = []
 
     def begin(self, process: str, method: str, arguments: Mapping[str, Any]) -> Call:
+        if isinstance(value := arguments.get("value"), dict | list):
+            # The program may change the document before the history is checked.
+            arguments = {**arguments, "value": deepcopy(value)}
         self._calls.append(Call(process, method, arguments, self._world.now_ms / 1000))
         return self._calls[-1]
 

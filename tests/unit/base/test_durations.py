@@ -18,14 +18,14 @@ from raftkv.config import Config
     ("duration", "ms"),
     [
         (30, 30_000), (0.5, 500), ("30", 30_000), ("500ms", 500), ("1.5h", 5_400_000), (" 2m ", 120_000),
-        (timedelta(minutes=1), 60_000), (0, 0), (0.0001, 0),
+        (timedelta(minutes=1), 60_000), (0, 0), (0.0001, 0), ("1.5d", 129_600_000),
     ],
 )  # fmt: skip
 def test_forms(duration: Any, ms: int) -> None:
     assert milliseconds(duration) == ms
 
 
-@pytest.mark.parametrize("wrong", ["", "5 s", "1d", "-1s", b"5s", True, None, float("nan"), 10**400], ids=str)
+@pytest.mark.parametrize("wrong", ["", "5 s", "1w", "-1s", b"5s", True, None, float("nan"), 10**400], ids=str)
 def test_anything_else_is_rejected(wrong: Any) -> None:
     with pytest.raises(ValueError, match="not a duration: use seconds, or a number with one unit"):
         seconds(wrong)

@@ -59,6 +59,30 @@ def shell(node: RestNode) -> Shell:
 # -- operations of transactions and batches ------------------------------------------------------------------
 
 
+@pytest.mark.parametrize("document", [{"name": "Zoë", "sizes": [1, None]}, [], {}])
+def test_json_is_put_as_it_is_read(client: Client, document: Any) -> None:
+    client.put("plain", document)
+    client.txn().then(Put("txn", document)).commit()
+    client.put("typed", document, content_type="application/geo+json")
+    assert [(item.json(), item.content_type) for item in client.scan("")] == [
+        (document, "application/json"),
+        (document, "application/json"),
+        (document, "application/geo+json"),
+    ]
+
+
+@pytest.mark.parametrize("days", [1, 30])
+def test_durations_take_days(node: RestNode, client: Client, shell: Shell, days: int) -> None:
+    """Thirty days have more milliseconds than the nine digits that a node reads."""
+    with Connection(node) as http:
+        assert http.request("PUT", f"/v1/kv/rest?ttl={days}d", body=b"v").status == 201
+    client.put("python", "v", ttl=f"{days}d")
+    shell.output(f"put shell v --ttl {days}d")
+    assert [client.lease(item.lease).ttl_s for item in client.scan("")] == [days * 86_400] * 3
+    lease = client.grant(f"{days}d").lease
+    shell.output(f"lock report --lease {lease} --wait {days}d")
+
+
 def test_increment(node: RestNode, client: Client, shell: Shell) -> None:
     """Copy this test for a new operation."""
     document = {"then": [{"increment": {"key": "k", "by": 2}}]}

@@ -40,12 +40,23 @@ def test_keys_come_back_as_they_went(key: bytes) -> None:
     assert read_field(field("key", key), "key") == key
 
 
+@pytest.mark.parametrize("key", [{"a": 1}, [1, 2]])
+def test_a_key_is_never_json(key: Any) -> None:
+    with pytest.raises(TypeError, match="text or bytes"):
+        key_bytes(key)
+
+
+def test_a_value_is_never_invalid_json() -> None:
+    with pytest.raises(ValueError, match="not JSON compliant"):
+        data_bytes([float("nan")])
+
+
 def test_only_what_a_path_may_hold_stays_as_it_is() -> None:
     assert key_path("a/b c?#%ä") == "/v1/kv/a/b%20c%3F%23%25%C3%A4"
     assert key_path(b"\xff.") == "/v1/kv/%FF."
 
 
-@pytest.mark.parametrize("value", [5, True, 1.5, None, {"a": 1}, [1, 2]])
+@pytest.mark.parametrize("value", [5, True, 1.5, None, {1, 2}, (1, 2)])
 def test_a_value_is_not_made_of_what_is_neither_text_nor_bytes(value: Any) -> None:
     """``bytes(5)`` is five NUL bytes."""
     with pytest.raises(TypeError, match="text or bytes"):
