@@ -80,7 +80,7 @@ def test_durations_take_days(node: RestNode, client: Client, shell: Shell, days:
     shell.output(f"put shell v --ttl {days}d")
     assert [client.lease(item.lease).ttl_s for item in client.scan("")] == [days * 86_400] * 3
     lease = client.grant(f"{days}d").lease
-    shell.output(f"lock acquire report --lease {lease} --wait {days}d")
+    shell.output(f"election campaign report --lease {lease} --wait {days}d")
 
 
 def test_increment(node: RestNode, client: Client, shell: Shell) -> None:
