@@ -61,8 +61,8 @@ from raftkv.client.recipes.barrier import AsyncBarrier
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.clock import ClusterClock
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.leader import check_function, lead
-from raftkv.client.recipes.life_cycle import LifeCycle
+from raftkv.client.recipes.leader import accepts, check_function, lead, run_as_leader
+from raftkv.client.recipes.life_cycle import GRACE_S, LifeCycle
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.partitions import AsyncPartitions
@@ -110,12 +110,16 @@ from raftkv.client.runtime.interface import Runtime, Task
 from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError, TooCostly
 from raftkv.kv.store.locks import MAX_LIMIT
 
+if TYPE_CHECKING:
+    import asyncio
+
 DEFAULT_TIMEOUT_S = 10.0
 ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"
 
 _SCAN_ITEMS = 500  # a page
 _MEMBERS = "/v1/cluster/members"
 _STALL_S = 30.0
+_FINALIZER_PASSES = 3
 
 
 class BaseClient:
@@ -318,11 +322,18 @@ class AsyncClient(BaseClient):
         Called by a worker's own function, it returns at once, and the client closes when the worker has
         ended. A closed client opens again with its next ``async with`` block.
         """
-        self.stop()
+        await self._stop_loops()
         if self._life.is_within_part:
             self._closing = self._caller.runtime.spawn(self._close())
         else:
             await self._close()
+
+    async def _stop_loops(self) -> None:
+        self.stop()
+
+        # The event loop needs a few passes to finalize the generator of a loop that was left with "break".
+        for _ in range(_FINALIZER_PASSES if self._life.is_running else 0):
+            await self._caller.runtime.sleep(0)
 
     async def _close(self) -> None:
         try:
@@ -340,15 +351,19 @@ class AsyncClient(BaseClient):
 
     async def __aenter__(self) -> Self:
         if self._is_closed:
-            self._is_closed, self._spares = False, SpareLeases()
-            self._caller.reopen()
-            self._life.restart()
+            self._reopen()
         return self
+
+    def _reopen(self) -> None:
+        self._is_closed, self._spares = False, SpareLeases()
+        self._caller.reopen()
+        self._life.restart()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        await self._stop_loops()
+        await self._close()
 
     # -- keys and values -------------------------------------------------------------------------------------
 
@@ -855,7 +870,9 @@ class AsyncClient(BaseClient):
         if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
-        return AsyncWatch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
+        return AsyncWatch(
+            self._caller, self._life, (*keys, *query_of(prev=flag(previous))), from_revision, **options
+        )
 
     def view(self, prefix: Key, *, cache: str | os.PathLike[str] | None = None) -> AsyncView:
         """Prepare a local copy of the keys under a prefix.
@@ -871,7 +888,7 @@ class AsyncClient(BaseClient):
         Returns:
             A mapping of keys to items.
         """
-        return AsyncView(self._caller.runtime, self, prefix, cache)
+        return AsyncView(self._caller.runtime, self, prefix, cache, self._life)
 
     # -- leases ----------------------------------------------------------------------------------------------
 
@@ -1148,7 +1165,9 @@ class AsyncClient(BaseClient):
             RaftkvError: No node accepted the request in time, at first or after a broken connection.
         """
         path = name_path("/v1/elections", election, "observe")
-        async with aclosing(follow(self._caller, path, has_ids=False, **options)) as groups:
+        async with aclosing(
+            self._life.until_stopped(follow(self._caller, path, has_ids=False, **options))
+        ) as groups:
             async for group in groups:
                 for event in group.events:
                     if "leader" in event.data:
@@ -1204,7 +1223,9 @@ class AsyncClient(BaseClient):
             RaftkvError: No node accepted the request in time, at first or after a broken connection.
         """
         path, query = name_path(SERVICES, service), (("watch", "true"),)
-        async with aclosing(follow(self._caller, path, query, has_ids=False, **options)) as groups:
+        async with aclosing(
+            self._life.until_stopped(follow(self._caller, path, query, has_ids=False, **options))
+        ) as groups:
             async for group in groups:
                 for event in group.events:
                     if "instances" in event.data:
@@ -1325,7 +1346,7 @@ class AsyncClient(BaseClient):
             ValueError: The name, the count or ``stall_timeout`` is invalid.
         """
         return AsyncPartitions(
-            self._caller.runtime, self, name, count, ttl=ttl, value=value, stall_timeout=stall_timeout
+            self._life, self, name, count, ttl=ttl, value=value, stall_timeout=stall_timeout
         )
 
     def barrier(self, name: str, parties: int, *, ttl: Duration = 10.0) -> AsyncBarrier:
@@ -1383,29 +1404,45 @@ class AsyncClient(BaseClient):
     async def run_as_leader(
         self,
         name: str,
-        function: Callable[[AsyncLeadership], Awaitable[object]],
+        function: Callable[[AsyncLeadership], Awaitable[object]]
+        | Callable[[AsyncLeadership, asyncio.Event], Awaitable[object]],
         *,
         ttl: Duration = 10.0,
         value: Data | None = None,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
-        """Campaign for ever, and run ``function`` whenever this process is the leader.
+        """Campaign until an orderly stop, and run ``function`` whenever this process is the leader.
 
         If the leadership is lost, the function is cancelled. If it returns, this process resigns. Either way,
-        it campaigns again a second later, as it does during outages.
+        it campaigns again a second later, as it does during outages. If the function fails, that is logged,
+        and the process campaigns again after a growing delay.
 
         Args:
             name: The name of the election.
-            function: ``async def work(leadership)``. Fence its writes with the leadership's ``held`` or
-                ``fencing_token``. An exception ends this call, unless it is a temporary error of raftkv.
+            function: ``async def work(leadership, stop)``. An orderly stop sets the ``asyncio.Event``
+                ``stop``. A function without that parameter is cancelled at once instead. Fence its writes
+                with the leadership's ``held`` or ``fencing_token``.
             ttl: If this process dies, another one takes over after this time, in seconds.
             value: What other clients see of the leader. None means the process id and the host name.
+            grace: How long the function may go on after ``stop`` is set, in seconds. None means no limit.
+            time_limit: After so many seconds, a call of the function is cancelled, and has failed.
 
         Raises:
-            TypeError: The function doesn't take one argument.
+            TypeError: The function doesn't take one or two arguments.
             RaftkvError: The cluster rejects the campaign, for example for a missing permission.
         """
-        check_function(function, "leadership", is_blocking=False)
-        await lead(self._caller.runtime, self.campaign(name, value, ttl=ttl), function)
+        work: Callable[..., Awaitable[object]] = function
+        is_told = not accepts(function, 1) and accepts(function, 2)
+        if not is_told:
+            check_function(function, "leadership", is_blocking=False)
+        await run_as_leader(
+            self._life,
+            self.campaign(name, value, ttl=ttl),
+            work if is_told else lambda leadership, _: work(leadership),
+            grace=grace if is_told else 0,
+            time_limit=time_limit,
+        )
 
     async def schedule(
         self,

@@ -10,6 +10,7 @@ from typing import Any, Self, Unpack
 from raftkv.client.encoding import key_text, read_field
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
+from raftkv.client.recipes.life_cycle import LifeCycle
 from raftkv.client.requests import Query, query_of
 from raftkv.client.results import Event, read_item
 
@@ -21,7 +22,7 @@ class AsyncWatch:
     """An endless stream of changes. Get one from ``AsyncClient.watch``, and read it with ``async for``.
 
     Without ``from_revision``, it starts with its ``async with`` block, or else with the first read. To end
-    it, leave the block or call ``aclose``.
+    it, leave the block or call ``aclose``. The client's ``stop`` ends its loop.
 
     Attributes:
         revision: All changes up to this revision were received. Once you have handled them, a new watch from
@@ -29,10 +30,15 @@ class AsyncWatch:
     """
 
     def __init__(
-        self, caller: Caller, query: Query, from_revision: int | None, **options: Unpack[StreamOptions]
+        self,
+        caller: Caller,
+        life: LifeCycle,
+        query: Query,
+        from_revision: int | None,
+        **options: Unpack[StreamOptions],
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
-        self._runtime = caller.runtime
+        self._runtime, self._life = caller.runtime, life
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
         self._received = self._read(follow(caller, "/v1/watch", query, start=begin, **options))
@@ -82,7 +88,7 @@ class AsyncWatch:
         """The changes. Raises ``RevisionCompacted`` if some of them were compacted. Its ``extra`` has the
         ``oldest`` revision that can still be read.
         """
-        return self._events
+        return self._life.iterate(self._events.__anext__)
 
     def together(self) -> AsyncIterator[tuple[Event, ...]]:
         """Iterate over whole revisions instead of single changes. Use only one of the two ways.
@@ -91,7 +97,7 @@ class AsyncWatch:
             An endless iterator that has a tuple with the changes of each revision. An empty tuple means that
             the watch has reached its ``revision``, and the first one comes at once.
         """
-        return self._together
+        return self._life.iterate(self._together.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""

@@ -3,33 +3,106 @@
 from __future__ import annotations
 
 import inspect
+import threading
 from collections.abc import Awaitable, Callable
-from typing import NoReturn
+from contextlib import AsyncExitStack, suppress
+from functools import partial
+from typing import Any, NoReturn
 
+from raftkv.base.durations import Duration
 from raftkv.client.recipes.base import is_temporary, logger
+from raftkv.client.recipes.life_cycle import LifeCycle, Part, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import RaftkvError
+from raftkv.errors import RaftkvError, Unauthenticated
 
 _PAUSE_S = 1.0
+_LONGEST_OUTAGE_PAUSE_S = 3.0
+_HEALTHY_S = 60.0  # after a function has run for so long, its earlier failures no longer count
 
 
 async def lead(
-    runtime: Runtime, leadership: AsyncLeadership, work: Callable[[AsyncLeadership], Awaitable[object]]
+    runtime: Runtime,
+    part: Part,
+    leadership: AsyncLeadership,
+    work: Callable[[AsyncLeadership], Awaitable[BaseException | None]],
 ) -> NoReturn:
-    """Campaign, do ``work``, resign, and begin again. Raises the errors that would recur."""
+    """Campaign, do ``work``, resign, and begin again. ``work`` returns the error of the user's function.
+
+    Raises ``Stopped``, and the cluster's errors that would recur.
+    """
+    failures, outages, is_first = 0, 0, True
     while True:
         try:
-            async with leadership:
+            async with AsyncExitStack() as leading:
+                await part.idle(partial(leading.enter_async_context, leadership))
                 logger.info(
                     "This process has %s, with fencing token %d", leadership, leadership.fencing_token
                 )
-                await awaitable(work(leadership))
+                began_s, outages, is_first = runtime.time(), 0, False
+                failure = await work(leadership)
+                if runtime.time() - began_s > _HEALTHY_S or failure is None:
+                    failures = 0
+                pause_s = _PAUSE_S
+                if isinstance(failure, Stopped):
+                    raise failure
+                if failure is not None:
+                    failures += 1
+                    pause_s = backoff_s(failures, 2 * _PAUSE_S)
+                    logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
-            if not is_temporary(error):
+            # A token that was never valid is a mistake. One that expires later is an outage.
+            if not is_temporary(error) or (is_first and isinstance(error, Unauthenticated)):
                 raise
-            logger.warning("Campaigning again for %s: %s", leadership, error)
-        await runtime.sleep(_PAUSE_S)
+            if not part.is_stopping:
+                logger.warning("Campaigning again for %s: %s", leadership, error)
+            outages, is_first = outages + 1, False
+            pause_s = backoff_s(outages, _PAUSE_S, _LONGEST_OUTAGE_PAUSE_S)
+        await part.pause(pause_s)
+
+
+async def run_as_leader(
+    life: LifeCycle,
+    leadership: AsyncLeadership,
+    function: Callable[[AsyncLeadership, Any], Awaitable[object]],
+    *,
+    grace: Duration | None,
+    time_limit: Duration | None,
+) -> None:
+    """Until an orderly stop. ``function`` also gets an event, which is set when it should return."""
+    runtime, time_limit_s = life.runtime, seconds_of_limit(time_limit)
+
+    async def work(leadership: AsyncLeadership) -> BaseException | None:
+        stop = threading.Event() if runtime.has_threads else runtime.event()
+
+        async def until_over() -> None:
+            with suppress(Stopped):
+                await part.idle(leadership.wait_lost)
+            stop.set()
+
+        async def tell(reason: Exception) -> None:
+            stop.set()
+            logger.warning(
+                "This process keeps %s until its function returns, although %s", leadership, reason
+            )
+
+        telling = runtime.spawn(until_over())
+        try:
+            return await part.call(partial(function, leadership, stop), time_limit_s=time_limit_s, tell=tell)
+        finally:
+            runtime.cancel(telling)
+
+    with life.part(grace) as part:
+        await lead(runtime, part, leadership, work)
+
+
+def accepts(function: Callable[..., object], count: int) -> bool:
+    """Whether ``function`` can be called with so many arguments."""
+    try:
+        inspect.signature(function).bind(*range(count))
+    except TypeError:
+        return False
+    return True
 
 
 def check_function(function: Callable[..., object], *parameters: str, is_blocking: bool) -> None:

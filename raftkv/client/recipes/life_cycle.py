@@ -19,14 +19,14 @@ import inspect
 import random
 import sys
 import threading
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager, nullcontext, suppress
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import aclosing, asynccontextmanager, contextmanager, nullcontext, suppress
 from math import inf
 from typing import TypeVar
 
-from raftkv.base.durations import Duration, seconds
+from raftkv.base.durations import Duration, limit
 from raftkv.client.forks import notify_after_fork
-from raftkv.client.runtime.interface import Runtime, Signal, cut_short
+from raftkv.client.runtime.interface import Runtime, Signal, cut_short, wait_for
 from raftkv.client.runtime.sigterm import stopping_on_sigterm
 
 T = TypeVar("T")
@@ -57,12 +57,14 @@ class LifeCycle:
         notify_after_fork(self)
 
     @contextmanager
-    def part(self, grace: Duration = GRACE_S, *, on_sigterm: bool = True) -> Iterator[Part]:
+    def part(self, grace: Duration | None = GRACE_S, *, on_sigterm: bool = True) -> Iterator[Part]:
         """A block that closing the client waits for. ``Stopped`` ends it without an error.
 
-        ``on_sigterm``: whether SIGTERM is an orderly stop meanwhile, if the program doesn't handle it.
+        ``grace``: None means no limit. ``on_sigterm``: whether SIGTERM is an orderly stop meanwhile, if the
+        program doesn't handle it.
         """
-        part = Part(self.runtime, seconds(grace))
+        grace_s = limit(grace)
+        part = Part(self.runtime, inf if grace_s is None else grace_s)
         self._parts[part] = None
         try:
             if self.is_stopping:
@@ -73,6 +75,25 @@ class LifeCycle:
         finally:
             self._parts.pop(part, None)
             self._part_ended.notify()
+
+    async def iterate(self, step: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
+        """The results of ``step``, for a user's loop that holds nothing. An orderly stop ends the loop, and
+        waits for its body. But a loop within the user's function is a piece of the current work, and goes on.
+        """
+        is_work = any(self.runtime.current() in part.workers for part in self._parts.copy())
+        with suppress(StopAsyncIteration):
+            while is_work:
+                yield await step()
+            with self.part(on_sigterm=False) as part:
+                while True:
+                    yield await part.idle(step)
+
+    async def until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+        """``items``, as ``iterate`` gives them. The blocking client does that itself, in the loop's thread."""
+        steps = items if self.runtime.has_threads else self.iterate(items.__anext__)
+        async with aclosing(items), aclosing(steps):
+            async for item in steps:
+                yield item
 
     def stop(self) -> None:
         """Begin the orderly stop of all parts, also of those that start later."""
@@ -88,14 +109,13 @@ class LifeCycle:
     @property
     def is_within_part(self) -> bool:
         """Whether the caller is the task or thread of a part, which can't wait for its own end."""
-        return any(self.runtime.current() in part.tasks for part in self._parts.copy())
+        return any(part.is_in(self.runtime.current()) for part in self._parts.copy())
 
     async def ended(self, *, is_patient: bool = False) -> bool:
-        """After ``stop``: wait for the parts. Returns False if one outlasts its grace period."""
-        grace_s = max((part.grace_s for part in self._parts.copy()), default=0.0)
-        return await self._part_ended.until(
-            lambda: not self._parts, None if is_patient else grace_s + _RELEASE_S
-        )
+        """After ``stop``: wait for the parts of other tasks. Returns False if one outlasts its grace period."""
+        parts = [part for part in self._parts.copy() if not part.is_in(self.runtime.current())]
+        limit_s = inf if is_patient else max((part.grace_s for part in parts), default=0.0) + _RELEASE_S
+        return await self._part_ended.until(lambda: not any(part in self._parts for part in parts), limit_s)
 
     def restart(self) -> None:
         """Let parts run again. Those that were left behind by an earlier event loop are forgotten."""
@@ -113,7 +133,8 @@ class Part:
         self.grace_s = grace_s
         self.is_stopping = False
         self.changed = Signal(runtime)
-        self.tasks = {runtime.current()}
+        self.workers: set[object] = set()  # the tasks that run the user's function now
+        self._owner = runtime.current()
         self._runtime = runtime
         self._grace_ends = inf
         self._begin_grace = runtime.threadsafe(self._note_stop)
@@ -123,6 +144,10 @@ class Part:
         if not self.is_stopping:
             self.is_stopping = True
             self._begin_grace()
+
+    def is_in(self, task: object) -> bool:
+        """Whether ``task`` runs this part, or its function."""
+        return task == self._owner or task in self.workers
 
     def _note_stop(self) -> None:
         self._grace_ends = self._runtime.time() + self.grace_s
@@ -169,13 +194,13 @@ class Part:
         # NB: only a task of its own tells the function's CancelledError from the cancellation of the part.
         task = runtime.spawn(_error_of(function))
         task.add_done_callback(self.changed.notify)
-        self.tasks.add(task)
+        self.workers.add(task)
         try:
             reason = await self._overdue(task.done, time_limit_s)
         finally:
             if not task.done():
                 await runtime.stop(task)
-            self.tasks.discard(task)
+            self.workers.discard(task)
         return reason or task.result()
 
     @asynccontextmanager
@@ -194,14 +219,16 @@ class Part:
                 if tell is not None:
                     await tell(reason)
 
-        task = self._runtime.spawn(watch())
-        task.add_done_callback(self.changed.notify)
+        task = None if tell is None and time_limit_s is None else self._runtime.spawn(watch())
+        self.workers.add(worker := self._runtime.current())
         try:
             yield reasons
         finally:
+            self.workers.discard(worker)
             has_ended = True
             self.changed.notify()
-        await self.changed.until(task.done)
+        if task is not None:
+            await wait_for(self._runtime, task)
 
     async def _overdue(
         self, is_done: Callable[[], bool], time_limit_s: float | None
@@ -221,6 +248,13 @@ def backoff_s(failures: int, first_s: float = 1.0, longest_s: float = 60.0) -> f
     """The delay after so many failures in a row. It doubles from ``first_s``, and has up to 25% of jitter."""
     jitter = random.uniform(0.75, 1.0)  # noqa: S311
     return min(longest_s, first_s * 2.0 ** min(failures - 1, 64)) * jitter
+
+
+def seconds_of_limit(time_limit: Duration | None) -> float | None:
+    """A user's ``time_limit`` in seconds. Raises ``ValueError``."""
+    if (limit_s := limit(time_limit)) == 0:
+        raise ValueError("time_limit must be above zero, or None for no limit")
+    return limit_s
 
 
 def is_failure(error: BaseException) -> bool:

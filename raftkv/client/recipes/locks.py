@@ -12,6 +12,7 @@ import os
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
+from math import inf
 from types import TracebackType
 from typing import Self
 
@@ -22,9 +23,13 @@ from raftkv.client.encoding import Data, data_bytes, field, name_path, read_fiel
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare
+from raftkv.client.recipes.base import is_temporary, logger
+from raftkv.client.recipes.life_cycle import backoff_s
 from raftkv.client.recipes.spare_leases import SOON_S, LockLease, Spare, SpareLeases
 from raftkv.client.runtime.interface import Timeout, cut_short
-from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied
+from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError, Unauthenticated
+
+_REQUEUE_PAUSES_S = (0.2, 3.0)  # the first, and the longest
 
 
 class Held:
@@ -56,6 +61,7 @@ class Held:
         self._value = None if value is None else data_bytes(value)
         self._kept: AsyncKeptLease | None = None
         self._token: int | None = None
+        self._has_queued = False  # in the current attempt to acquire it
         self._key = b""  # of the entry
         self._why_lost = ""  # the last time, if it was
         self._block: AbstractAsyncContextManager[Timeout] | None = None
@@ -131,13 +137,15 @@ class Held:
     async def acquire(self) -> int:
         """Wait until this client is the holder, as the beginning of its block does.
 
+        A waiter that loses its place, as in an outage, queues again until ``wait`` is over.
+
         Returns:
             The fencing token.
 
         Raises:
             LockHeld: Another client was the holder for all of ``wait``.
-            LockLost: The lease expired during the wait. Or this object has lost it before, and must be
-                released first.
+            LockLost: The lease expired at the end of the wait. Or this object has lost it before, and must
+                be released first.
             RuntimeError: This object already holds it or waits for it. Use one object for each task or
                 thread.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
@@ -149,23 +157,47 @@ class Held:
                 f"this object already holds {self} or waits for it: use one object for each task"
             )
         self._why_lost = ""
+        runtime, losses = self._caller.runtime, 0
+        deadline = inf if self._wait_s is None else runtime.time() + self._wait_s
+        while True:
+            self._has_queued = False
+            try:
+                return await self._acquire_once(
+                    max(0.0, deadline - runtime.time()) if losses else self._wait_s
+                )
+            except RaftkvError as error:
+                has_lost_place = self._has_queued and isinstance(
+                    error, LockLost | NoSuchLease | Unauthenticated
+                )
+                if not (is_temporary(error) if losses else has_lost_place):
+                    raise
+                losses += 1
+                pause_s = backoff_s(losses, *_REQUEUE_PAUSES_S)
+                if runtime.time() + pause_s >= deadline:
+                    raise
+                if has_lost_place:
+                    logger.warning("Queueing again for %s: %s", self, error)
+            await runtime.sleep(pause_s)
+
+    async def _acquire_once(self, wait_s: float | None) -> int:
         if (spare := self._spares.take(self.name, seconds(self._ttl))) is not None:
             began_s = self._caller.runtime.time()
             try:
-                return await self._acquire(spare)
+                return await self._acquire(spare, wait_s)
             except (NoSuchLease, PermissionDenied, CrossShard):  # revoked, used by others, or of no shard
                 if self._caller.runtime.time() - began_s > SOON_S:  # it was fine, and has waited
                     raise
-        return await self._acquire(None)
+        return await self._acquire(None, wait_s)
 
-    async def _acquire(self, spare: Spare | None) -> int:
+    async def _acquire(self, spare: Spare | None, wait_s: float | None) -> int:
         kept = self._kept = LockLease(
             self._caller, self._calls, self._spares, self.name, self._ttl, spare=spare
         )
         try:
             await kept.start()
+            self._has_queued = True
             value = this_process() if self._value is None else self._value
-            path, wait_s = name_path(self._path, self.name), self._wait_s
+            path = name_path(self._path, self.name)
             fields = {**field("value", value), **self._sharing}
             granted = await unless_lost(kept, lambda: acquired(self._caller, path, kept.id, wait_s, fields))
             if granted is None:

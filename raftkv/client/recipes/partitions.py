@@ -22,6 +22,7 @@ import json
 import time
 from collections.abc import AsyncGenerator
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 from raftkv.base.durations import Duration, limit
@@ -40,12 +41,12 @@ from raftkv.client.operations import (
     absent,
 )
 from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.life_cycle import LifeCycle, Stopped
 from raftkv.client.recipes.locks import this_process
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.view import AsyncView, ViewCalls
 from raftkv.client.results import BatchResult, Holder, Item, PartitionChange, PutResult, TxnResult
 from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import BadRequest, ConditionFailed, NoSuchLease, RaftkvError
 from raftkv.kv.store.ring import shard_of, spread
 
@@ -87,7 +88,7 @@ class AsyncPartitions(Background):
 
     def __init__(
         self,
-        runtime: Runtime,
+        life: LifeCycle,
         calls: PartitionCalls,
         name: str,
         count: int,
@@ -101,14 +102,15 @@ class AsyncPartitions(Background):
         self._stall_s = limit(stall_timeout)
         if self._stall_s == 0:
             raise ValueError("stall_timeout must be above zero, or None for no limit")
-        super().__init__(runtime)
+        super().__init__(life.runtime)
+        self._life = life
         self._away_since = _NEVER  # when the last step has ended; never during a step
         self.name = name
         self.count = count
         self._calls = calls
         self._ttl = ttl
         self._value = this_process() if value is None else data_bytes(value)
-        self._view = AsyncView(runtime, calls, prefix_of("partitions", name))
+        self._view = AsyncView(life.runtime, calls, prefix_of("partitions", name))
         self._table = PartitionTable(name, {})  # for one step: another thread may change the view
         self._kept: AsyncKeptLease | None = None
         self._owned: dict[int, int] = {}
@@ -161,9 +163,10 @@ class AsyncPartitions(Background):
         return CreateRevision(self._table.owned_key(partition)) == token
 
     async def changes(self) -> AsyncGenerator[PartitionChange]:
-        """Iterate over what this process gains and loses. The iteration is endless.
+        """Iterate over what this process gains and loses, until the client's ``stop``.
 
-        Lost partitions are given to others when the loop continues, so finish the work on them first.
+        Lost partitions are given to others when the loop continues, so finish the work on them first. After
+        a stop, the last change loses all partitions.
 
         Yields:
             Each change of the partitions that this process owns.
@@ -171,13 +174,17 @@ class AsyncPartitions(Background):
         Raises:
             RaftkvError: A step failed, for one of the reasons that ``changed`` lists.
         """
-        while True:
-            change = await self.changed()
-            if change is not None:
-                yield change
+        with self._life.part() as part:
+            with suppress(Stopped):
+                while True:
+                    if (change := await part.idle(self.changed)) is not None:
+                        yield change
+            if lost := frozenset(self._owned) - self._ending:
+                yield PartitionChange({}, lost)
+            await self.stop()
 
     async def rounds(self, pause: Duration = 1.0) -> AsyncGenerator[dict[int, int]]:
-        """Iterate over the partitions that this process owns. The iteration is endless.
+        """Iterate over the partitions that this process owns, until the client's ``stop`` gives them up.
 
         Args:
             pause: The longest wait between two rounds, in seconds. A change ends the wait early.
@@ -188,8 +195,11 @@ class AsyncPartitions(Background):
         Raises:
             RaftkvError: A step failed, for one of the reasons that ``changed`` lists.
         """
-        while True:
-            yield await self.round(pause)
+        with self._life.part() as part:
+            with suppress(Stopped):
+                while True:
+                    yield await part.idle(partial(self.round, pause))
+            await self.stop()
 
     async def round(self, pause: Duration = 1.0) -> dict[int, int]:
         """Take one step of ``rounds``.

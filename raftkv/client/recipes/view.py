@@ -5,8 +5,9 @@ from __future__ import annotations
 import inspect
 import os
 from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
+from itertools import count
 from typing import Protocol, TypeVar, overload
 
 from raftkv.base.durations import Duration, limit
@@ -15,6 +16,7 @@ from raftkv.client.encoding import Key, key_text
 from raftkv.client.errors import is_outage
 from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
+from raftkv.client.recipes.life_cycle import LifeCycle, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.view_cache import ViewCache, ViewState
 from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
@@ -25,7 +27,7 @@ OnChange = Callable[[dict[str, Item]], object]
 T = TypeVar("T")
 F = TypeVar("F", bound=OnChange)
 
-_PAUSE_S = 0.2
+_PAUSES_S = (0.2, 2.0)  # the first, and the longest
 
 
 class ViewCalls(Protocol):
@@ -54,9 +56,17 @@ class AsyncView(Background, Mapping[str, Item]):
     """
 
     def __init__(
-        self, runtime: Runtime, calls: ViewCalls, prefix: Key, cache: str | os.PathLike[str] | None = None
+        self,
+        runtime: Runtime,
+        calls: ViewCalls,
+        prefix: Key,
+        cache: str | os.PathLike[str] | None = None,
+        life: LifeCycle | None = None,
     ) -> None:
         super().__init__(runtime)
+
+        # The view of a recipe has no life cycle of the client's: an orderly stop must not end its loops.
+        self._life = life or LifeCycle(runtime)
         self._prefix = prefix
         self._calls = calls
         self._cache = None if cache is None else ViewCache(cache, prefix)
@@ -64,7 +74,7 @@ class AsyncView(Background, Mapping[str, Item]):
         self._applying: tuple[Event, ...] = ()  # a fork may come in the middle
         self._is_inherited = False  # the items are those of the parent process
         self._is_connected = False
-        self._callbacks: list[OnChange] = []
+        self._callbacks: list[tuple[OnChange, float | None]] = []  # each with its time limit
         self._calling: list[Task[None]] = []  # one for each callback
         self.revision = 0
         self._changes = 0  # number of changes so far
@@ -148,8 +158,8 @@ class AsyncView(Background, Mapping[str, Item]):
         await self._until(lambda: self.revision != seen, timeout)
         return self.revision
 
-    async def changes(self) -> AsyncGenerator[dict[str, Item]]:
-        """Iterate over the states of the view. The iteration is endless.
+    def changes(self) -> AsyncGenerator[dict[str, Item]]:
+        """Iterate over the states of the view. The iteration ends with the client's ``stop``.
 
         Yields:
             A new dict with all items of one revision: now, and again after each change. If changes arrive
@@ -159,39 +169,55 @@ class AsyncView(Background, Mapping[str, Item]):
             RuntimeError: The view is closed.
             RaftkvError: The view has ended with this error.
         """
+        return self._life.until_stopped(self._states())
+
+    async def _states(self) -> AsyncGenerator[dict[str, Item]]:
         while True:
             with self._lock:
                 seen, items = self._changes, self._items.copy()
             yield items
             await self._until(partial(self._has_changed, seen), None)
 
-    def on_change(self, callback: F) -> F:
+    def on_change(self, callback: F, *, time_limit: Duration | None = None) -> F:
         """Call a function with the state of the view: once it has started, and again after each change.
 
         The calls are made in a task of their own, one at a time, until the view is stopped. If changes arrive
-        faster than the function returns, it only gets the latest state. Its exceptions are logged.
+        faster than the function returns, it only gets the latest state. If it fails, that is logged, and it
+        is called again with the next change, or else after a growing delay.
 
         Args:
             callback: A function or coroutine function. It gets a new dict with all items of one revision.
+            time_limit: After so many seconds, a call of a coroutine function is cancelled, and has failed.
 
         Returns:
             ``callback``, so that this can be a decorator.
         """
+        time_limit_s = seconds_of_limit(time_limit)
         with self._lock:
-            self._callbacks.append(callback)
+            self._callbacks.append((callback, time_limit_s))
             if self._is_following:
-                self._calling.append(self._runtime.spawn(self._call(callback)))
+                self._calling.append(self._runtime.spawn(self._call(callback, time_limit_s)))
         return callback
 
-    async def _call(self, callback: OnChange) -> None:
-        with suppress(RuntimeError, RaftkvError):  # the view has ended
-            async with aclosing(self.changes()) as states:
-                async for items in states:
-                    try:
-                        if inspect.isawaitable(result := callback(items)):
-                            await result
-                    except Exception:
-                        logger.exception("A callback of the view %r has failed", self._prefix)
+    async def _call(self, callback: OnChange, time_limit_s: float | None) -> None:
+        async def call(items: dict[str, Item]) -> None:
+            if inspect.isawaitable(result := callback(items)):
+                await result
+
+        failures = 0
+
+        # These errors mean that the view has ended.
+        with suppress(RuntimeError, RaftkvError), self._life.part(on_sigterm=False) as part:
+            while not part.is_stopping:
+                with self._lock:
+                    seen, items = self._changes, self._items.copy()
+                error = await part.call(partial(call, items), time_limit_s=time_limit_s)
+                failures = 0 if error is None else failures + 1
+                if error is not None and not isinstance(error, Stopped):
+                    logger.error("A callback of the view %r has failed", self._prefix, exc_info=error)
+                retry_s = backoff_s(failures) if failures else None
+                with suppress(TimeoutError):
+                    await part.idle(partial(self._until, partial(self._has_changed, seen), retry_s))
 
     def copy(self) -> dict[str, Item]:
         """Return all items as a new dict of one revision."""
@@ -215,6 +241,7 @@ class AsyncView(Background, Mapping[str, Item]):
             raise RuntimeError("this view is closed")
         if following.done():
             following.result()
+            raise RuntimeError("this view is closed")
 
     async def start(self) -> None:
         """Read all keys and start to follow them, as the beginning of its block does. This may be repeated.
@@ -234,7 +261,7 @@ class AsyncView(Background, Mapping[str, Item]):
             self._cancel()
             self._task = self._runtime.spawn(self._follow(is_fresh))
             self._task.add_done_callback(self._moved.notify)
-            self._calling = [self._runtime.spawn(self._call(each)) for each in self._callbacks]
+            self._calling = [self._runtime.spawn(self._call(*each)) for each in self._callbacks]
 
     async def stop(self) -> None:
         """Stop following the keys. The view keeps its last state."""
@@ -310,16 +337,19 @@ class AsyncView(Background, Mapping[str, Item]):
         except RaftkvError as error:
             logger.error("The view %r has ended, and keeps its last state: %s", self._prefix, error)
             raise
+        except RuntimeError:
+            if not self._life.is_stopping:  # otherwise, the client was closed
+                raise
 
     async def _load_anew(self) -> None:
-        while True:
+        for failures in count(1):
             try:
                 state = await self._read()
                 break
             except RaftkvError as error:
                 if not is_outage(error):
                     raise
-                await self._runtime.sleep(_PAUSE_S)
+                await self._runtime.sleep(backoff_s(failures, *_PAUSES_S))
         with self._lock:
             self._show(state)
         self._is_connected = True
@@ -332,7 +362,7 @@ class AsyncView(Background, Mapping[str, Item]):
         )
         try:
             async with watch:
-                async for events in watch.together():
+                async for events in watch._together:
                     if events:
                         with self._lock:
                             self._change(events)

@@ -22,7 +22,7 @@ class _Handler:
 
     def __call__(self, *_: object) -> None:
         # A forked child has the handler, but not the parts.
-        if self._process != os.getpid():
+        if self.is_inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             _terminate()
         self.was_called = True
@@ -37,14 +37,7 @@ class _Handler:
 @contextmanager
 def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None]:
     """Within the block, SIGTERM calls ``stop``: in the main thread, unless the program has a handler."""
-    handler = signal.getsignal(signal.SIGTERM) if runtime.gets_signals() else None
-    if handler is signal.SIG_DFL or (isinstance(handler, _Handler) and handler.is_inherited):
-        handler = _Handler()
-        try:
-            signal.signal(signal.SIGTERM, handler)
-        except ValueError:  # with gevent, another thread may pass for the main one
-            handler = None
-    if not isinstance(handler, _Handler):
+    if (handler := _own_handler() if runtime.gets_signals() else None) is None:
         yield
         return
     handler.stops.append(stop)
@@ -62,6 +55,16 @@ def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[
                 # The parts may have been background tasks of a program that relies on SIGTERM to end it.
                 if handler.was_called and not runtime.has_threads:
                     runtime.call_at(runtime.time() + _LINGER_S, _terminate)
+
+
+def _own_handler() -> _Handler | None:
+    """It is installed if need be. None: the program has a handler, or ignores the signal."""
+    handler = signal.getsignal(signal.SIGTERM)
+    if handler is signal.SIG_DFL or (isinstance(handler, _Handler) and handler.is_inherited):
+        with suppress(ValueError):  # with gevent, another thread may pass for the main one
+            signal.signal(signal.SIGTERM, _Handler())
+        handler = signal.getsignal(signal.SIGTERM)
+    return handler if isinstance(handler, _Handler) else None
 
 
 def _terminate() -> None:

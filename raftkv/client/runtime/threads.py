@@ -265,6 +265,10 @@ class ThreadRuntime:
             waiter.close()
         self.end_tasks()
 
+    def reopen(self) -> None:
+        """After ``close``: accept calls again."""
+        self.is_closed = self._has_ended = False
+
     def end_tasks(self) -> None:
         """Interrupt all tasks, and their cleanup."""
         for task in self._tasks.copy():

@@ -16,7 +16,8 @@ from raftkv.client.async_client import AsyncClient, BaseClient
 from raftkv.client.encoding import Data
 from raftkv.client.http.tls import File
 from raftkv.client.http.transport import Transport
-from raftkv.client.recipes.leader import check_function
+from raftkv.client.recipes.leader import check_function, run_as_leader
+from raftkv.client.recipes.life_cycle import GRACE_S
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.recipes.schedule import Missed, Run
 from raftkv.client.results import Holder, Instance, Listing
@@ -40,7 +41,7 @@ from raftkv.client.sync.iterators import Steps, Watch
 from raftkv.client.sync.locks import KeptLease, Leadership, Lock, ReadWriteLock
 from raftkv.client.sync.recipes import Barrier, Partitions, Queue, RateLimiter, Registration
 from raftkv.client.sync.runner import Runner
-from raftkv.client.sync.view import View
+from raftkv.client.sync.view import View, restart_views
 from raftkv.client.sync.wrapper import Wrapper, blocking
 
 
@@ -131,6 +132,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         runner = Runner()
         given |= {"idempotent": idempotent, "learn": learn}
         inner = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
+        runner.life = inner._life
         BaseClient.__init__(self, inner._caller, inner._life)
         Wrapper.__init__(self, runner, inner)
         self.history = History(runner, inner.history)
@@ -205,40 +207,36 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         *,
         ttl: Duration = 10.0,
         value: Data | None = None,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
-        """Campaign for ever, and call ``function`` in this thread whenever this process is the leader.
+        """Campaign until an orderly stop, and call ``function`` in this thread whenever this process leads.
 
         When the function returns, this process resigns. It campaigns again a second later, as it does during
-        outages. To end this call from another thread, close the client: it then raises ``RuntimeError``.
+        outages. If the function fails, that is logged, and the process campaigns again after a growing delay.
 
         Args:
             name: The name of the election.
             function: ``def work(leadership, stop)``. It must return soon after the event ``stop`` is set:
-                the leadership is lost then, or the client is closed. Fence its writes with the leadership's
-                ``held`` or ``fencing_token``. An exception ends this call, unless it is a temporary error of
-                raftkv.
+                the leadership is lost then, or an orderly stop has begun. Fence its writes with the
+                leadership's ``held`` or ``fencing_token``.
             ttl: If this process dies, another one takes over after this time, in seconds.
             value: What other clients see of the leader. None means the process id and the host name.
+            grace: How long ``close`` waits for the function, in seconds. None means no limit. The process
+                only resigns when the function has returned.
+            time_limit: After so many seconds, ``stop`` is set, and the call of the function has failed.
 
         Raises:
             TypeError: The function doesn't take two arguments.
             RaftkvError: The cluster rejects the campaign, for example for a missing permission.
         """
         check_function(function, "leadership", "stop", is_blocking=True)
-        runner = self._runner
 
-        async def work(leadership: AsyncLeadership) -> None:
-            async def until_lost() -> None:
-                runner.run(leadership.wait_lost())  # as a call, so that ``close`` ends it at once
+        async def work(leadership: AsyncLeadership, stop: threading.Event) -> None:
+            function(Leadership(self._runner, leadership), stop)
 
-            stop = threading.Event()
-            runner.runtime.spawn(until_lost()).add_done_callback(lambda _: stop.set())
-            try:
-                function(Leadership(runner, leadership), stop)
-            finally:
-                await runner.runtime.sleep(0)  # ``close`` interrupts this, rather than the resignation
-
-        runner.run(self._inner.run_as_leader(name, work, ttl=ttl, value=value))
+        campaign = self._inner.campaign(name, value, ttl=ttl)
+        self._runner.run(run_as_leader(self._life, campaign, work, grace=grace, time_limit=time_limit))
 
     def schedule(
         self,
@@ -270,6 +268,8 @@ class Client(BaseClient, Wrapper[AsyncClient]):
 
         In a signal handler, or in a worker's own thread, this returns at once. It also returns if a function
         outlasts its grace period. In these cases, the client closes when its workers have ended.
+
+        A closed client opens again with its next ``with`` block.
         """
         self.stop()
         life = self._life
@@ -291,6 +291,10 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         self._runner.close()
 
     def __enter__(self) -> Self:
+        if self._runner.runtime.is_closed:
+            self._runner.runtime.reopen()
+            self._inner._reopen()
+            restart_views(self._runner)
         return self
 
     def __exit__(

@@ -27,6 +27,18 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
         super().__init__(runner, inner)
         self._step: ThreadTask[T] | None = None  # in another thread: an interruption would end the iterator
 
+    def __iter__(self) -> Iterator[T]:
+        """A loop ends without an error after ``close``, or after the client's ``stop``."""
+
+        async def step() -> T:
+            await wait_for(self._runner.runtime, task := self._started_step())
+            self._step = None
+            if task.cancelled():
+                raise StopAsyncIteration
+            return task.result()
+
+        return self._runner.iterate(self._runner.life.iterate(step))
+
     def __next__(self) -> T:
         try:
             return self._take()
@@ -51,12 +63,16 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
         except StopAsyncIteration:
             raise RuntimeError("this has ended: it was closed, or has raised an error before") from None
 
-    def _wait(self, timeout: Duration | None) -> Task[T]:
+    def _started_step(self) -> Task[T]:
         self._begin()
         runtime = self._runner.runtime
         step = self._step = self._step or ThreadTask(next_of(self._inner))
         runtime.start(step)  # NB: after it is stored, because Ctrl-C may come while its thread starts
-        self._runner.run(wait_for(runtime, step, limit(timeout)))
+        return step
+
+    def _wait(self, timeout: Duration | None) -> Task[T]:
+        step = self._started_step()
+        self._runner.run(wait_for(self._runner.runtime, step, limit(timeout)))
         return step
 
     def _take(self) -> T:
@@ -72,9 +88,9 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
         step, self._step = self._step, None
         if step is not None:
             self._runner.runtime.start(step)
-            self._runner.run(self._runner.runtime.stop(step))
+            self._runner.release(self._runner.runtime.stop(step))
         if self._process is not None and isinstance(self._inner, AsyncGenerator):
-            self._runner.run(self._inner.aclose())
+            self._runner.release(self._inner.aclose())
 
     def __enter__(self) -> Self:
         return self
@@ -93,7 +109,7 @@ class Watch(Steps[Event]):
     """
 
     def __init__(self, runner: Runner, inner: AsyncWatch) -> None:
-        super().__init__(runner, aiter(inner))
+        super().__init__(runner, inner._events)
         self._watch = inner
 
     def __enter__(self) -> Self:
@@ -111,7 +127,7 @@ class Watch(Steps[Event]):
         return self._watch.revision
 
     def together(self) -> Steps[tuple[Event, ...]]:
-        return Steps(self._runner, self._watch.together())
+        return Steps(self._runner, self._watch._together)
 
     together.__doc__ = AsyncWatch.together.__doc__
 
@@ -119,4 +135,4 @@ class Watch(Steps[Event]):
         """End the watch, and close its connection."""
         super().close()
         if not self._belongs_to_parent:
-            self._runner.run(self._watch.aclose())
+            self._runner.release(self._watch.aclose())

@@ -144,19 +144,23 @@ class Partitions(ContextWrapper[AsyncPartitions]):
     owner_of = blocking(AsyncPartitions.owner_of)
     held = blocking(AsyncPartitions.held)
 
+    # NB: these aren't ``Steps``, whose ``poll`` would let partitions move during the loop's body.
     def changes(self) -> Iterator[PartitionChange]:
-        while True:
-            change = self.changed()
-            if change is not None:
-                yield change
+        for change in self._runner.iterate(self._inner.changes()):
+            yield change
+            self._check_process()
 
     changes.__doc__ = AsyncPartitions.changes.__doc__
 
     def rounds(self, pause: Duration = 1.0) -> Iterator[dict[int, int]]:
-        # NB: not ``Steps``, whose ``poll`` would let partitions move during the loop's body.
-        while True:
-            yield self._runner.run(self._inner.round(pause))
+        for owned in self._runner.iterate(self._inner.rounds(pause)):
+            yield owned
+            self._check_process()
 
     rounds.__doc__ = AsyncPartitions.rounds.__doc__
+
+    def __exit__(self, *_: object) -> None:
+        if not self._belongs_to_parent:
+            self._runner.release(self._inner.stop())
 
     changed = blocking(AsyncPartitions.changed)

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import AsyncGenerator, AsyncIterator, Generator
-from typing import TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
+from typing import Any, TypeVar
 
 from raftkv.client.http.urllib3_transport import Urllib3Transport
+from raftkv.client.recipes.life_cycle import LifeCycle
 from raftkv.client.runtime.threads import ThreadRuntime
 
 T = TypeVar("T")
@@ -16,6 +17,8 @@ class Runner:
     """Only the client and the objects that it returns refer to this, and its threads don't. So a client that
     is no longer used closes itself.
     """
+
+    life: LifeCycle  # set by the client
 
     def __init__(self) -> None:
         self.runtime, self.transport = ThreadRuntime(), Urllib3Transport()
@@ -30,8 +33,16 @@ class Runner:
         except StopAsyncIteration:
             return
         finally:
-            if isinstance(items, AsyncGenerator) and not self.runtime.is_closed:
-                self.run(items.aclose())
+            if isinstance(items, AsyncGenerator):
+                self.release(items.aclose())
+
+    def release(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run the end of a block. If the client is closed, even meanwhile, there is nothing left to do."""
+        try:
+            self.run(work)
+        except RuntimeError:
+            if not self.runtime.is_closed:
+                raise
 
     def close(self) -> None:
         """Interrupt all calls, and wait until the threads have ended. This may be repeated."""

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from types import TracebackType
 from typing import Self, TypeVar, overload
 
+from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
 from raftkv.client.recipes.view import AsyncView, OnChange
 from raftkv.client.results import Item
@@ -57,8 +58,7 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
         """Stop following the keys, as the end of its block does. The view keeps its last state."""
         self._must_start, self._is_closed = False, True
         _with_callbacks.pop(id(self), None)
-        if not self._runner.runtime.is_closed:
-            self._runner.run(self._unchecked.stop())
+        self._runner.release(self._unchecked.stop())
 
     def __enter__(self) -> Self:
         self.start()
@@ -71,6 +71,9 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
 
     def _after_fork(self) -> None:
         self._unchecked._after_fork()
+        self._start_again()
+
+    def _start_again(self) -> None:
         self._must_start = not self._is_closed and not self._runner.runtime.is_closed
         if self._must_start and self._unchecked._callbacks:  # this process may never read it
             self._runner.runtime.spawn(self._unchecked.start())
@@ -87,15 +90,17 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
         except RaftkvError:
             return False
 
-    def on_change(self, callback: F) -> F:
+    def on_change(self, callback: F, *, time_limit: Duration | None = None) -> F:
         """Call a function with the state of the view: at once, and again after each change.
 
         The calls are made in a thread of their own, one at a time, until the view or its client is closed. If
-        changes arrive faster than the function returns, it only gets the latest state. Its exceptions are
-        logged. In a forked process, the calls begin anew.
+        changes arrive faster than the function returns, it only gets the latest state. If it fails, that is
+        logged, and it is called again with the next change, or else after a growing delay. In a forked
+        process, the calls begin anew.
 
         Args:
             callback: A function that gets a new dict with all items of one revision.
+            time_limit: A call that takes more than so many seconds has failed.
 
         Returns:
             ``callback``, so that this can be a decorator.
@@ -106,7 +111,7 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
         """
         if inspect.iscoroutinefunction(callback):
             raise TypeError("a blocking view can't call a coroutine function: use the view of an AsyncClient")
-        self._inner.on_change(callback)
+        self._inner.on_change(callback, time_limit=time_limit)
         _with_callbacks[id(self)] = self
         return callback
 
@@ -146,7 +151,7 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
     changed = blocking(AsyncView.changed)
 
     def changes(self) -> Steps[dict[str, Item]]:
-        steps = Steps(self._runner, self._inner.changes())
+        steps = Steps(self._runner, self._inner._states())
         weakref.finalize(steps, id, self).atexit = False  # keeps the view alive
         return steps
 
@@ -158,7 +163,14 @@ _views: weakref.WeakValueDictionary[int, View] = weakref.WeakValueDictionary()
 _with_callbacks: dict[int, View] = {}
 
 
-def _restart_views() -> None:
+def restart_views(runner: Runner) -> None:
+    """The client of ``runner`` is open again, so its views start with their next use."""
+    for each in list(_views.values()):
+        if each._runner is runner:
+            each._start_again()
+
+
+def _restart_all_views() -> None:
     for each in list(_views.values()):
         each._after_fork()
 
@@ -166,4 +178,4 @@ def _restart_views() -> None:
 if hasattr(
     os, "register_at_fork"
 ):  # NB: after the modules above, so their threads and sockets are reset first
-    os.register_at_fork(after_in_child=_restart_views)
+    os.register_at_fork(after_in_child=_restart_all_views)
