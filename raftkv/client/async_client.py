@@ -1453,12 +1453,16 @@ class AsyncClient(BaseClient):
         timezone: str = "UTC",
         missed: Missed = "once",
         retry: bool = False,
+        max_attempts: int = 5,
         ttl: Duration = 10.0,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
-        """Run ``function`` at each instant of ``cron``, in one of the processes that call this, for ever.
+        """Run ``function`` at each instant of ``cron``, in one of the processes that call this.
 
-        Runs don't overlap: instants that pass during a run are missed. If the process loses the election
-        during a run, a coroutine is cancelled, and a blocking function finds that its run is ``lost``.
+        It returns after an orderly stop. Runs don't overlap: instants that pass during a run are missed. If
+        the process loses the election during a run, or the time limit or grace period is over, a coroutine is
+        cancelled, and a blocking function finds that its run is ``lost``.
 
         Args:
             name: The name of the schedule, without braces. Its keys begin with ``schedules/{NAME}/``.
@@ -1469,9 +1473,13 @@ class AsyncClient(BaseClient):
                 after the change, and one that it repeats runs once.
             missed: What to do about instants that have passed. ``once``: run the last one. ``all``: run each.
                 ``skip``: run the last one only if it is at most a minute ago.
-            retry: Whether a run whose process died is repeated. Then each instant runs at least once, and
-                otherwise at most once.
+            retry: Whether a run that has failed or was interrupted is repeated, after a growing delay. Then
+                each instant runs at least once, and otherwise at most once.
+            max_attempts: With ``retry``, after how many attempts a run is given up. One that an orderly stop
+                has interrupted doesn't count.
             ttl: If this process dies, another one takes over after this time, in seconds.
+            grace: How long a run may go on after an orderly stop, in seconds. None means no limit.
+            time_limit: After so many seconds, a run has failed. None means no limit.
 
         Raises:
             ValueError: An argument is invalid.
@@ -1481,9 +1489,19 @@ class AsyncClient(BaseClient):
         check_function(function, "run", is_blocking=False)
         runtime = self._caller.runtime
         schedule = Schedule(
-            runtime, self, name, Cron(cron, timezone), function, clock=self._clock, missed=missed, retry=retry
+            runtime,
+            self,
+            name,
+            Cron(cron, timezone),
+            function,
+            clock=self._clock,
+            missed=missed,
+            retry=retry,
+            max_attempts=max_attempts,
+            time_limit=time_limit,
         )
-        await lead(runtime, self.campaign(schedule.election, ttl=ttl), schedule.work)
+        with self._life.part(grace) as part:
+            await lead(runtime, part, self.campaign(schedule.election, ttl=ttl), partial(schedule.work, part))
 
     async def schedule_runs(self, name: str) -> tuple[RunRecord, ...]:
         """List the last 100 runs of a schedule.

@@ -114,10 +114,3 @@ def check_function(function: Callable[..., object], *parameters: str, is_blockin
         inspect.signature(function).bind(*parameters)
     except TypeError as error:
         raise TypeError(f"expected a function like {expected}, got {function!r}: {error}") from None
-
-
-def awaitable(result: Awaitable[object]) -> Awaitable[object]:
-    """What the user's function has returned. Only that tells a blocking function from a wrapper."""
-    if not inspect.isawaitable(result):
-        raise TypeError("AsyncClient needs a function defined with async def. For a blocking one, use Client")
-    return result

@@ -89,7 +89,7 @@ class LifeCycle:
                     yield await part.idle(step)
 
     async def until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
-        """``items``, as ``iterate`` gives them. The blocking client does that itself, in the loop's thread."""
+        """``items``, as ``iterate`` gives them. The blocking client does that in the loop's thread."""
         steps = items if self.runtime.has_threads else self.iterate(items.__anext__)
         async with aclosing(items), aclosing(steps):
             async for item in steps:
@@ -112,7 +112,7 @@ class LifeCycle:
         return any(part.is_in(self.runtime.current()) for part in self._parts.copy())
 
     async def ended(self, *, is_patient: bool = False) -> bool:
-        """After ``stop``: wait for the parts of other tasks. Returns False if one outlasts its grace period."""
+        """After ``stop``: wait for the parts of other tasks. Returns False if one outlasts its grace."""
         parts = [part for part in self._parts.copy() if not part.is_in(self.runtime.current())]
         limit_s = inf if is_patient else max((part.grace_s for part in parts), default=0.0) + _RELEASE_S
         return await self._part_ended.until(lambda: not any(part in self._parts for part in parts), limit_s)

@@ -254,7 +254,7 @@ class AsyncQueue:
                 self._runtime.timeout(None if timeout_s == inf else timeout_s),
                 self._calls.watch(start=keys.jobs, end=place + "\0", from_revision=revision + 1) as watch,
             ):
-                async for events in watch.together():
+                async for events in watch._together:
                     if _offer_a_job(events) or any(each.key.startswith(keys.waiters) for each in events):
                         return
 

@@ -7,6 +7,9 @@
 
 The election is ``schedules/{NAME}/leader``. Every write has the condition that its sender still leads, so an
 instant is claimed once, even if a paused process continues as though it were the leader.
+
+Each attempt has a record of its own. The last record says whether its instant is to be repeated, so that the
+count survives a run that kills its process: ``used`` is the number of attempts that count towards the limit.
 """
 
 from __future__ import annotations
@@ -15,23 +18,30 @@ import json
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, fields
 from datetime import datetime
+from functools import partial
 from typing import Any, Literal, get_args
 
+from raftkv.base.durations import Duration
+from raftkv.client.encoding import whole_number
 from raftkv.client.errors import LockLost
 from raftkv.client.operations import Compare, Delete, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeCalls, logger, prefix_of
 from raftkv.client.recipes.clock import REFRESH_S, ClusterClock
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.leader import awaitable
+from raftkv.client.recipes.life_cycle import Part, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership, this_process
 from raftkv.client.runtime.interface import Runtime
+from raftkv.errors import RaftkvError
 
 Missed = Literal["once", "all", "skip"]
+Record = dict[str, Any]
 KEPT_RUNS = 100
 _ON_TIME_S = 60.0  # with "skip", a run may still begin this late
 _MAX_ERROR_CHARS = 500
+_MAX_ATTEMPTS = 1_000_000
+_RECORD_S = 2.0  # how long a cancellation waits until its run is recorded as interrupted
 
 
 class RunInterrupted(LockLost):
@@ -44,12 +54,13 @@ class RunRecord:
 
     Attributes:
         due: The instant for which it was scheduled, in the schedule's time zone.
-        status: ``running``, ``succeeded``, ``failed``, or ``interrupted`` if its process died or lost the
-            election. The next leader records that.
+        status: ``running``, ``succeeded``, ``failed``, or ``interrupted`` if its process was stopped, died
+            or lost the election.
         process: The process that has claimed it.
         started: When it began, by the cluster's clock.
         ended: When it ended. None if it is running or was interrupted.
         error: If it has failed, the exception.
+        attempt: 1 for the first attempt at its instant, 2 for the second, and so on.
     """
 
     due: datetime
@@ -58,6 +69,7 @@ class RunRecord:
     started: datetime
     ended: datetime | None = None
     error: str | None = None
+    attempt: int = 1
 
 
 class Run:
@@ -67,17 +79,29 @@ class Run:
         due: The instant for which it was scheduled, in the schedule's time zone. A run that is retried has
             the same one, so it can serve as an idempotency key.
         fencing_token: A number that is larger for each later run.
+        attempt: 1 for the first attempt at its instant, 2 for the second, and so on.
     """
 
-    def __init__(self, due: datetime, fencing_token: int, leadership: AsyncLeadership) -> None:
+    def __init__(
+        self, due: datetime, fencing_token: int, attempt: int, leadership: AsyncLeadership, part: Part
+    ) -> None:
         self.due = due
         self.fencing_token = fencing_token
-        self._leadership = leadership
+        self.attempt = attempt
+        self._leadership, self._part = leadership, part
+        self._is_overdue = False
 
     @property
     def lost(self) -> bool:
-        """Whether another process may have taken over. A long blocking function should then return."""
-        return self._leadership.lost
+        """Whether a blocking function must return now: another process may have taken over, or the time limit
+        or the grace period is over.
+        """
+        return self._is_overdue or self._leadership.lost
+
+    @property
+    def stopping(self) -> bool:
+        """Whether an orderly stop has begun, so that the run has only its grace period left."""
+        return self._part.is_stopping
 
     @property
     def valid_until(self) -> float:
@@ -107,6 +131,8 @@ class Schedule:
         clock: ClusterClock,
         missed: Missed,
         retry: bool,
+        max_attempts: int,
+        time_limit: Duration | None,
     ) -> None:
         if missed not in get_args(Missed):
             raise ValueError(f"missed must be one of {', '.join(get_args(Missed))}, got {missed!r}")
@@ -114,32 +140,49 @@ class Schedule:
         self._runtime, self._calls, self._clock = runtime, calls, clock
         self._name, self._cron, self._function = name, cron, function
         self._missed, self._retry = missed, retry
+        self._max_attempts = whole_number("max_attempts", max_attempts, _MAX_ATTEMPTS)
+        self._time_limit_s = seconds_of_limit(time_limit)
         self._prefix = prefix_of("schedules", name)
         self.election = f"{self._prefix}leader"
 
-    async def work(self, leadership: AsyncLeadership) -> None:
-        """Until it raises ``LockLost``, or the error of a call."""
-        state = await self._take_over(leadership)
+    async def work(self, part: Part, leadership: AsyncLeadership) -> None:
+        """Until it raises ``Stopped``, ``LockLost``, or the error of a call."""
+        state, run = await part.idle(partial(self._take_over, leadership))
         while True:
+            while run is not None and self._is_repeated(run):
+                delay_s = backoff_s(run["used"]) if run["used"] else 0.0
+                await part.idle(partial(self._sleep, leadership, delay_s))
+                due = datetime.fromisoformat(run["due"]).timestamp()
+                run = await self._run(part, leadership, state, due, attempt=run["used"] + 1)
             due = self._cron.after(state["last"])
-            while (left_s := due - await self._clock.read()) > 0:
-                with suppress(TimeoutError):
-                    async with self._runtime.timeout(min(left_s, REFRESH_S)):
-                        await leadership.wait_lost()
-                leadership.check()
+            await part.idle(partial(self._sleep_until, leadership, due))
             if self._missed != "all":
                 due = self._cron.last(due, self._clock.now())
             state["last"] = due
             if self._missed == "skip" and self._clock.now() - due > _ON_TIME_S:
                 logger.warning("The schedule %r skips its run of %s", self._name, self._cron.local(due))
             else:
-                await self._run(leadership, state, due)
+                run = await self._run(part, leadership, state, due, attempt=1)
 
-    async def _take_over(self, leadership: AsyncLeadership) -> dict[str, Any]:
-        """Returns the state. If the schedule is unchanged, so is its next instant."""
+    def _is_repeated(self, run: Record) -> bool:
+        is_open = run["status"] != "succeeded" and not run.get("is_final")
+        return self._retry and is_open and run.get("used", self._max_attempts) < self._max_attempts
+
+    async def _sleep_until(self, leadership: AsyncLeadership, due: float) -> None:
+        while (left_s := due - await self._clock.read()) > 0:
+            await self._sleep(leadership, min(left_s, REFRESH_S))
+
+    async def _sleep(self, leadership: AsyncLeadership, delay_s: float) -> None:
+        with suppress(TimeoutError):
+            async with self._runtime.timeout(delay_s):
+                await leadership.wait_lost()
+        leadership.check()
+
+    async def _take_over(self, leadership: AsyncLeadership) -> tuple[Record, Record | None]:
+        """Returns the state and the last run. If the schedule is unchanged, so is its next instant."""
         now = await self._clock.read()
         stored = {item.key: item.json() async for item in self._calls.scan(self._prefix)}
-        state: dict[str, Any] = stored.get(self._state_key, {"runs": 0})
+        state: Record = stored.get(self._state_key, {"runs": 0})
         setting = {"cron": self._cron.expression, "timezone": self._cron.timezone}
         if state | setting != state:
             state |= setting | {"last": max(now, state.get("last", 0))}
@@ -154,38 +197,68 @@ class Schedule:
             )
         key = self._run_key(state["runs"])
         if (run := stored.get(key)) is not None and run["status"] == "running":
-            interrupted = _put(key, run | {"status": "interrupted"})
-            if self._retry:
-                await self._run(
-                    leadership, state, datetime.fromisoformat(run["due"]).timestamp(), interrupted
-                )
-            else:
-                await self._write(leadership, interrupted)
+            await self._end(leadership, key, run, "interrupted")
         logger.info(
             "The schedule %r is next due at %s", self._name, self._cron.local(self._cron.after(state["last"]))
         )
-        return state
+        return state, run
 
     async def _run(
-        self, leadership: AsyncLeadership, state: dict[str, Any], due: float, *also: Operation
-    ) -> None:
+        self, part: Part, leadership: AsyncLeadership, state: Record, due: float, *, attempt: int
+    ) -> Record:
+        """Claim an attempt at the instant ``due``, and make it. Returns its record."""
         state["runs"] += 1
         key, local = self._run_key(state["runs"]), self._cron.local(due)
         process = this_process().decode(errors="replace")
-        run = {"due": local.isoformat(), "status": "running", "process": process, "started": self._now()}
+        run: Record = {"due": local.isoformat(), "status": "running", "process": process}
+        run |= {"started": self._now(), "attempt": attempt, "used": attempt}
         oldest = Delete(self._run_key(state["runs"] - KEPT_RUNS))
-        token = await self._write(leadership, _put(self._state_key, state), _put(key, run), oldest, *also)
+        token = await self._write(leadership, _put(self._state_key, state), _put(key, run), oldest)
         try:
-            await awaitable(self._function(Run(local, token, leadership)))
-        except RunInterrupted:
+            error = await self._call(part, Run(local, token, attempt, leadership, part))
+        except BaseException as ending:
+            # A function that calls ``sys.exit`` each time must use up its attempts.
+            if not isinstance(ending, SystemExit) and not leadership.lost:
+                await self._runtime.clean_up(self._give_back(leadership, key, run))
             raise
-        except Exception as error:
-            leadership.check()  # then it was interrupted, and hasn't failed
-            logger.exception("The run of %s of the schedule %r has failed: %r", local, self._name, error)
-            run |= {"status": "failed", "error": repr(error)[:_MAX_ERROR_CHARS]}
+        if error is None:
+            await self._end(leadership, key, run, "succeeded", ended=self._now())
         else:
-            run["status"] = "succeeded"
-        await self._write(leadership, _put(key, run | {"ended": self._now()}))
+            leadership.check()  # then it was interrupted, and hasn't failed
+            message = "The run of %s of the schedule %r has failed: %r"
+            logger.error(message, local, self._name, error, exc_info=error)
+            run |= {"error": repr(error)[:_MAX_ERROR_CHARS], "is_final": not self._retry}
+            await self._end(leadership, key, run, "failed", ended=self._now())
+        return run
+
+    async def _call(self, part: Part, run: Run) -> BaseException | None:
+        """Returns the error of a run that has failed. Raises that of one that was interrupted."""
+
+        async def tell(reason: Exception) -> None:
+            run._is_overdue = True
+            logger.warning(
+                "The schedule %r waits until its function returns, although %s", self._name, reason
+            )
+
+        error = await part.call(partial(self._function, run), time_limit_s=self._time_limit_s, tell=tell)
+        if isinstance(error, Stopped | RunInterrupted):
+            raise error
+        return error
+
+    async def _give_back(self, leadership: AsyncLeadership, key: str, run: Record) -> None:
+        """Record that a run was stopped, which uses no attempt. If this fails, it counts as a crash."""
+        with suppress(RaftkvError, TimeoutError):
+            async with self._runtime.timeout(_RECORD_S):
+                await self._end(leadership, key, run, "interrupted", used=run["used"] - 1)
+
+    async def _end(
+        self, leadership: AsyncLeadership, key: str, run: Record, status: str, **more: object
+    ) -> None:
+        run.update(status=status, **more)
+        await self._write(leadership, _put(key, run))
+        if self._retry and status != "succeeded" and not self._is_repeated(run):
+            message = "The schedule %r gives up its run of %s after %d attempts"
+            logger.error(message, self._name, run["due"], run.get("attempt", 1))
 
     async def _write(self, leadership: AsyncLeadership, *operations: Operation) -> int:
         result = await self._calls.commit(Txn((leadership.held(),), operations))
@@ -204,7 +277,7 @@ class Schedule:
         return f"{self._prefix}runs/{number:012}"
 
 
-def _put(key: str, document: dict[str, Any]) -> Put:
+def _put(key: str, document: Record) -> Put:
     return Put(key, json.dumps(document), "application/json")
 
 
@@ -213,8 +286,10 @@ async def read_runs(calls: RecipeCalls, name: str) -> tuple[RunRecord, ...]:
     found = []
     async for item in calls.scan(f"{prefix_of('schedules', name)}runs/", reverse=True):
         run = item.json()
-        times = {
+        run |= {
             each: datetime.fromisoformat(run[each]) for each in ("due", "started", "ended") if each in run
         }
-        found.append(RunRecord(**run | times))
+        found.append(
+            RunRecord(**{each.name: run[each.name] for each in fields(RunRecord) if each.name in run})
+        )
     return tuple(found)

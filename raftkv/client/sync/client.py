@@ -247,7 +247,10 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         timezone: str = "UTC",
         missed: Missed = "once",
         retry: bool = False,
+        max_attempts: int = 5,
         ttl: Duration = 10.0,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
         check_function(function, "run", is_blocking=True)
 
@@ -255,7 +258,18 @@ class Client(BaseClient, Wrapper[AsyncClient]):
             function(run)
 
         self._runner.run(
-            self._inner.schedule(name, cron, work, timezone=timezone, missed=missed, retry=retry, ttl=ttl)
+            self._inner.schedule(
+                name,
+                cron,
+                work,
+                timezone=timezone,
+                missed=missed,
+                retry=retry,
+                max_attempts=max_attempts,
+                ttl=ttl,
+                grace=grace,
+                time_limit=time_limit,
+            )
         )
 
     schedule.__doc__ = AsyncClient.schedule.__doc__

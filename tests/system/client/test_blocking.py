@@ -103,12 +103,12 @@ def test_a_leader_is_told_to_stop_and_campaigns_again(
     def work(leadership: Any, stop: threading.Event) -> None:
         tokens.append(leadership.fencing_token)
         if len(tokens) == 2:
+            client.stop()
             raise KeyError("a bug")
         client.revoke(leadership.lease)
         assert stop.wait(DEADLINE_S)
 
-    with pytest.raises(KeyError):
-        client.run_as_leader("boss", work, ttl=TTL_S)
+    client.run_as_leader("boss", work, ttl=TTL_S)
     assert tokens[0] < tokens[1]
     assert client.leader("boss") is None
 
@@ -124,7 +124,7 @@ def test_closing_its_client_stops_a_leader_and_resigns(node: RestNode, client: C
         call = pool.submit(client.run_as_leader, "boss", work, ttl=TTL_S)
         assert leading.wait(DEADLINE_S)
         client.close()
-        assert "closed" in str(call.exception())
+        assert call.exception() is None
         assert other.leader("boss") is None
 
 

@@ -8,7 +8,7 @@ from contextlib import closing
 
 import pytest
 
-from raftkv import Client, LockLost
+from raftkv import Client
 from raftkv.client.runtime import threads
 from raftkv.client.sync.iterators import Steps
 from raftkv.client.sync.runner import Runner
@@ -65,16 +65,16 @@ async def test_a_lock_takes_three_writes_and_one_thread(monkeypatch: pytest.Monk
         assert (len(node.requests), len(started)) == (3, 1)
 
 
-async def test_a_thread_that_waits_for_a_lock_is_told_when_its_lease_is_lost() -> None:
+async def test_a_thread_that_waits_for_a_lock_queues_again_when_its_lease_is_lost() -> None:
     granted = Answer({"lease": 7, "ttl_ms": 3_600_000, "revision": 1}, 201)
-    async with Stub([granted, "hangs"]) as node:
+    locked = Answer({"key": "k", "fencing_token": 9, "revision": 9})
+    async with Stub([granted, "hangs", granted, locked]) as node:
         with Client(node.url, timeout=3600, learn=False) as client:
             lock = client.lock("l", ttl=3600)
             waiting = asyncio.ensure_future(asyncio.to_thread(lock.acquire))
             await until(lambda: len(node.requests) == 2)
             lock._inner._kept._lose("no renewal was answered")
-            with pytest.raises(LockLost, match="place in the queue"):
-                await waiting
+            assert await waiting == 9
 
 
 async def test_closing_a_client_takes_its_waiting_thread_out_of_the_queue() -> None:

@@ -119,12 +119,12 @@ async def test_a_lost_lock_that_is_used_again_says_that_it_was_lost() -> None:
             lock.check()
 
 
-async def test_who_waits_for_a_lock_and_loses_its_place_is_told() -> None:
+async def test_who_waits_for_a_lock_and_loses_its_place_too_late_is_told() -> None:
     steps = [GRANTED, "hangs", problem(404, "no_such_lease")]
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(LockLost, match="place in the queue"):
-                await client.lock("l", ttl=0.3).acquire()
+                await client.lock("l", ttl=0.3, wait=0.2).acquire()
 
 
 class SlowCalls:
