@@ -85,6 +85,7 @@ nav:
       - History and undo: guide/history.md
       - Leases, locks and elections: guide/leases.md
       - Semaphores, queues and schedules: guide/coordination.md
+      - Stops, failures and outages: guide/life-cycle.md
       - Running commands: guide/commands.md
       - Dividing work: guide/partitions.md
       - Consistency: guide/consistency.md

@@ -35,14 +35,14 @@ async def clean_up(run):
 
 @asynccontextmanager
 async def lifespan(app):
-    async with client, config, asyncio.TaskGroup() as group:
+    async with client, config:
         tasks = [
-            group.create_task(client.run_as_leader("feed", poll_feed, ttl=5)),
-            group.create_task(client.schedule("clean-up", "*/2 * * * * *", clean_up, ttl=5)),
+            asyncio.create_task(client.run_as_leader("feed", poll_feed, ttl=5)),
+            asyncio.create_task(client.schedule("clean-up", "*/2 * * * * *", clean_up, ttl=5)),
         ]
         yield
-        for task in tasks:
-            task.cancel()  # resigns, so that another worker takes over at once
+        client.stop()  # finishes a run and resigns, so that another worker takes over at once
+        await asyncio.gather(*tasks)
 
 
 app = FastAPI(lifespan=lifespan)

@@ -110,9 +110,6 @@ from raftkv.client.runtime.interface import Runtime, Task
 from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError, TooCostly
 from raftkv.kv.store.locks import MAX_LIMIT
 
-if TYPE_CHECKING:
-    import asyncio
-
 DEFAULT_TIMEOUT_S = 10.0
 ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"
 
@@ -1405,7 +1402,7 @@ class AsyncClient(BaseClient):
         self,
         name: str,
         function: Callable[[AsyncLeadership], Awaitable[object]]
-        | Callable[[AsyncLeadership, asyncio.Event], Awaitable[object]],
+        | Callable[[AsyncLeadership, Any], Awaitable[object]],
         *,
         ttl: Duration = 10.0,
         value: Data | None = None,

@@ -53,6 +53,9 @@ async def lead(
         except RaftkvError as error:
             # A token that was never valid is a mistake. One that expires later is an outage.
             if not is_temporary(error) or (is_first and isinstance(error, Unauthenticated)):
+                # The error of a background task is only seen when that is awaited.
+                if not runtime.has_threads:
+                    logger.error("The campaign for %s has ended: %s", leadership, error)
                 raise
             if not part.is_stopping:
                 logger.warning("Campaigning again for %s: %s", leadership, error)

@@ -9,6 +9,7 @@ from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import Protocol, TypeVar, overload
+from weakref import WeakSet
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.watching import AsyncWatch
@@ -16,7 +17,7 @@ from raftkv.client.encoding import Key, key_text
 from raftkv.client.errors import is_outage
 from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
-from raftkv.client.recipes.life_cycle import LifeCycle, Stopped, backoff_s, seconds_of_limit
+from raftkv.client.recipes.life_cycle import LifeCycle, Part, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.view_cache import ViewCache, ViewState
 from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
@@ -76,6 +77,7 @@ class AsyncView(Background, Mapping[str, Item]):
         self._is_connected = False
         self._callbacks: list[tuple[OnChange, float | None]] = []  # each with its time limit
         self._calling: list[Task[None]] = []  # one for each callback
+        self._parts: WeakSet[Part] = WeakSet()  # of those tasks
         self.revision = 0
         self._changes = 0  # number of changes so far
         self._moved = Signal(self._runtime)
@@ -208,7 +210,8 @@ class AsyncView(Background, Mapping[str, Item]):
 
         # These errors mean that the view has ended.
         with suppress(RuntimeError, RaftkvError), self._life.part(on_sigterm=False) as part:
-            while not part.is_stopping:
+            self._parts.add(part)
+            while self._task is not None and not part.is_stopping:
                 with self._lock:
                     seen, items = self._changes, self._items.copy()
                 error = await part.call(partial(call, items), time_limit_s=time_limit_s)
@@ -264,12 +267,13 @@ class AsyncView(Background, Mapping[str, Item]):
             self._calling = [self._runtime.spawn(self._call(*each)) for each in self._callbacks]
 
     async def stop(self) -> None:
-        """Stop following the keys. The view keeps its last state."""
+        """Stop following the keys. The view keeps its last state, and a callback that is running may finish."""
         await super().stop()
-        self._cancel()
+        for part in list(self._parts):
+            part.stop()
 
     def _cancel(self) -> None:
-        """End its tasks without waiting for them: the caller may be one of the callbacks."""
+        """End its tasks without waiting for them: the caller may be a finalizer."""
         for task in (self._task, *self._calling):
             if task is not None:
                 self._runtime.cancel(task)

@@ -37,13 +37,14 @@ class _Handler:
 @contextmanager
 def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[None]:
     """Within the block, SIGTERM calls ``stop``: in the main thread, unless the program has a handler."""
-    if (handler := _own_handler() if runtime.gets_signals() else None) is None:
+    handler = _own_handler() if runtime.gets_signals() else None
+    if handler is None:
         yield
         return
     handler.stops.append(stop)
+    if handler.was_called:
+        stop()
     try:
-        if handler.was_called:
-            stop()
         yield
     finally:
         handler.stops.remove(stop)

@@ -18,10 +18,9 @@ class Runner:
     is no longer used closes itself.
     """
 
-    life: LifeCycle  # set by the client
-
     def __init__(self) -> None:
         self.runtime, self.transport = ThreadRuntime(), Urllib3Transport()
+        self.life = LifeCycle(self.runtime)  # a client replaces it with its own
         self.run = self.runtime.run
         weakref.finalize(self, _close, self.runtime, self.transport).atexit = False
 

@@ -374,7 +374,7 @@ async def test_closing_its_client_ends_a_wait(node: RestNode, client: AsyncClien
         waiting = asyncio.ensure_future(anext(aiter(watch)))
         await client.get(NAME)
         await closed.close()
-        with pytest.raises(RuntimeError, match="closed"):
+        with pytest.raises(StopAsyncIteration):
             await asyncio.wait_for(waiting, 20)  # less than the time after which a silent node is left
 
 

@@ -1,0 +1,123 @@
+"""What the life cycle needs signals and threads for. The rest is in tests/unit/client/test_life_cycle.py."""
+
+from __future__ import annotations
+
+import signal
+import subprocess
+import sys
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+
+from raftkv import Client, Run
+from tests.support.api.node import RestNode
+from tests.support.waiting import DEADLINE_S, block_until
+
+PROGRAM = """
+import asyncio, signal, sys, raftkv
+from raftkv.client.runtime import sigterm
+sigterm._LINGER_S = 0.1
+client, async_client = raftkv.Client(sys.argv[1], timeout=120), raftkv.AsyncClient(sys.argv[1], timeout=120)
+def work(*_):
+    signal.raise_signal(signal.SIGTERM)
+    client.put("result", "done")
+async def async_work(*_):
+    work()
+async def in_the_background():
+    task = asyncio.create_task(async_client.run_as_leader("l", async_work, ttl=3600))
+    await asyncio.Event().wait()
+async def in_the_foreground():
+    async with async_client:
+        await async_client.schedule("s", "* * * * * *", async_work, ttl=3600)
+def close_on_sigterm():
+    signal.signal(signal.SIGTERM, lambda *_: client.close())
+"""
+ENDINGS = {
+    "client.run_as_leader('l', work, ttl=3600)": 0,
+    "close_on_sigterm(); client.schedule('s', '* * * * * *', work, ttl=3600)": 0,
+    "with client.partitions('p', 2, ttl=3600) as mine:\n for _ in mine.rounds(): work()": 0,
+    "close_on_sigterm()\nwith client.view('') as view:\n for _ in view.changes(): work()": 0,
+    "asyncio.run(in_the_foreground())": 0,
+    "asyncio.run(in_the_background())": -signal.SIGTERM,
+}
+
+
+@pytest.mark.parametrize("main", ENDINGS)
+def test_sigterm_lets_the_work_finish(node: RestNode, client: Client, main: str) -> None:
+    command = [sys.executable, "-c", PROGRAM + main, node.url]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (ended.returncode, ended.stderr) == (ENDINGS[main], "")
+    assert client.get("result") is not None
+    assert not any(client.lease(each.lease).keys for each in client.leases())
+
+
+def test_closing_in_a_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
+    began, has_returned = threading.Event(), threading.Event()
+
+    def work(*_: object) -> None:
+        began.set()
+        assert has_returned.wait(DEADLINE_S)
+
+    before = signal.signal(signal.SIGUSR1, lambda *_: client.close())
+    try:
+        with ThreadPoolExecutor() as pool:
+            leading = pool.submit(client.run_as_leader, "l", work, ttl=3600, grace=None)
+            assert began.wait(DEADLINE_S)
+            signal.raise_signal(signal.SIGUSR1)
+            assert not leading.done()
+            has_returned.set()
+            leading.result()
+    finally:
+        signal.signal(signal.SIGUSR1, before)
+
+
+def test_a_waiting_candidate_leaves_the_queue(node: RestNode, client: Client) -> None:
+    with client.campaign("l", ttl=3600), ThreadPoolExecutor() as pool:
+        with client.with_endpoints(node.url) as other:
+            waiting = pool.submit(other.run_as_leader, "l", print, ttl=3600)
+            block_until(lambda: client.elections.info("l").waiters)
+        waiting.result()
+        assert len(client.leases()) == 1
+
+
+def test_a_blocking_run_is_told_of_its_time_limit_and_keeps_the_schedule(client: Client) -> None:
+    leaders = []
+
+    def report(run: Run) -> None:
+        block_until(lambda: run.lost)
+        leaders.append(client.leader("schedules/{s}/leader"))
+        client.stop()
+
+    client.schedule("s", "* * * * * *", report, ttl=3600, time_limit=0.01)
+    (run,) = client.schedule_runs("s")
+    assert (run.status, "time limit" in run.error) == ("failed", True)
+    assert leaders[0] is not None
+
+
+def test_a_leader_that_outlasts_its_grace_period_resigns_only_when_it_returns(
+    node: RestNode, client: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.client.recipes.life_cycle._RELEASE_S", 0)
+    may_return = threading.Event()
+    with ThreadPoolExecutor() as pool:
+        with client.with_endpoints(node.url) as other:
+            began = threading.Event()
+            leading = pool.submit(
+                other.run_as_leader, "l", lambda *_: (began.set(), may_return.wait()), ttl=3600, grace=0
+            )
+            assert began.wait(DEADLINE_S)
+        is_leader = client.leader("l") is not None
+        may_return.set()
+        leading.result()
+    assert is_leader
+    assert client.leader("l") is None
+
+
+def test_a_blocking_application_starts_twice(node: RestNode) -> None:
+    client = Client(node.url, timeout=DEADLINE_S)
+    config = client.view("config/")
+    for greeting in ("first", "second"):
+        with client:
+            config.wait_for(client.put("config/greeting", greeting).revision)
+            assert config["config/greeting"].text == greeting

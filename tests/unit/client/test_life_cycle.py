@@ -1,0 +1,398 @@
+"""The table of docs/guide/life-cycle.md, for everything that runs for long. List each part in PARTS."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from dataclasses import dataclass, field
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.client.recipes.life_cycle import backoff_s
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+TTL_S = 3
+EACH_SECOND = "* * * * * *"
+Work = Callable[[], Awaitable[object]]
+
+
+async def schedule(client: AsyncClient, work: Work, **options: Any) -> None:
+    await client.schedule("part", EACH_SECOND, lambda _: work(), retry=True, ttl=TTL_S, **options)
+
+
+async def leader(client: AsyncClient, work: Work, **options: Any) -> None:
+    await client.run_as_leader("part", lambda leadership, stop: work(), ttl=TTL_S, **options)
+
+
+async def callback(client: AsyncClient, work: Work, **options: Any) -> None:
+    async with client.view("input") as view:
+        view.on_change(lambda _: work(), **options)
+        async for _ in view.changes():
+            pass
+    await client.close()
+
+
+async def rounds(client: AsyncClient, work: Work) -> None:
+    async with client.partitions("part", 2, ttl=TTL_S) as partitions:
+        async for owned in partitions.rounds():
+            if owned:
+                await work()
+
+
+async def view_loop(client: AsyncClient, work: Work) -> None:
+    async with client.view("input") as view:
+        async for _ in view.changes():
+            await work()
+
+
+async def watch_loop(client: AsyncClient, work: Work) -> None:
+    async with client.watch("input", from_revision=1) as watch:
+        async for _ in watch:
+            await work()
+
+
+async def put_input(client: AsyncClient) -> None:
+    await client.put("input", "new")
+
+
+@dataclass(frozen=True)
+class Kind:
+    """``run`` calls ``work`` for each piece of work until it is stopped. ``offer`` makes another one."""
+
+    run: Callable[..., Awaitable[None]]
+    offer: Callable[[AsyncClient], Awaitable[object]] = put_input
+    calls_function: bool = True  # or the work is the body of the user's loop
+    has_grace: bool = True  # as an argument
+
+
+PARTS = [
+    Kind(schedule),
+    Kind(leader),
+    Kind(callback, has_grace=False),
+    Kind(rounds, calls_function=False, has_grace=False),
+    Kind(view_loop, calls_function=False, has_grace=False),
+    Kind(watch_loop, calls_function=False, has_grace=False),
+]
+
+
+def for_parts(condition: Callable[[Kind], bool] = lambda _: True) -> pytest.MarkDecorator:
+    return pytest.mark.parametrize("kind", list(filter(condition, PARTS)), ids=lambda kind: kind.run.__name__)
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+@dataclass
+class Process:
+    """Runs a part with a client of its own, and notes what became of each call of its function."""
+
+    client: AsyncClient
+    behave: Work
+    began: list[float] = field(default_factory=list)
+    finished: int = 0
+    cancelled: int = 0
+    task: asyncio.Future[None] = field(init=False)
+
+    async def work(self) -> None:
+        self.began.append(now())
+        try:
+            await self.behave()
+        except asyncio.CancelledError:
+            self.cancelled += 1
+            raise
+        self.finished += 1
+
+    async def has_begun(self, count: int = 1) -> None:
+        while len(self.began) < count:
+            assert not self.task.done(), self.task.result()
+            await asyncio.sleep(0.05)
+
+
+@asynccontextmanager
+async def running(
+    kind: Kind, node: RestNode, behave: Work, client: AsyncClient | None = None, **options: Any
+) -> AsyncIterator[Process]:
+    """The block begins with the first call of the function."""
+    async with client or AsyncClient(node.url, learn=False, timeout=2) as own:
+        await kind.offer(own)
+        process = Process(own, behave)
+        process.task = asyncio.ensure_future(kind.run(own, process.work, **options))
+        await process.has_begun()
+        yield process
+    if not process.task.cancelled():
+        await process.task
+
+
+def takes(duration_s: float) -> Work:
+    return lambda: asyncio.sleep(duration_s)
+
+
+async def holds_nothing(client: AsyncClient) -> bool:
+    return not any([(await client.lease(each.lease)).keys for each in await client.leases()])
+
+
+# -- an orderly stop -----------------------------------------------------------------------------------------
+
+
+@for_parts()
+@pytest.mark.parametrize("closes", [False, True], ids=["stop", "close"])
+async def test_a_stop_finishes_the_current_work(
+    kind: Kind, node: RestNode, client: AsyncClient, closes: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def behave() -> None:
+        await asyncio.sleep(2)
+        await process.client.put("result", "done")
+
+    async with running(kind, node, behave) as process:
+        await kind.offer(client)
+        if closes:
+            await process.client.close()
+            assert process.finished == 1
+        else:
+            process.client.stop()
+        await process.task
+        assert (len(process.began), process.finished) == (1, 1)
+        assert await holds_nothing(client)
+    assert not [each for each in caplog.records if each.levelno >= logging.WARNING]
+
+
+@for_parts()
+async def test_a_stop_ends_a_wait_at_once(kind: Kind, node: RestNode, client: AsyncClient) -> None:
+    async with running(kind, node, takes(0)) as process:
+        await asyncio.sleep(0.3)
+        process.client.stop()
+        await asyncio.wait_for(process.task, 0.2)
+        assert await holds_nothing(client)
+
+
+@for_parts()
+async def test_a_part_that_starts_after_the_stop_does_nothing(kind: Kind, client: AsyncClient) -> None:
+    await kind.offer(client)
+    client.stop()
+    process = Process(client, takes(0))
+    await kind.run(client, process.work)
+    assert not process.began
+
+
+@for_parts()
+async def test_the_work_may_close_its_own_client(kind: Kind, node: RestNode, client: AsyncClient) -> None:
+    async def behave() -> None:
+        await asyncio.sleep(0.5)
+        await process.client.close()
+        await process.client.put("result", "done")
+
+    async with running(kind, node, behave) as process:
+        await asyncio.wait_for(process.task, 2)
+    assert process.finished == 1
+    assert await holds_nothing(client)
+
+
+@for_parts(lambda kind: kind.has_grace)
+@pytest.mark.parametrize("cancels", [False, True], ids=["grace", "cancel"])
+async def test_work_that_is_cut_off_goes_to_the_next_process(
+    kind: Kind, node: RestNode, client: AsyncClient, cancels: bool
+) -> None:
+    async with running(kind, node, takes(100), grace=2) as process:
+        stopped = now()
+        if cancels:
+            process.task.cancel()
+        else:
+            process.client.stop()
+        await asyncio.wait([process.task])
+        assert process.task.cancelled() == cancels
+        assert (process.cancelled, round(now() - stopped)) == (1, 0 if cancels else 2)
+        assert await holds_nothing(client)
+    stopped = now()
+    async with running(kind, node, takes(0)):
+        assert now() - stopped < 1
+
+
+# -- the user's function -------------------------------------------------------------------------------------
+
+
+async def raises() -> None:
+    raise ConnectionError("the feed is down")
+
+
+async def awaits_a_cancelled_task() -> None:
+    task = asyncio.create_task(asyncio.sleep(1))
+    task.cancel()
+    await task
+
+
+async def has_a_failing_task_group() -> None:
+    async with asyncio.TaskGroup() as group:
+        group.create_task(raises())
+
+
+async def exits() -> None:
+    raise SystemExit(1)
+
+
+@for_parts(lambda kind: kind.calls_function)
+@pytest.mark.parametrize("behave", [raises, awaits_a_cancelled_task, has_a_failing_task_group, exits])
+async def test_an_error_is_logged_and_the_part_goes_on(
+    kind: Kind,
+    node: RestNode,
+    behave: Work,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with monkeypatch.context() as patch:
+        patch.setattr("threading.main_thread", object)
+        async with running(kind, node, behave) as process:
+            await process.has_begun(2)
+    assert any(each.exc_info for each in caplog.records)
+
+
+@for_parts(lambda kind: kind.calls_function)
+async def test_the_delays_grow(kind: Kind, node: RestNode) -> None:
+    async with running(kind, node, raises) as process:
+        await process.has_begun(4)
+    delays_s = [later - earlier for earlier, later in pairwise(process.began)]
+    assert delays_s[0] > 0.5
+    assert all(later > 1.4 * earlier for earlier, later in pairwise(delays_s))
+
+
+def test_delays_have_jitter_and_a_ceiling() -> None:
+    delays_s = {backoff_s(10_000) for _ in range(5)}
+    assert len(delays_s) > 1
+    assert all(45 <= each <= 60 for each in delays_s)
+
+
+@for_parts(lambda kind: kind.calls_function)
+async def test_a_time_limit_cancels_the_function(
+    kind: Kind, node: RestNode, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running(kind, node, takes(100), time_limit="2s") as process:
+        await process.has_begun(2)
+        assert process.cancelled == 1
+        assert 2 < process.began[1] - process.began[0] < 5
+    assert "the time limit of 2 s is exceeded" in caplog.text
+
+
+# -- outages, and a second start -----------------------------------------------------------------------------
+
+
+async def outage(loop: MemoryLoop, node: RestNode, duration_s: float) -> None:
+    loop.sockets.cuts[str(node.port)] += 1
+    await asyncio.sleep(duration_s)
+    loop.sockets.reconnect(str(node.port))
+
+
+@for_parts()
+async def test_a_part_outlasts_an_outage(
+    kind: Kind, loop: MemoryLoop, node: RestNode, client: AsyncClient
+) -> None:
+    async with running(kind, node, takes(0)) as process:
+        await outage(loop, node, 3 * TTL_S)
+        calls = len(process.began)
+        await kind.offer(client)
+        await process.has_begun(calls + 1)
+
+
+async def test_a_waiter_queues_again(loop: MemoryLoop, node: RestNode, client: AsyncClient) -> None:
+    async with client.lock("l", ttl=60):
+        waiting = asyncio.create_task((waiter := client.lock("l", ttl=TTL_S)).acquire())
+        await asyncio.sleep(1)
+        await outage(loop, node, 3 * TTL_S)
+    await waiting
+    waiter.check()
+    await waiter.release()
+
+
+@for_parts()
+async def test_an_application_starts_twice(kind: Kind, node: RestNode) -> None:
+    client = AsyncClient(node.url, learn=False)
+    for _ in range(2):
+        async with running(kind, node, takes(0.5), client) as process:
+            pass
+        assert process.finished == 1
+
+
+# -- single parts --------------------------------------------------------------------------------------------
+
+
+async def attempts(client: AsyncClient) -> list[tuple[int, str]]:
+    """At the first instant of the schedule."""
+    runs = (await client.schedule_runs("part"))[::-1]
+    return [(run.attempt, run.status) for run in runs if run.due == runs[0].due]
+
+
+async def test_a_run_that_fails_is_given_up(node: RestNode, client: AsyncClient) -> None:
+    async with running(Kind(schedule), node, raises, max_attempts=2) as process:
+        await process.has_begun(3)
+    assert await attempts(client) == [(1, "failed"), (2, "failed")]
+    assert "the feed is down" in (await client.schedule_runs("part"))[-1].error
+
+
+async def test_a_run_that_kills_its_process_is_given_up(node: RestNode, client: AsyncClient) -> None:
+    async def dies() -> None:
+        await client.revoke((await client.leader("schedules/{part}/leader")).lease)
+        await asyncio.sleep(100)
+
+    async with running(Kind(schedule), node, dies, max_attempts=2, grace=0) as process:
+        await process.has_begun(3)
+    assert await attempts(client) == [(1, "interrupted"), (2, "interrupted")]
+
+
+async def test_no_stop_uses_up_an_attempt_of_a_run(node: RestNode, client: AsyncClient) -> None:
+    for duration_s in (100, 100, 0):
+        async with running(Kind(schedule), node, takes(duration_s), max_attempts=1, grace=0.5):
+            pass
+    assert await attempts(client) == [(1, "interrupted"), (1, "interrupted"), (1, "succeeded")]
+
+
+async def test_a_leader_is_told_of_a_stop_or_else_cancelled(client: AsyncClient) -> None:
+    told = []
+
+    async def listens(leadership: object, stop: asyncio.Event) -> None:
+        told.append(await stop.wait())
+
+    both = asyncio.gather(
+        client.run_as_leader("a", listens), client.run_as_leader("b", lambda _: asyncio.sleep(100))
+    )
+    await asyncio.sleep(1)
+    client.stop()
+    await asyncio.wait_for(both, 0.5)
+    assert told == [True]
+
+
+async def test_the_last_change_loses_all_partitions(client: AsyncClient) -> None:
+    lost = []
+    async with client.partitions("part", 2) as partitions:
+        async for change in partitions.changes():
+            client.stop()
+            lost.append((change.lost, len(partitions.owned)))
+        assert await holds_nothing(client)
+    assert lost == [(set(), 2), ({0, 1}, 2)]
+
+
+async def test_views_and_watches_serve_the_current_work_after_a_stop(
+    node: RestNode, client: AsyncClient
+) -> None:
+    async def behave() -> None:
+        await asyncio.sleep(0.5)
+        async with process.client.view("result") as view, process.client.watch("result") as watch:
+            await view.wait_for((await client.put("result", "done")).revision)
+            assert (await anext(aiter(watch))).key == "result"
+
+    async with running(Kind(schedule), node, behave) as process:
+        process.client.stop()
+    assert process.finished == 1
+
+
+async def test_a_loop_that_was_left_does_not_delay_closing(client: AsyncClient) -> None:
+    await put_input(client)
+    async for _ in client.watch("input", from_revision=1):
+        break
+    await client.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        await client.get("input")
