@@ -2,9 +2,10 @@
 
 import asyncio
 import logging
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
-from fastapi import FastAPI, HTTPException
+from fastapi import FastAPI, HTTPException, Request
 from fastapi.responses import JSONResponse
 
 import raftkv
@@ -17,24 +18,24 @@ config = client.view("config/")
 
 
 @config.on_change
-def log_settings(items):
+def log_settings(items: dict[str, raftkv.Item]) -> None:
     log.info("Settings: %s", {key: item.text for key, item in items.items()})
 
 
-async def poll_feed(leadership):
+async def poll_feed(leadership: raftkv.AsyncLeadership) -> None:
     """Runs in one worker at a time, and is cancelled if that loses the leadership."""
     while True:
         log.info("Polling with token %d", leadership.fencing_token)
         await asyncio.sleep(0.5)
 
 
-async def clean_up(run):
+async def clean_up(run: raftkv.Run) -> None:
     """Runs in one worker for each instant."""
     log.info("Cleaning up for %s", run.due.isoformat())
 
 
 @asynccontextmanager
-async def lifespan(app):
+async def lifespan(app: FastAPI) -> AsyncIterator[None]:
     async with client, config:
         tasks = [
             asyncio.create_task(client.run_as_leader("feed", poll_feed, ttl=5)),
@@ -49,12 +50,12 @@ app = FastAPI(lifespan=lifespan)
 
 
 @app.get("/")
-async def home():
+async def home() -> dict[str, str]:
     return {"greeting": config.value("config/greeting", b"hello").decode()}
 
 
 @app.get("/search")
-async def search(customer: int):
+async def search(customer: int) -> dict[str, list[str]]:
     """Each customer has one quota, whichever worker gets the request."""
     quota = client.rate_limiter(f"search-{customer}", rate=50, per="1h")
     if not await quota.try_acquire():
@@ -64,6 +65,6 @@ async def search(customer: int):
 
 
 @app.exception_handler(raftkv.RaftkvError)
-async def unavailable(request, error):
+async def unavailable(request: Request, error: raftkv.RaftkvError) -> JSONResponse:
     log.warning("No response for %s: %s", request.url.path, error)
     return JSONResponse({"detail": "Try again later."}, status_code=503)

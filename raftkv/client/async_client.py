@@ -868,7 +868,11 @@ class AsyncClient(BaseClient):
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
         return AsyncWatch(
-            self._caller, self._life, (*keys, *query_of(prev=flag(previous))), from_revision, **options
+            self._caller,
+            self._life.iterate,
+            (*keys, *query_of(prev=flag(previous))),
+            from_revision,
+            **options,
         )
 
     def view(self, prefix: Key, *, cache: str | os.PathLike[str] | None = None) -> AsyncView:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Self, Unpack
@@ -10,9 +10,11 @@ from typing import Any, Self, Unpack
 from raftkv.client.encoding import key_text, read_field
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
-from raftkv.client.recipes.life_cycle import LifeCycle
 from raftkv.client.requests import Query, query_of
 from raftkv.client.results import Event, read_item
+
+# It repeats a step for the user's loop, until an orderly stop.
+Iterate = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
 
 PUT, DELETE = "put", "delete"
 _EVENTS_AT_ONCE = 500  # of a large revision: the client must go on renewing its leases
@@ -32,13 +34,13 @@ class AsyncWatch:
     def __init__(
         self,
         caller: Caller,
-        life: LifeCycle,
+        iterate: Iterate,
         query: Query,
         from_revision: int | None,
         **options: Unpack[StreamOptions],
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
-        self._runtime, self._life = caller.runtime, life
+        self._runtime, self._iterate = caller.runtime, iterate
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
         self._received = self._read(follow(caller, "/v1/watch", query, start=begin, **options))
@@ -88,7 +90,7 @@ class AsyncWatch:
         """The changes. Raises ``RevisionCompacted`` if some of them were compacted. Its ``extra`` has the
         ``oldest`` revision that can still be read.
         """
-        return self._life.iterate(self._events.__anext__)
+        return self._iterate(self._events.__anext__)
 
     def together(self) -> AsyncIterator[tuple[Event, ...]]:
         """Iterate over whole revisions instead of single changes. Use only one of the two ways.
@@ -97,7 +99,7 @@ class AsyncWatch:
             An endless iterator that has a tuple with the changes of each revision. An empty tuple means that
             the watch has reached its ``revision``, and the first one comes at once.
         """
-        return self._life.iterate(self._together.__anext__)
+        return self._iterate(self._together.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""

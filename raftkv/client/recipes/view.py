@@ -267,7 +267,7 @@ class AsyncView(Background, Mapping[str, Item]):
             self._calling = [self._runtime.spawn(self._call(*each)) for each in self._callbacks]
 
     async def stop(self) -> None:
-        """Stop following the keys. The view keeps its last state, and a callback that is running may finish."""
+        """Stop following the keys. The view keeps its last state, and a running callback may finish."""
         await super().stop()
         for part in list(self._parts):
             part.stop()

@@ -30,6 +30,10 @@ class _Handler:
             stop()
 
     @property
+    def is_installed(self) -> bool:
+        return signal.getsignal(signal.SIGTERM) is self
+
+    @property
     def is_inherited(self) -> bool:
         return self._process != os.getpid()
 
@@ -48,7 +52,7 @@ def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[
         yield
     finally:
         handler.stops.remove(stop)
-        if not handler.stops and signal.getsignal(signal.SIGTERM) is handler:
+        if not handler.stops and handler.is_installed:
             # A generator may be finalized in another thread, or after its event loop has ended.
             with suppress(ValueError, RuntimeError):
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
