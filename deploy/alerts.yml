@@ -111,3 +111,15 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail."
+      - alert: RaftkvQueueStuck
+        expr: max by (job, queue) (raftkv_queue_oldest_age_seconds and on (job, instance) raftkv_has_leader == 1) > 900
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A job of the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}.
+      - alert: RaftkvDeadLetters
+        expr: max by (job, queue) (raftkv_queue_jobs{state="dead"} and on (job, instance) raftkv_has_leader == 1) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: The queue {{ $labels.queue }} has {{ $value | humanize }} dead letters.

@@ -29,6 +29,7 @@ COMMANDS = {
     "du": "raftkv.cli.data.usage:usage",
     "lease": "raftkv.cli.coordination.lease:lease",
     "lock": "raftkv.cli.coordination.lock:lock",
+    "queue": "raftkv.cli.coordination.queue:queue",
     "cron": "raftkv.cli.coordination.cron:cron",
     "exec": "raftkv.cli.coordination.environment:run_with_keys",
     "election": "raftkv.cli.coordination.election:election",

@@ -66,7 +66,7 @@ from raftkv.client.recipes.life_cycle import GRACE_S, LifeCycle
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.client.recipes.queue import AsyncQueue, SharedByQueues
 from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
 from raftkv.client.recipes.schedule import Missed, Run, RunRecord, Schedule, read_runs
 from raftkv.client.recipes.services import SERVICES, AsyncRegistration, read_instances, registration
@@ -305,6 +305,7 @@ class AsyncClient(BaseClient):
         self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
         self._spares = SpareLeases()
         self._clock = ClusterClock(caller.runtime, self.status)
+        self._queues = SharedByQueues(self._life, self, self._clock)
 
     def _io(self) -> tuple[Runtime, Transport]:
         """They are imported here, because ``Client`` must start without asyncio and aiohttp."""
@@ -355,6 +356,7 @@ class AsyncClient(BaseClient):
         self._is_closed, self._spares = False, SpareLeases()
         self._caller.reopen()
         self._life.restart()
+        self._queues = SharedByQueues(self._life, self, self._clock)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -1366,13 +1368,25 @@ class AsyncClient(BaseClient):
         """
         return AsyncBarrier(self._caller.runtime, self, name, parties, ttl)
 
-    def queue(self, name: str, *, ttl: Duration = 10.0, max_attempts: int = 5) -> AsyncQueue:
+    def queue(
+        self,
+        name: str,
+        *,
+        ttl: Duration = 10.0,
+        max_attempts: int = 5,
+        backoff: Duration = 5.0,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue:
         """Prepare a queue of jobs, each of which is delivered at least once.
 
         Args:
             name: The name of the queue, without braces. Its keys begin with ``queues/{NAME}/``.
             ttl: If this process dies, its jobs are delivered again after this time, in seconds.
             max_attempts: After so many deliveries, this worker makes a job a dead letter.
+            backoff: The delay after a job's first failure, in seconds. It doubles with each further one, up
+                to an hour, and is shortened by up to 25% at random.
+            time_limit: In ``work`` or a loop over the queue, an attempt fails after so many seconds. None
+                means no limit.
 
         Returns:
             The queue, which tasks and threads can share. It needn't be closed.
@@ -1380,7 +1394,9 @@ class AsyncClient(BaseClient):
         Raises:
             ValueError: An argument is invalid.
         """
-        return AsyncQueue(self._caller.runtime, self, name, ttl=ttl, max_attempts=max_attempts)
+        return AsyncQueue(
+            self._queues, name, ttl=ttl, max_attempts=max_attempts, backoff=backoff, time_limit=time_limit
+        )
 
     def rate_limiter(self, name: str, rate: int, per: Duration = 1.0) -> AsyncRateLimiter:
         """Prepare a limit that all processes share: ``rate`` permits in each window of ``per`` seconds.

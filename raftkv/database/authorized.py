@@ -26,6 +26,7 @@ from raftkv.database.interface import Database
 from raftkv.database.listing import RangeView, item_at
 from raftkv.database.locks import AcquireRequest, Locks, held
 from raftkv.database.node_interface import Backup, NodeInterface
+from raftkv.database.queue_load import QueueLoad
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
@@ -225,6 +226,10 @@ class UserDatabase:
     def watch_shares(self) -> FairShares:
         self.session.require_admin()
         return self._all.watch_shares
+
+    async def queue_load(self) -> dict[str, QueueLoad]:
+        self.session.require_role()
+        return await self._all.queue_load()
 
     async def shard_load(self) -> list[Load]:
         self.session.require_role()

@@ -28,6 +28,7 @@ from raftkv.database.history.reading import HistoryPage, HistoryReader, KeyChang
 from raftkv.database.listing import RangeView, item_at, oldest_revision
 from raftkv.database.locks import NodeLocks
 from raftkv.database.node_interface import NodeInterface
+from raftkv.database.queue_load import QueueLoad, count_queues
 from raftkv.database.rejections import condition_failed
 from raftkv.database.result_sizes import result_bytes
 from raftkv.database.sharding.shard_admin import ShardAdmin
@@ -62,6 +63,7 @@ from raftkv.kv.idempotency.numbers import applied_once
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.history import Compacted
+from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import Item
 from raftkv.kv.store.watch import Hub
 
@@ -135,6 +137,12 @@ class NodeDatabase:
     async def shard_load(self) -> list[Load]:
         loads, shards = await self.sharding.load.read(), self._machine.shards
         return [load if shards is None or shards.serving[at] else NO_LOAD for at, load in enumerate(loads)]
+
+    async def queue_load(self) -> dict[str, QueueLoad]:
+        def serves(key: bytes) -> bool:
+            return (shards := self._machine.shards) is None or bool(shards.serving[shard_of(key)])
+
+        return await count_queues(self._store, self._machine.wall_clock(), serves)
 
     # -- reads ---------------------------------------------------------------------------------------------
 

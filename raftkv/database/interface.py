@@ -30,6 +30,7 @@ from raftkv.database.executor import Executor
 from raftkv.database.history.reading import HistoryPage, KeyChanges, KeyQuestion, PageQuestion
 from raftkv.database.listing import RangeView
 from raftkv.database.locks import Locks
+from raftkv.database.queue_load import QueueLoad
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
@@ -98,6 +99,10 @@ class Database(Executor, Protocol):
     @property
     def shard_admin(self) -> ShardAdmin:
         """Groups, and the shards that they own."""
+        ...
+
+    async def queue_load(self) -> dict[str, QueueLoad]:
+        """The jobs of the queues that this group serves, by name."""
         ...
 
     async def shard_load(self) -> list[Load]:

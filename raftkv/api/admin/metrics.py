@@ -26,6 +26,7 @@ from raftkv.api.http.routes import Returns, Routes
 from raftkv.base.metrics import Histogram, NodeHistograms
 from raftkv.database import Database
 from raftkv.database.etcd.alarms import ALARMS
+from raftkv.database.queue_load import QueueLoad
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.types import Statistics
 
@@ -47,15 +48,18 @@ async def get_metrics(request: Request) -> Response:
     ProcessCollector(registry=registry)
     database = request.database
     shards = None if database.sharding.shards is None else await database.sharding.load.read()
-    registry.register(_NodeCollector(database, shards))
+    registry.register(_NodeCollector(database, shards, await database.queue_load()))
     return Response(headers={"Content-Type": CONTENT_TYPE_PLAIN_0_0_4}, body=generate_latest(registry))
 
 
 class _NodeCollector(Collector):
-    def __init__(self, database: Database, shards: Sequence[Load] | None) -> None:
+    def __init__(
+        self, database: Database, shards: Sequence[Load] | None, queues: Mapping[str, QueueLoad]
+    ) -> None:
         """``shards``: None: the store isn't sharded."""
         self._database = database
         self._shards = shards
+        self._queues = queues
 
     def collect(self) -> Iterator[Metric]:
         service = self._database.service
@@ -68,6 +72,7 @@ class _NodeCollector(Collector):
         yield from _of_store(store, quota_bytes)
         yield from _of_etcd(service.histograms, status, store, quota_bytes)
         yield from _of_grpc(service.histograms)
+        yield from _of_queues(self._queues)
         if self._shards is not None:
             yield from _of_shards(self._shards)
 
@@ -221,6 +226,16 @@ def _of_shards(loads: Sequence[Load]) -> Iterator[Metric]:
     )
     yield _gauge("shard_keys", "Number of keys, by shard.", keys, by="shard")
     yield _gauge("shard_bytes", "Size of keys and values, by shard.", sizes, by="shard")
+
+
+def _of_queues(queues: Mapping[str, QueueLoad]) -> Iterator[Metric]:
+    jobs = GaugeMetricFamily(PREFIX + "queue_jobs", "Jobs, by queue and state.", labels=("queue", "state"))
+    for name, load in queues.items():
+        for state in ("waiting", "delayed", "running", "dead"):
+            jobs.add_metric((name, state), getattr(load, state))
+    yield jobs
+    ages = {name: load.oldest_age_s for name, load in queues.items()}
+    yield _gauge("queue_oldest_age_seconds", "How long the first waiting job has been due.", ages, by="queue")
 
 
 def _metric(

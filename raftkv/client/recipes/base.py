@@ -24,11 +24,17 @@ _LONGEST_POLL_S = 3600
 class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
     """Public calls of ``AsyncClient``."""
 
-    async def commit(self, txn: Txn) -> TxnResult: ...
+    async def commit(
+        self, txn: Txn, *, idempotency_key: str | None = None, timeout: Duration | None = None
+    ) -> TxnResult: ...
+
+    async def get(self, key: Key, *, timeout: Duration | None = None) -> Item | None: ...
 
     async def poll(self, key: Key, *, since: int, wait: Duration) -> ReadResult | None: ...
 
-    def scan(self, prefix: Key, *, reverse: bool = False) -> AsyncIterator[Item]: ...
+    def scan(
+        self, prefix: Key, *, reverse: bool = False, timeout: Duration | None = None
+    ) -> AsyncIterator[Item]: ...
 
     async def page(
         self,
@@ -40,6 +46,9 @@ class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
         cursor: str | None = ...,
         reverse: bool = ...,
         keys_only: bool = ...,
+        count: bool = ...,
+        revision: int = ...,
+        timeout: Duration | None = ...,
     ) -> Page: ...
 
     def watch(

@@ -32,11 +32,18 @@ class LeasePool:
     def give_back(self, lease: AsyncKeptLease) -> None:
         self._unused.append(lease)
         if self._ending is None:
-            self._ending = self._runtime.spawn(self._end_unused())
+            self._ending = self._runtime.spawn(self._end_later())
 
-    async def _end_unused(self) -> None:
+    async def _end_later(self) -> None:
         await self._runtime.sleep(self._ttl_s)
         self._ending = None
+        await self.end_unused()
+
+    async def end_unused(self) -> None:
+        """End the unused leases now."""
+        ending, self._ending = self._ending, None
+        if ending is not None:
+            await self._runtime.stop(ending)
         for lease in list(iter(self._pop, None)):
             with suppress(RuntimeError):  # the client is closed
                 await lease.stop()

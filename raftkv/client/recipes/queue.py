@@ -1,11 +1,4 @@
-"""A queue of jobs, each of which is delivered at least once.
-
-| key | value |
-|---|---|
-| ``queues/{NAME}/jobs/DUE-ID-ATTEMPTS`` | a job: due at this time in µs, after so many attempts |
-| ``queues/{NAME}/jobs/DUE-ID-ATTEMPTS/claim`` | empty, and attached to the lease of the job's worker |
-| ``queues/{NAME}/jobs/waiting/SINCE-LEASE`` | empty, and attached to the lease of a worker that waits |
-| ``queues/{NAME}/dead/ID`` | a job that has used up its attempts |
+"""A queue of jobs, each of which is delivered at least once. ``queue_keys.py`` describes its keys.
 
 The store picks the next job (``Claim``), so workers never compete for one, and a job takes three writes: to
 put it, to ask for it, and to acknowledge it. A worker that asks before there is a job becomes a waiter, and
@@ -20,91 +13,96 @@ the job to the queue. Otherwise, the lease is used again.
 
 from __future__ import annotations
 
-import json
-import re
 import secrets
-import time
-from collections.abc import AsyncIterator, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
 from math import inf
-from types import TracebackType
-from typing import Any, Self, cast
+from typing import cast, overload
+from weakref import WeakValueDictionary
 
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.encoding import Data, data_bytes, whole_number
-from raftkv.client.errors import JobLost, LeaseLost, ResultsNotKept
-from raftkv.client.operations import (
-    Claim,
-    Compare,
-    CreateRevision,
-    Delete,
-    Operation,
-    Put,
-    Txn,
-    checked,
-    exists,
-)
-from raftkv.client.recipes.base import RecipeCalls, is_temporary, logger, prefix_of, until_changed
+from raftkv.client.encoding import Data, data_bytes, key_text, whole_number
+from raftkv.client.errors import JobLost, LeaseLost, ResultsNotKept, Unreachable
+from raftkv.client.operations import Compare, Delete, ModRevision, Operation, Txn, absent, exists
+from raftkv.client.recipes.base import RecipeCalls, is_temporary, logger, until_changed
+from raftkv.client.recipes.clock import ClusterClock
+from raftkv.client.recipes.isolation import Gate
+from raftkv.client.recipes.job import AsyncJob, DeadLetter, JobSource, is_cancelled, read_dead_letter
+from raftkv.client.recipes.leader import check_function
 from raftkv.client.recipes.lease_pool import LeasePool
-from raftkv.client.results import Event, Item, OpResult
-from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import RaftkvError, RevisionCompacted, TooCostly
+from raftkv.client.recipes.life_cycle import (
+    GRACE_S,
+    LifeCycle,
+    Part,
+    Stopped,
+    TimeLimitExceeded,
+    backoff_s,
+    seconds_of_limit,
+)
+from raftkv.client.recipes.queue_keys import (
+    CLAIM,
+    HEAD_START_US,
+    MAX_ATTEMPTS,
+    JobKey,
+    QueueKeys,
+    checked_delay_s,
+    checked_id,
+)
+from raftkv.client.results import DeleteResult, Event, Item, TxnResult
+from raftkv.errors import Outcome, RaftkvError, RevisionCompacted, TokenReused, TooCostly
 
-MAX_ATTEMPTS = 1_000_000
-_CLAIM = "/claim"
-_JOB = re.compile(r"([0-9]{17})-([^-]+)-([0-9]{1,7})")
-_DEAD = "%r has become a dead letter"
 _PAUSE_S = 0.2
+_LONGEST_PAUSE_S = 2.0
 _SHORTEST_WAIT_S = 0.001
 _PAGE_KEYS = 100
-_HEAD_START_US = 1_000_000  # of a job without a delay: it is due also by a clock that is a little behind
 _CLOCK_CHECK_S = 60.0  # the clock may be set, or the machine suspended, during a sleep
-_MAX_DELAY_S = 100 * 365 * 86_400
+
+# A transaction can have 500 conditions and operations, and 1.5 MiB. A job needs up to five.
+_JOBS_AT_ONCE = 50
+_BYTES_AT_ONCE = 128 << 10
 
 
-class _Keys:
-    """Of one queue."""
+@dataclass(frozen=True, slots=True)
+class QueueStats:
+    """The jobs of a queue at one moment.
 
-    def __init__(self, name: str) -> None:
-        prefix = prefix_of("queues", name)
-        self.jobs, self.dead, self.waiters = f"{prefix}jobs/", f"{prefix}dead/", f"{prefix}jobs/waiting/"
-        self.jobs_end = f"{self.jobs}:"  # after the digits
-        self._last_us = 0
+    Attributes:
+        waiting: The number of jobs that are due, and have no worker.
+        delayed: The number of jobs that aren't due yet, including those that wait for a retry.
+        running: The number of jobs that have a worker.
+        dead: The number of dead letters.
+        oldest_age_s: How long the first of the waiting jobs has been due, in seconds. 0 if none waits.
+    """
 
-    def now_us(self) -> int:
-        """It grows with each call, so the jobs of one producer keep their order. Only if the clock is set
-        back by more than a second does it follow, or all later jobs would be delayed.
-        """
-        now_us, last_us = int(time.time() * 1e6), self._last_us
-        now_us = self._last_us = last_us + 1 if 0 <= last_us - now_us <= 1_000_000 else now_us
-        return now_us
+    waiting: int
+    delayed: int
+    running: int
+    dead: int
+    oldest_age_s: float
 
-    def at(self, time_us: int) -> str:
-        return f"{self.jobs}{time_us:017}"
 
-    def job(self, job_id: str, delay: Duration, attempts: int) -> str:
-        if (delay_s := seconds(delay)) > _MAX_DELAY_S:
-            raise ValueError(f"a delay can be at most 100 years, got {delay!r}")
-        return f"{self.at(self.now_us() + (round(delay_s * 1e6) or -_HEAD_START_US))}-{job_id}-{attempts}"
+class SharedByQueues:
+    """What the queue objects of one client share. So a new object for each job costs no lease or thread."""
 
-    def claim(self, lease: int | None = None, waiter: str | None = None) -> Claim:
-        """Of the jobs that are due."""
-        return Claim(lease, start=self.jobs, end=self.at(self.now_us()), waiter=waiter)
+    def __init__(self, life: LifeCycle, calls: RecipeCalls, clock: ClusterClock) -> None:
+        self.life, self.calls, self.clock = life, calls, clock
+        self.gate = Gate(life.runtime)
 
-    def parts(self, key: str) -> tuple[float, str, int]:
-        """Of a job's key: when it is due in seconds, its id, and its earlier attempts. A key that ``put``
-        hasn't made has no attempts left, so it becomes a dead letter if it is in the way.
-        """
-        name = key.removeprefix(self.jobs).removesuffix(_CLAIM)
-        if (found := _JOB.fullmatch(name)) is None:
-            return time.time() + _CLOCK_CHECK_S, name, MAX_ATTEMPTS
-        due_us, job_id, attempts = found.groups()
-        return int(due_us) / 1e6, job_id, int(attempts)
+        # A pool with unused leases is kept alive by the task that ends them.
+        self._pools: WeakValueDictionary[tuple[str, float], LeasePool] = WeakValueDictionary()
+
+    def leases(self, key: str, ttl_s: float) -> LeasePool:
+        return self._pools.setdefault((key, ttl_s), LeasePool(self.life.runtime, self.calls, ttl_s, key))
 
 
 class AsyncQueue:
-    """A queue of jobs. Get one from ``AsyncClient.queue``. Tasks can share it. ``async for`` takes its jobs.
+    """A queue of jobs. Get one from ``AsyncClient.queue``. Tasks can share it.
+
+    ``async for`` takes its jobs, until an orderly stop ends the loop.
 
     Attributes:
         name: The name of the queue.
@@ -112,25 +110,49 @@ class AsyncQueue:
 
     def __init__(
         self,
-        runtime: Runtime,
-        calls: RecipeCalls,
+        shared: SharedByQueues,
         name: str,
         *,
         ttl: Duration,
         max_attempts: int,
+        backoff: Duration,
+        time_limit: Duration | None,
     ) -> None:
         self.name = name
-        self._runtime, self._calls = runtime, calls
-        self._keys = _Keys(name)
-        self._max_attempts = whole_number("max_attempts", max_attempts, MAX_ATTEMPTS)
-        self._leases = LeasePool(runtime, calls, seconds(ttl), self._keys.jobs)
+        self._life, self._runtime, self._gate = shared.life, shared.life.runtime, shared.gate
+        self._calls, self._clock = shared.calls, shared.clock
+        self._keys = QueueKeys(name, shared.clock)
+        self._leases = shared.leases(self._keys.jobs, seconds(ttl))
+        self._time_limit_s = seconds_of_limit(time_limit)
+        self._source = JobSource(
+            name,
+            self._life,
+            self._calls,
+            self._clock,
+            self._keys,
+            self._leases,
+            whole_number("max_attempts", max_attempts, MAX_ATTEMPTS),
+            checked_delay_s(backoff),
+        )
 
-    async def put(self, value: Data, *, delay: Duration = 0) -> str:
+    async def put(
+        self,
+        value: Data,
+        *,
+        id: str | None = None,
+        delay: Duration = 0,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> str:
         """Add a job.
 
         Args:
             value: The job, as bytes or text.
+            id: Its id, of up to 200 characters. While a job with this id waits or runs, nothing is added.
+                None means a new id.
             delay: How long no worker gets it, in seconds.
+            idempotency_key: Calls with the same key are applied only once within an hour, in this queue.
+            timeout: The time limit for each request, in seconds. None means the client's.
 
         Returns:
             The id of the job.
@@ -138,22 +160,128 @@ class AsyncQueue:
         Raises:
             RaftkvError: The call failed. Its ``outcome`` says whether the job may have been added.
         """
-        job_id = secrets.token_hex(8)
-        put = Put(self._keys.job(job_id, delay, 0), data_bytes(value))
-        try:
-            await self._calls.commit(Txn(then=(put, self._keys.claim())))
-        except TooCostly:  # too many jobs are in progress to hand over another
-            await self._calls.commit(Txn(then=(put,)))
-        return job_id
+        jobs: Iterable[Data] | Mapping[str, Data] = [value] if id is None else {id: value}
+        return (await self.put_many(jobs, delay=delay, idempotency_key=idempotency_key, timeout=timeout))[0]
 
-    async def get(self, wait: Duration | None = None) -> AsyncJob | None:
+    async def put_many(
+        self,
+        values: Iterable[Data] | Mapping[str, Data],
+        *,
+        delay: Duration = 0,
+        idempotency_key: str | None = None,
+        timeout: Duration | None = None,
+    ) -> tuple[str, ...]:
+        """Add jobs in order, with one write for up to 50 of them.
+
+        Args:
+            values: The jobs, or a mapping from ids to jobs. See ``put``.
+            delay: How long no worker gets them, in seconds.
+            idempotency_key: Calls with the same key are applied only once within an hour, in this queue.
+            timeout: The time limit for each request, in seconds. None means the client's.
+
+        Returns:
+            The ids of the jobs.
+
+        Raises:
+            RaftkvError: The call failed. If the first jobs were added, its ``outcome`` is ``unknown``. With
+                ids or an idempotency key, it is safe to repeat the call.
+        """
+        if isinstance(values, str | bytes):
+            raise TypeError("put_many takes a list of jobs. For one job, call put")
+        delay_s, scoped = checked_delay_s(delay), partial(self._source.scoped, idempotency_key)
+        if isinstance(values, Mapping):
+            jobs = [(checked_id(job_id), data_bytes(value)) for job_id, value in values.items()]
+        else:
+            jobs = [
+                ((scoped("id", at) or secrets.token_hex(8))[:16], data_bytes(value))
+                for at, value in enumerate(values)
+            ]
+        added = 0
+        for some in _portions(jobs):
+            try:
+                await self._read_clock(timeout)
+                await self._add(some, delay_s, isinstance(values, Mapping), scoped("put", added), timeout)
+            except RaftkvError as error:
+                if added:
+                    error.outcome = Outcome.UNKNOWN
+                    error.detail += f". The first {added} of the {len(jobs)} jobs were added"
+                raise
+            added += len(some)
+        return tuple(job_id for job_id, _ in jobs)
+
+    async def cancel(
+        self, id: str, *, idempotency_key: str | None = None, timeout: Duration | None = None
+    ) -> bool:
+        """Remove a job or dead letter. A job that runs isn't interrupted, but its ``ack`` raises ``JobLost``.
+
+        Args:
+            id: The id of the job.
+            idempotency_key: Calls with the same key are applied only once within an hour, in this queue.
+            timeout: The time limit for each request, in seconds. None means the client's.
+
+        Returns:
+            Whether anything was removed.
+
+        Raises:
+            RaftkvError: The call failed. Its ``outcome`` says whether the job may have been removed.
+        """
+        keys, index, tries = self._keys, self._keys.ids + id, count()
+        while True:
+            removal, found = keys.dead_letter_removal(id), await self._calls.get(index, timeout=timeout)
+            if found is not None:
+                job = keys.jobs + key_text(found.value)
+                removal += (Delete(job), Delete(job + CLAIM), Delete(index))
+            txn = Txn((ModRevision(index) == (0 if found is None else found.mod_revision),), removal)
+            key = self._source.scoped(idempotency_key, "cancel", next(tries))
+            if (result := await self._commit_once(txn, key, timeout)) is None:
+                return False
+            if result.succeeded:
+                return any(cast(DeleteResult, each).deleted for each in result.results)
+
+    async def work(
+        self,
+        function: Callable[[AsyncJob], Awaitable[object]],
+        *,
+        time_limit: Duration | None = None,
+        grace: Duration | None = GRACE_S,
+    ) -> None:
+        """Call a function for one job after the other, also through outages, until an orderly stop.
+
+        If the function returns, its job is acknowledged. If it raises an error, that is logged, and the job
+        is retried after the queue's backoff. To work on several jobs at once, call this in several tasks or
+        threads.
+
+        Args:
+            function: It gets the job, and may end it itself: with ``ack``, ``retry`` or ``release``.
+            time_limit: After so many seconds, the attempt has failed. A coroutine is cancelled. A blocking
+                function goes on, but its job is ``lost``. None means the queue's.
+            grace: How long the function may go on after an orderly stop has begun, in seconds. Then it is
+                treated as at its time limit, but the attempt doesn't count. None means no limit.
+
+        Raises:
+            RaftkvError: The cluster has rejected the worker, for example for a missing permission.
+        """
+        check_function(function, "job", is_blocking=False)
+        time_limit_s = self._time_limit_s if time_limit is None else seconds_of_limit(time_limit)
+        async with self._part(grace) as part:
+            while True:
+                async with self._next_job(part) as job:
+                    await _run(part, function, job, time_limit_s)
+
+    @overload
+    async def get(self, wait: None = None, *, timeout: Duration | None = None) -> AsyncJob: ...
+    @overload
+    async def get(self, wait: Duration | None, *, timeout: Duration | None = None) -> AsyncJob | None: ...
+    async def get(self, wait: Duration | None = None, *, timeout: Duration | None = None) -> AsyncJob | None:
         """Take the job that has been due for the longest time. Workers that wait get theirs in order.
 
         No other worker gets the job while this process lives. So always end it with ``ack`` or ``retry``, or
-        use it as a context manager, which does that.
+        use it as a context manager, which does that. For a whole worker, use ``work``.
 
         Args:
             wait: How long to wait for a job, in seconds. None means no limit, also during outages.
+            timeout: How much longer than ``wait`` the cluster may take to answer, in seconds. None means
+                that each request has the client's time limit.
 
         Returns:
             The job, or None if there was none within ``wait``.
@@ -161,47 +289,212 @@ class AsyncQueue:
         Raises:
             RaftkvError: The cluster was still unavailable at the end of ``wait``, or it rejected the request.
         """
-        wait_s = limit(wait)
-        deadline = inf if wait_s is None else self._runtime.time() + wait_s
-        while True:
-            try:
-                return await self._get(deadline)
-            except RaftkvError as error:
-                if not is_temporary(error) or self._runtime.time() >= deadline:
-                    raise
-            await self._runtime.sleep(_PAUSE_S)
+        wait_s, timeout_s = limit(wait), limit(timeout)
+        deadline, failures = inf if wait_s is None else self._runtime.time() + wait_s, count(1)
+        async with self._within(None if wait_s is None or timeout_s is None else wait_s + timeout_s):
+            while True:
+                try:
+                    return await self._get(deadline, timeout_s)
+                except RaftkvError as error:
+                    left_s = deadline - self._runtime.time()
+                    if not is_temporary(error) or left_s <= 0:
+                        raise
+                await self._runtime.sleep(min(left_s, backoff_s(next(failures), _PAUSE_S, _LONGEST_PAUSE_S)))
 
-    async def dead_letters(self) -> tuple[Item, ...]:
-        """List the jobs that have used up their attempts. To remove one, delete its key.
+    async def stats(self, *, timeout: Duration | None = None) -> QueueStats:
+        """Count the jobs. This doesn't read all of them, so it is also quick for a long queue.
+
+        Args:
+            timeout: The time limit for each request, in seconds. None means the client's.
 
         Returns:
-            The jobs. The last part of each key is the job's id.
+            The numbers, and the age of the oldest job.
         """
-        return tuple([item async for item in self._calls.scan(self._keys.dead)])
+        await self._read_clock(timeout)
+        keys, now_us = self._keys, self._keys.now_us()
+        counted = partial(self._calls.page, limit=0, count=True, timeout=timeout)
+        first = await counted(prefix=keys.ids)
+        if not first.revision:  # nothing was ever written
+            return QueueStats(0, 0, 0, 0, 0)
+        counted = partial(counted, revision=first.revision)
+        due = (await counted(start=keys.jobs, end=keys.at(now_us))).count or 0
+        delayed = (await counted(start=keys.at(now_us), end=keys.jobs_end)).count or 0
+        dead = (await counted(prefix=keys.dead)).count or 0
+        running = max(0, min(due // 2, due + delayed - (first.count or 0)))
+        oldest = await self._first_unclaimed(timeout) if due > 2 * running else None
+        age_us = 0 if oldest is None else max(0, now_us - keys.parse(oldest).due_us - HEAD_START_US)
+        return QueueStats(due - 2 * running, delayed, running, dead, age_us / 1e6)
+
+    async def dead_letters(self, *, timeout: Duration | None = None) -> tuple[DeadLetter, ...]:
+        """List the jobs that have used up their attempts. They stay until you retry or cancel them.
+
+        Args:
+            timeout: The time limit for each request, in seconds. None means the client's.
+
+        Returns:
+            The dead letters, ordered by their ids.
+        """
+        keys, scan = self._keys, partial(self._calls.scan, timeout=timeout)
+        values = {item.key.removeprefix(keys.dead): item.value async for item in scan(keys.dead)}
+        records = {item.key.removeprefix(keys.errors): item.value async for item in scan(keys.errors)}
+        return tuple(read_dead_letter(each, value, records.get(each, b"")) for each, value in values.items())
+
+    async def retry_dead_letter(
+        self, id: str, *, idempotency_key: str | None = None, timeout: Duration | None = None
+    ) -> bool:
+        """Put a dead letter at the end of the queue, with its id and with all attempts.
+
+        Args:
+            id: The id of the job.
+            idempotency_key: Calls with the same key are applied only once within an hour, in this queue.
+            timeout: The time limit for each request, in seconds. None means the client's.
+
+        Returns:
+            Whether it was put. It isn't if there is no such dead letter, or a new job has its id.
+
+        Raises:
+            RaftkvError: The call failed. Its ``outcome`` says whether the job may have been put.
+        """
+        keys = self._keys
+        await self._read_clock(timeout)
+        if (dead := await self._calls.get(keys.dead + id, timeout=timeout)) is None:
+            return False
+        txn = Txn(
+            (ModRevision(dead.key) == dead.mod_revision, absent(keys.ids + id)),
+            (*keys.dead_letter_removal(id), *keys.addition(JobKey(keys.due_us(0), id), dead.value)),
+        )
+        result = await self._commit_once(txn, self._source.scoped(idempotency_key, "revive"), timeout)
+        return result is not None and result.succeeded
 
     async def __aiter__(self) -> AsyncIterator[AsyncJob]:
-        while True:
-            if (job := await self.get()) is not None:
-                yield job
+        task = self._runtime.current()
+        async with self._part(GRACE_S) as part:
+            while True:
+                async with self._next_job(part) as job, part.watching(job._take_away, self._time_limit_s):
+                    try:
+                        yield job
+                    except GeneratorExit:
+                        # After a mere "break", the program may still end the job itself.
+                        if is_cancelled(task):
+                            await job._end_after(Stopped())
+                        raise
 
-    async def _get(self, deadline: float) -> AsyncJob | None:
-        lease = await self._leases.take()
-        waiter = f"{self._keys.now_us():017}-{lease.id}"
+    # -- producing -----------------------------------------------------------------------------------------
+
+    async def _add(
+        self,
+        jobs: Sequence[tuple[str, bytes]],
+        delay_s: float,
+        may_exist: bool,
+        key: str | None,
+        timeout: Duration | None,
+    ) -> None:
+        keys, puts = self._keys, list[Operation]()
+        for job_id, value in jobs:
+            addition = keys.addition(JobKey(keys.due_us(delay_s), job_id), value)
+            puts += [Txn((absent(keys.ids + job_id),), addition)] if may_exist else addition
+
+        # Handing jobs over is too costly if very many are in progress. A request with an idempotency key must
+        # not fail for that: its repetition would pass for applied.
+        if key is None:
+            with suppress(TooCostly):
+                await self._calls.commit(Txn(then=(*puts, *[keys.claim()] * len(jobs))), timeout=timeout)
+                return
+        await self._commit_once(Txn(then=tuple(puts)), key, timeout)
+
+    async def _commit_once(self, txn: Txn, key: str | None, timeout: Duration | None) -> TxnResult | None:
+        """None: the call is a repetition. Its request differs from the first, for example in its time."""
         try:
-            while (item := await self._claim(lease.id, waiter, deadline)) is not None:
-                if lease.lost:  # in an outage. The cluster may have kept it, but no one renews it
+            return await self._calls.commit(txn, idempotency_key=key, timeout=timeout)
+        except TokenReused:
+            return None
+
+    async def _read_clock(self, timeout: Duration | None) -> None:
+        async with self._within(limit(timeout)):
+            await self._clock.read()
+
+    @asynccontextmanager
+    async def _within(self, timeout_s: float | None) -> AsyncIterator[None]:
+        try:
+            async with self._runtime.timeout(timeout_s):
+                yield
+        except TimeoutError:
+            raise Unreachable(f"no node has answered within {timeout_s:g} s. No job was changed") from None
+
+    # -- working -------------------------------------------------------------------------------------------
+
+    @asynccontextmanager
+    async def _part(self, grace: Duration | None) -> AsyncIterator[Part]:
+        with self._life.part(grace) as part:
+            try:
+                yield part
+            except Stopped:
+                await self._leases.end_unused()
+
+    @asynccontextmanager
+    async def _next_job(self, part: Part) -> AsyncIterator[AsyncJob]:
+        """Wait for a job. It is inside the gate until it or the block ends. Raises ``Stopped``."""
+        gate, ticket = self._gate, object()
+        try:
+            while True:
+                job = await part.idle(lambda: gate.enter(ticket, self.get))
+                if job is not None and (not job._is_suspect or await self._isolate(part, job, ticket)):
+                    break
+                gate.leave(ticket)
+            job._on_end = partial(gate.leave, ticket)
+            yield job
+        finally:
+            gate.leave(ticket)
+
+    async def _isolate(self, part: Part, job: AsyncJob, ticket: object) -> bool:
+        """Wait until ``job`` is the only one of this client. If another one comes first, give it back."""
+        logger.info("%r runs alone, because its last worker has died", job)
+        is_alone = False
+        try:
+            is_alone = await part.idle(lambda: self._gate.close(ticket))
+        finally:
+            if not is_alone:
+                await self._runtime.clean_up(job._end_after(Stopped()))
+        return is_alone
+
+    # -- taking a job --------------------------------------------------------------------------------------
+
+    async def _get(self, deadline: float, timeout_s: float | None) -> AsyncJob | None:
+        while True:
+            await self._clock.read()
+            lease = await self._leases.take()
+            waiter = f"{self._keys.now_us():017}-{lease.id}"
+            try:
+                item = await self._claim(lease.id, waiter, deadline)
+                if item is not None and lease.lost:  # the cluster may have kept it, but no one renews it
                     await self._calls.revoke(lease.id)
                     lease.check()
-                # NB: the first delivery may have been to a worker that had died while it was idle.
-                if (job := AsyncJob(self, item, lease)).attempt <= max(2, self._max_attempts):
-                    return job
-                await self._calls.commit(job._removal([job._dead_letter()]))  # its workers have died
-                logger.warning(_DEAD, job)
-        except BaseException:
-            await self._runtime.clean_up(lease.stop())
-            raise
-        self._leases.give_back(lease)
-        return None
+            except BaseException as error:
+                was_interrupted = not isinstance(error, Exception)
+                await self._runtime.clean_up(
+                    self._leave(lease, waiter if was_interrupted else None, timeout_s)
+                )
+                raise
+            if item is None:
+                self._leases.give_back(lease)
+                return None
+            if not (job := AsyncJob(self._source, item, lease))._is_hopeless:
+                return job
+            with suppress(JobLost):
+                await job._give_up()
+
+    async def _leave(self, lease: AsyncKeptLease, waiter: str | None, timeout_s: float | None) -> None:
+        """End the lease. Before that, release a job that ``waiter`` has just got, to save its attempt."""
+        timeout_s = timeout_s or lease.ttl_s
+        with suppress(RaftkvError, RuntimeError):  # the client may be closed
+            try:
+                if waiter is not None:
+                    async with self._within(timeout_s):
+                        await self._calls.commit(Txn(then=(Delete(self._keys.waiters + waiter),)))
+                        job = AsyncJob(self._source, await self._handed_over(lease.id), lease)
+                        await self._calls.commit(job._return())
+            finally:
+                await lease.end(timeout_s)
 
     async def _claim(self, lease: int, waiter: str, deadline: float) -> Item | None:
         """Afterwards, the lease is no waiter."""
@@ -213,6 +506,7 @@ class AsyncQueue:
         keys, place = self._keys, self._keys.waiters + waiter
         still_waits = (exists(place),)
         while True:
+            await self._clock.read()
             page = await self._calls.page(start=keys.waiters, end=place + "\0", limit=2, reverse=True)
             if not page.items or page.items[0].key != place:
                 return await self._handed_over(lease)
@@ -234,17 +528,26 @@ class AsyncQueue:
 
     async def _next_delay_s(self) -> float:
         """How long until the first job without a claim is due."""
-        keys, start = self._keys, self._keys.jobs
+        if (key := await self._first_unclaimed()) is None:
+            return inf
+        keys, now_us = self._keys, self._keys.now_us()
+        delay_s = (keys.parse(key).due_us - now_us) / 1e6
+        return 0 if key < keys.at(now_us) else min(max(delay_s, _SHORTEST_WAIT_S), _CLOCK_CHECK_S)
+
+    async def _first_unclaimed(self, timeout: Duration | None = None) -> str | None:
+        """The key of the first job without a claim."""
+        start, end = self._keys.jobs, self._keys.jobs_end
         while True:
-            page = await self._calls.page(start=start, end=keys.jobs_end, limit=_PAGE_KEYS, keys_only=True)
+            page = await self._calls.page(
+                start=start, end=end, limit=_PAGE_KEYS, keys_only=True, timeout=timeout
+            )
             names = [item.key for item in page.items]
             start = "" if page.cursor is None else names[-1]  # its claim may be on the next page
             for key in names:
-                if key != start and not key.endswith(_CLAIM) and key + _CLAIM not in names:
-                    is_due, delay_s = key < keys.at(keys.now_us()), keys.parts(key)[0] - time.time()
-                    return 0 if is_due else min(max(delay_s, _SHORTEST_WAIT_S), _CLOCK_CHECK_S)
+                if key != start and not key.endswith(CLAIM) and key + CLAIM not in names:
+                    return key
             if not start:
-                return inf
+                return None
 
     async def _until_job(self, place: str, revision: int, timeout_s: float) -> None:
         """Wait until a job is added or given back after ``revision``, or the first waiter changes."""
@@ -261,7 +564,7 @@ class AsyncQueue:
     async def _handed_over(self, lease: int) -> Item:
         """The job that was claimed for this lease."""
         for claim in (await self._calls.lease(lease)).keys:
-            job = claim.removesuffix(_CLAIM)
+            job = claim.removesuffix(CLAIM)
             found = {each.key: each for each in (await self._calls.page(start=job, end=claim + "\0")).items}
             if job in found and claim in found and found[claim].lease == lease:
                 return found[job]
@@ -275,133 +578,48 @@ class AsyncQueue:
         return cast("Item | None", result.results[0]) if result.succeeded else None
 
 
+async def _run(
+    part: Part, function: Callable[[AsyncJob], Awaitable[object]], job: AsyncJob, time_limit_s: float | None
+) -> None:
+    """Call the function, and end its job."""
+    try:
+        error = await part.call(partial(function, job), time_limit_s=time_limit_s, tell=job._take_away)
+    except BaseException as ending:
+        await job.__aexit__(type(ending), ending, None)
+        raise
+    if isinstance(error, Stopped | TimeLimitExceeded):
+        await job._take_away(error)
+    elif error is not None:
+        logger.error("%r has failed: %r", job, error, exc_info=error)
+        await job._end_after(error)
+    else:
+        try:
+            await job.__aexit__(None, None, None)
+        except RaftkvError as failure:
+            logger.warning("%r is done, but may be delivered again: %s", job, failure)
+
+
+def _portions(jobs: Iterable[tuple[str, bytes]]) -> Iterator[list[tuple[str, bytes]]]:
+    """As many jobs as one transaction takes."""
+    some: list[tuple[str, bytes]] = []
+    size_bytes = 0
+    for job in jobs:
+        if some and (len(some) == _JOBS_AT_ONCE or size_bytes + len(job[1]) > _BYTES_AT_ONCE):
+            yield some
+            some, size_bytes = [], 0
+        some.append(job)
+        size_bytes += len(job[1])
+    if some:
+        yield some
+
+
 def _offer_a_job(events: Sequence[Event]) -> bool:
     """Whether the changes of a revision add a job, or end a claim and leave its job."""
     changed = {event.key for event in events}
     for event in events:
-        if not event.key.endswith(_CLAIM):
+        if not event.key.endswith(CLAIM):
             if event.item is not None and event.item.version == 1:
                 return True
-        elif event.key.removesuffix(_CLAIM) not in changed:
+        elif event.key.removesuffix(CLAIM) not in changed:
             return True
     return False
-
-
-class AsyncJob:
-    """One delivery of a job. As a context manager, it calls ``ack``, or ``retry`` after an error.
-
-    Attributes:
-        id: The id of the job, which is the same in all its deliveries. Use it as an idempotency key.
-        value: What was put.
-        attempt: 1 for the first delivery, 2 for the second, and so on.
-        fencing_token: A number that is larger for each later delivery.
-    """
-
-    def __init__(self, queue: AsyncQueue, item: Item, lease: AsyncKeptLease) -> None:
-        _, self.id, earlier_attempts = queue._keys.parts(item.key)
-        self.value = item.value
-        self.attempt = earlier_attempts + item.version - 1
-        self.fencing_token = item.mod_revision
-        self._queue, self._key, self._lease = queue, item.key, lease
-        self._has_ended = False
-
-    @property
-    def text(self) -> str:
-        """The value as UTF-8 text."""
-        return self.value.decode()
-
-    def json(self) -> Any:
-        """Return the value, parsed as JSON."""
-        return json.loads(self.value)
-
-    @property
-    def lost(self) -> bool:
-        """Whether this delivery has ended, or another worker may have the job by now."""
-        return self._has_ended or self._lease.lost
-
-    def held(self) -> Compare:
-        """Create the condition that this delivery hasn't ended, which the cluster checks.
-
-        Returns:
-            A condition for ``when`` of a transaction.
-        """
-        return CreateRevision(self._key + _CLAIM) == self.fencing_token
-
-    async def ack(self, *operations: Operation) -> tuple[OpResult, ...]:
-        """Remove the job from the queue, because it is done.
-
-        Args:
-            *operations: Writes that happen together with that, and so exactly once for each job. In a sharded
-                store, their keys must contain the queue's name in braces, such as ``results/{mail}/17``.
-
-        Returns:
-            The results of the operations.
-
-        Raises:
-            JobLost: The delivery has ended, and another worker may have the job. Nothing was changed.
-            RaftkvError: The call failed. Unless it was applied, the job is delivered again.
-        """
-        return await self._end(checked(operations))
-
-    async def retry(self, delay: Duration = 0) -> None:
-        """Put the job at the end of the queue. After its last attempt, it becomes a dead letter instead.
-
-        Args:
-            delay: How long no worker gets it, in seconds.
-
-        Raises:
-            JobLost: The delivery has ended, and another worker may have the job. Nothing was changed.
-            RaftkvError: The call failed. The job is delivered again, perhaps without the delay.
-        """
-        again = Put(self._queue._keys.job(self.id, delay, self.attempt), self.value)
-        is_last = self.attempt >= self._queue._max_attempts
-        await self._end([self._dead_letter() if is_last else again])
-        if is_last:
-            logger.warning(_DEAD, self)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._has_ended:
-            return
-        try:
-            if error is None:
-                await self.ack()
-            elif isinstance(error, Exception):
-                with suppress(RaftkvError):
-                    await self.retry()
-        finally:
-            await self._give_up()
-
-    def __repr__(self) -> str:
-        return f"<job {self.id} of the queue {self._queue.name!r}, attempt {self.attempt}>"
-
-    async def _end(self, operations: Sequence[Operation]) -> tuple[OpResult, ...]:
-        if self._has_ended:
-            raise JobLost(f"the delivery of {self!r} has ended already. Nothing was changed")
-        try:
-            result = await self._queue._calls.commit(self._removal(operations))
-            if not result.succeeded:
-                raise JobLost(
-                    f"{self!r} was given back to the queue, as its lease ended. Nothing was changed"
-                )
-        except BaseException:
-            await self._give_up()
-            raise
-        self._has_ended = True
-        self._queue._leases.give_back(self._lease)
-        return result.results[: len(operations)]
-
-    async def _give_up(self) -> None:
-        if not self._has_ended:
-            self._has_ended = True
-            await self._queue._runtime.clean_up(self._lease.stop())
-
-    def _removal(self, operations: Sequence[Operation]) -> Txn:
-        return Txn((self.held(),), (*operations, Delete(self._key), Delete(self._key + _CLAIM)))
-
-    def _dead_letter(self) -> Put:
-        return Put(self._queue._keys.dead + self.id, self.value)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any
+from collections.abc import Callable, Iterator
+from typing import Any, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
 from raftkv.client.operations import Compare
 from raftkv.client.recipes.barrier import AsyncBarrier
+from raftkv.client.recipes.job import AsyncJob
+from raftkv.client.recipes.leader import check_function
+from raftkv.client.recipes.life_cycle import GRACE_S
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.client.recipes.queue import AsyncJob, AsyncQueue
+from raftkv.client.recipes.queue import AsyncQueue
 from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
 from raftkv.client.recipes.services import AsyncRegistration
 from raftkv.client.results import PartitionChange
@@ -38,12 +41,13 @@ class RateLimiter(Wrapper[AsyncRateLimiter]):
 
 
 class Job(ContextWrapper[AsyncJob]):
-    """One delivery of a job. As a context manager, it calls ``ack``, or ``retry`` after an error.
+    """One delivery of a job. As a context manager, it calls ``ack``, or ``retry`` after an error. After
+    Ctrl-C, or if its process is stopping, it calls ``release`` instead of ``retry``.
 
     Attributes:
         id: The id of the job, which is the same in all its deliveries. Use it as an idempotency key.
         value: What was put.
-        attempt: 1 for the first delivery, 2 for the second, and so on.
+        attempt: 1 for the first delivery, 2 for the second, and so on. A released delivery doesn't count.
         fencing_token: A number that is larger for each later delivery.
     """
 
@@ -68,6 +72,11 @@ class Job(ContextWrapper[AsyncJob]):
         """Whether this delivery has ended, or another worker may have the job by now."""
         return self._belongs_to_parent or self._inner.lost
 
+    @property
+    def valid_until(self) -> float:
+        """Until when its lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
+        return float("-inf") if self._belongs_to_parent else self._inner.valid_until
+
     def held(self) -> Compare:
         return self._unchecked.held()
 
@@ -75,21 +84,50 @@ class Job(ContextWrapper[AsyncJob]):
 
     ack = blocking(AsyncJob.ack)
     retry = blocking(AsyncJob.retry)
+    release = blocking(AsyncJob.release)
 
     def __repr__(self) -> str:
         return repr(self._unchecked)
 
 
-def _job_or_none(runner: Runner, job: AsyncJob | None) -> Job | None:
-    return None if job is None else Job(runner, job)
-
-
 class Queue(Wrapper[AsyncQueue]):
-    """A queue of jobs. Get one from ``Client.queue``. Threads can share it. A ``for`` loop takes its jobs."""
+    """A queue of jobs. Get one from ``Client.queue``. Threads can share it.
+
+    A ``for`` loop takes its jobs, until an orderly stop ends the loop.
+    """
 
     put = blocking(AsyncQueue.put)
+    put_many = blocking(AsyncQueue.put_many)
+    cancel = blocking(AsyncQueue.cancel)
+    stats = blocking(AsyncQueue.stats)
     dead_letters = blocking(AsyncQueue.dead_letters)
-    get = blocking(AsyncQueue.get, _job_or_none)
+    retry_dead_letter = blocking(AsyncQueue.retry_dead_letter)
+
+    def work(
+        self,
+        function: Callable[[Job], object],
+        *,
+        time_limit: Duration | None = None,
+        grace: Duration | None = GRACE_S,
+    ) -> None:
+        check_function(function, "job", is_blocking=True)
+
+        async def call(job: AsyncJob) -> None:
+            function(Job(self._runner, job))
+
+        self._runner.run(self._inner.work(call, time_limit=time_limit, grace=grace))
+
+    work.__doc__ = AsyncQueue.work.__doc__
+
+    @overload
+    def get(self, wait: None = None, *, timeout: Duration | None = None) -> Job: ...
+    @overload
+    def get(self, wait: Duration | None, *, timeout: Duration | None = None) -> Job | None: ...
+    def get(self, wait: Duration | None = None, *, timeout: Duration | None = None) -> Job | None:
+        job = self._runner.run(self._inner.get(wait, timeout=timeout))
+        return None if job is None else Job(self._runner, job)
+
+    get.__doc__ = AsyncQueue.get.__doc__
 
     def __iter__(self) -> Iterator[Job]:
         return (Job(self._runner, job) for job in self._runner.iterate(aiter(self._inner)))

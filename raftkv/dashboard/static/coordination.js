@@ -1,9 +1,10 @@
 // The view of locks, elections, job queues, schedules, services and leases. It reads them every second.
 
-import { read, staleness } from "./api.js";
+import { read, request, staleness, write } from "./api.js";
 import { END, bytesOf, fromText, prefixEnd, queryOf, readable, toUrl } from "./bytes.js";
 import {
   badge,
+  button,
   card,
   columns,
   field,
@@ -14,6 +15,7 @@ import {
   number,
   quiet,
   repeat,
+  report,
   table,
   update,
 } from "./dom.js";
@@ -21,12 +23,13 @@ import { may } from "./model.js";
 
 const MAX_SERVICES = 5; // whose instances are shown without a click
 const MAX_RECIPES = 5; // job queues, and schedules: each takes requests of its own
+const MAX_DEAD_LETTERS = 50;
 
 const text = (fields, name) => readable(bytesOf(fields, name));
 const link = (label, query) => h("a", { href: `#coordination?${queryOf(query)}` }, label);
 
 export function coordinationView(place, signal, { name, lease }) {
-  function live(title, isPermitted, load) {
+  function live(title, isPermitted, load, ...more) {
     const [failure, content] = [
       h("div"),
       h("div", {}, !isPermitted && quiet("You may not list all of them. Enter a name above.")),
@@ -40,7 +43,7 @@ export function coordinationView(place, signal, { name, lease }) {
       }
     }
     if (isPermitted) repeat(1000, signal, refresh);
-    return card(title, failure, content);
+    return card(title, failure, more, content);
   }
   const mayList = Boolean(name) || may("read", "", END);
   const mayRead = (kind) => Boolean(name) || may("read", `${kind}/`, prefixEnd(`${kind}/`));
@@ -48,6 +51,7 @@ export function coordinationView(place, signal, { name, lease }) {
     "Filter by name",
     h("input", { name: "only", type: "search", value: readable(name ?? "") }),
   );
+  const retried = h("div", { role: "status" });
   fill(
     place,
     form(
@@ -64,6 +68,7 @@ export function coordinationView(place, signal, { name, lease }) {
       live("Job queues", mayRead("queues"), () => jobQueues(name)),
       live("Schedules", mayRead("schedules"), () => schedules(name)),
     ),
+    name && live("Dead letters", true, () => deadLetters(name, retried), retried),
     columns(
       live("Services", mayList, () => services(name)),
       live("Leases", true, leases),
@@ -109,21 +114,78 @@ async function recipes(kind, only) {
   return [found, prefixes.map((prefix) => [readable(prefix.slice(kind.length + 2, -2)), prefix])];
 }
 
+// The keys of a queue are described in client/recipes/queue_keys.py.
 async function jobQueues(only) {
   const [found, named] = await recipes("queues", only);
   async function row([name, prefix]) {
-    const range = { start: `${prefix}jobs/`, end: `${prefix}jobs/:` }; // without the waiting workers
+    const count = (range) => read("/v1/kv", { ...range, count: true, limit: 0 });
+    const ids = await count({ prefix: `${prefix}ids/` });
     const [jobs, dead] = await Promise.all([
-      read("/v1/kv", { ...range, keys_only: true, count: true, limit: 1000 }),
-      read("/v1/kv", { prefix: `${prefix}dead/`, count: true, limit: 0 }),
+      count({ start: `${prefix}jobs/`, end: `${prefix}jobs/:`, revision: ids.revision || null }),
+      count({ prefix: `${prefix}dead/` }),
     ]);
-    // The jobs that have workers are the first ones.
-    const running = jobs.items.filter((each) => bytesOf(each, "key").endsWith("/claim")).length;
-    const counts = [jobs.count - 2 * running, running, dead.count];
-    return counts.some(Boolean) && [name, ...counts.map((count) => number(count))];
+    const running = Math.max(0, Math.min(ids.count, jobs.count - ids.count));
+    const filter = { name: prefix.slice("queues/{".length, -2) };
+    const letters = dead.count ? link(number(dead.count), filter) : "0";
+    return jobs.count + dead.count > 0 && [name, number(jobs.count - 2 * running), number(running), letters];
   }
   const rows = (await Promise.all(named.map(row))).filter(Boolean);
-  return listed(found, "Jobs", ["Queue", "Waiting", "Running", "Dead letters"], rows, found.cursor);
+  const heads = ["Queue", "Waiting or delayed", "Running", "Dead letters"];
+  return listed(found, "Jobs", heads, rows, found.cursor);
+}
+
+async function deadLetters(name, outcome) {
+  const prefix = `queues/{${name}}/`;
+  const [dead, errors] = await Promise.all(
+    ["dead/", "errors/"].map((kind) => read("/v1/kv", { prefix: prefix + kind, limit: MAX_DEAD_LETTERS })),
+  );
+  const records = new Map(errors.items.map((each) => [bytesOf(each, "key"), each.value]));
+  const rows = dead.items.map((item) => {
+    const key = bytesOf(item, "key");
+    const id = key.slice(`${prefix}dead/`.length);
+    const { error = "", time = "", attempts = "" } = parsed(records.get(`${prefix}errors/${id}`));
+    const retry = () => report(outcome, () => retryDeadLetter(prefix, id, item));
+    return [
+      h("a", { href: `#keys?${queryOf({ key })}` }, readable(id)),
+      text(item, "value").slice(0, 60),
+      ...[error, time, attempts].map(String),
+      may("write", key) ? button("Retry", retry, { "aria-label": `Retry ${readable(id)}` }) : "",
+    ];
+  });
+  const heads = ["Job", "Value", "Error", "Time", "Attempts", "Action"];
+  return listed(dead, "Dead letters", heads, rows, dead.cursor);
+}
+
+function parsed(record) {
+  try {
+    return JSON.parse(record) ?? {};
+  } catch {
+    return {};
+  }
+}
+
+async function retryDeadLetter(prefix, id, item) {
+  const key = (rest) => ({ key_base64: btoa(prefix + rest) });
+
+  // The cluster's time counts, because this computer's clock may be wrong.
+  const nowMs = (await (await request("/v1/status")).json()).wall_ms ?? Date.now();
+  const job = `${String(Math.floor(nowMs - 1000) * 1000).padStart(17, "0")}-${id}-0`;
+  const txn = {
+    if: [
+      { ...key(`dead/${id}`), target: "mod_revision", op: "==", value: item.mod_revision },
+      { ...key(`ids/${id}`), target: "exists", op: "==", value: false },
+    ],
+    then: [
+      { delete: key(`dead/${id}`) },
+      { delete: key(`errors/${id}`) },
+      { put: { ...key(`jobs/${job}`), value_base64: btoa(bytesOf(item, "value")) } },
+      { put: { ...key(`ids/${id}`), value_base64: btoa(job) } },
+    ],
+  };
+  const headers = { "Content-Type": "application/json" };
+  if (!(await write("POST", "/v1/txn", {}, { body: JSON.stringify(txn), headers })).succeeded)
+    throw new Error(`${readable(id)} wasn't retried: it has changed, or a new job has its id.`);
+  return `${readable(id)} is in the queue again.`;
 }
 
 async function schedules(only) {

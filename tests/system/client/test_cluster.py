@@ -134,5 +134,5 @@ def test_a_failing_job_does_not_block_a_queue_that_has_filled_the_store(option: 
             while queue.put(bytes(3000)):
                 count += 1
         for _ in range(2 * count):
-            queue.get().retry()
+            queue.get().retry(0, error="ü" * 1000)
         assert len(queue.dead_letters()) == count

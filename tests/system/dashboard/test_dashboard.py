@@ -279,6 +279,22 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
         check_access()
 
 
+def test_a_dead_letter_is_read_and_retried(page: Page, single: LocalCluster, check_access: Check) -> None:
+    with single.client(timeout=DEADLINE_S) as client:
+        queue = client.queue("bücher", ttl=3600, max_attempts=1)
+        queue.put(b"\xffscan", id="größe-7")
+        queue.get().retry(error=OSError("no scanner"))
+        page.goto(f"{single.nodes[0].url}/ui#coordination")
+        page.get_by_role("row", name="bücher").get_by_role("link").click()
+        see(page, "OSError('no scanner')")
+        check_access()
+        page.get_by_role("button", name="Retry größe-7").click()
+        see(page, "größe-7 is in the queue again")
+        with queue.get() as job:
+            assert (job.id, job.value, job.attempt) == ("größe-7", b"\xffscan", 1)
+        assert not client.page(prefix="queues/{bücher}/").items
+
+
 def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: Check) -> None:
     target = next(node.name for node in cluster.nodes if node is not cluster.leader())
     page.goto(f"{cluster.nodes[0].url}/ui#operations")

@@ -10,6 +10,8 @@ tests:
       - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", instance="b1", group="g1"}', values: "5x120"}
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x60 0 1x60"}
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "1x60 0x4 1x60"}
+      - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="mail"}', values: "30x120"}
+      - {series: 'raftkv_queue_jobs{job="raftkv", instance="n1", queue="mail", state="dead"}', values: "0x120"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "0x120"}
@@ -39,6 +41,9 @@ tests:
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "0x120"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "1x120"}
+      - {series: 'raftkv_has_leader{job="jobs", instance="q1"}', values: "1x120"}
+      - {series: 'raftkv_queue_oldest_age_seconds{job="jobs", instance="q1", queue="mail"}', values: "900+15x120"}
+      - {series: 'raftkv_queue_jobs{job="jobs", instance="q1", queue="mail", state="dead"}', values: "2x120"}
       - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "1x120"}
       - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "1x120"}
@@ -66,6 +71,7 @@ tests:
           - {labels: '{alertname="RaftkvCertificateExpires"}', value: 1}
           - {labels: '{alertname="RaftkvDamageFound"}', value: 1}
           - {labels: '{alertname="RaftkvDataDiffers"}', value: 1}
+          - {labels: '{alertname="RaftkvDeadLetters"}', value: 1}
           - {labels: '{alertname="RaftkvDiskFull"}', value: 1}
           - {labels: '{alertname="RaftkvErrors"}', value: 1}
           - {labels: '{alertname="RaftkvEtcdAlarm"}', value: 1}
@@ -77,6 +83,7 @@ tests:
           - {labels: '{alertname="RaftkvNodeWithoutLeader"}', value: 1}
           - {labels: '{alertname="RaftkvOverloaded"}', value: 1}
           - {labels: '{alertname="RaftkvPeerDisconnected"}', value: 1}
+          - {labels: '{alertname="RaftkvQueueStuck"}', value: 1}
           - {labels: '{alertname="RaftkvRepairIncomplete"}', value: 1}
           - {labels: '{alertname="RaftkvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftkvStoreNearQuota"}', value: 1}

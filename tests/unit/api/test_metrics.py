@@ -98,6 +98,7 @@ def test_an_unknown_parameter_is_refused(client: Connection) -> None:
 def test_what_is_written_of_metrics_is_there(node: RestNode, client: Connection, document: str) -> None:
     client.request("GET", "/nowhere")  # an error to be counted
     client.request("PUT", "/v1/kv/a", body=b"x")
+    client.request("PUT", "/v1/kv/queues/%7Bmail%7D/dead/1", body=b"x")
     node.service.histograms.task_failures["mover"] = 0
     execute(node.service.machine, "its id", steps.Begin("g1", []))  # shards have metrics of their own
     names = {key[0] for key in scraped(node, client)}

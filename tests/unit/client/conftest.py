@@ -10,7 +10,8 @@ import pytest
 
 from raftkv import AsyncClient
 from raftkv.client.calls import leases
-from raftkv.client.recipes import partitions, queue, schedule, spare_leases
+from raftkv.client.recipes import clock as cluster_clock
+from raftkv.client.recipes import partitions, schedule, spare_leases
 from tests.support.api.node import RestNode
 from tests.support.client.node import ROOMY_LIMITS, passing_time
 from tests.support.virtual_time import MemoryLoop
@@ -25,7 +26,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
     clock = SimpleNamespace(
         monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: _EPOCH_S + clock.monotonic()
     )
-    for module in (leases, partitions, queue, schedule, spare_leases):
+    for module in (cluster_clock, leases, partitions, schedule, spare_leases):
         monkeypatch.setattr(module, "time", clock)
     return clock
 

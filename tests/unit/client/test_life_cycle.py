@@ -30,6 +30,23 @@ async def leader(client: AsyncClient, work: Work, **options: Any) -> None:
     await client.run_as_leader("part", lambda leadership, stop: work(), ttl=TTL_S, **options)
 
 
+async def worker(client: AsyncClient, work: Work, **options: Any) -> None:
+    queue = client.queue("part", ttl=TTL_S, max_attempts=100, backoff=1)
+    await put_job(client)
+    await queue.work(lambda _: work(), **options)
+
+
+async def queue_loop(client: AsyncClient, work: Work) -> None:
+    await put_job(client)
+    async for job in client.queue("part", ttl=TTL_S):
+        async with job:
+            await work()
+
+
+async def put_job(client: AsyncClient) -> None:
+    await client.queue("part").put("new", id="job")
+
+
 async def callback(client: AsyncClient, work: Work, **options: Any) -> None:
     async with client.view("input") as view:
         view.on_change(lambda _: work(), **options)
@@ -74,6 +91,8 @@ class Kind:
 PARTS = [
     Kind(schedule),
     Kind(leader),
+    Kind(worker, put_job),
+    Kind(queue_loop, put_job, calls_function=False, has_grace=False),
     Kind(callback, has_grace=False),
     Kind(rounds, calls_function=False, has_grace=False),
     Kind(view_loop, calls_function=False, has_grace=False),

@@ -24,6 +24,7 @@ from raftkv import (
     RateLimited,
     ResultsNotKept,
 )
+from raftkv.client.recipes.clock import REFRESH_S
 from tests.support.api.node import RestNode
 from tests.support.waiting import until
 
@@ -249,9 +250,7 @@ async def test_a_job_is_delayed_retried_and_given_up(client: AsyncClient, clock:
                 assert (job.attempt, clock.time() >= due) == (attempt, True)
                 raise KeyError
     assert await queue.get(wait=0.05) is None
-    assert [(each.key.rpartition("/")[2], each.text) for each in await queue.dead_letters()] == [
-        (job_id, "bad")
-    ]
+    assert [(each.id, each.text) for each in await queue.dead_letters()] == [(job_id, "bad")]
 
 
 async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient) -> None:
@@ -282,6 +281,7 @@ async def test_a_clock_that_was_corrected_delays_no_later_job(
     with monkeypatch.context() as patch:
         patch.setattr(clock, "time", lambda: next_year)
         await queue.put("early")
+    await asyncio.sleep(REFRESH_S)
     await queue.put("a")
     assert (await client.queue(NAME).get(wait=0)).text == "a"
 
@@ -293,9 +293,9 @@ async def test_a_job_takes_three_writes(
 ) -> None:
     queue, jobs, writes, commit = client.queue(NAME, ttl=600), 64, [], client.commit
 
-    async def counted(txn: Any) -> Any:
+    async def counted(txn: Any, **options: Any) -> Any:
         writes.append(txn)
-        return await commit(txn)
+        return await commit(txn, **options)
 
     async def work() -> None:
         for _ in range(jobs // workers):

@@ -1,0 +1,34 @@
+"""A queue in a sharded store."""
+
+from __future__ import annotations
+
+from raftkv import AsyncClient
+from tests.support.api.client import Connection
+from tests.support.api.groups import KEY, Groups
+from tests.support.api.statuses import scraped
+from tests.support.virtual_time import MemoryLoop
+
+
+def test_a_queue_is_counted_once_wherever_it_is(groups: Groups, loop: MemoryLoop) -> None:
+    async def use(job_id: str) -> tuple[int, int]:
+        async with AsyncClient(groups.home.url, learn=False) as client:
+            queue = client.queue(KEY, max_attempts=1)
+            await queue.put_many({job_id: "a", "cancelled": "b"}, idempotency_key=job_id)
+            assert await queue.cancel("cancelled")
+            await (await queue.get()).retry()
+            assert await queue.retry_dead_letter((await queue.dead_letters())[0].id)
+            stats = await queue.stats()
+            return stats.waiting, stats.running
+
+    def reported() -> list[float | None]:
+        found = []
+        for node in (groups.home, groups.other):
+            with Connection(node) as connection:
+                metrics = scraped(node, connection)
+            counts = [value for key, value in metrics.items() if key[:2] == ("raftkv_queue_jobs", KEY)]
+            found.append(sum(counts) if counts else None)
+        return found
+
+    assert (loop.run(use("1")), reported()) == ((1, 0), [1, None])
+    groups.move("g2")
+    assert (loop.run(use("2")), reported()) == ((2, 0), [None, 2])

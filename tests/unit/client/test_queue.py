@@ -1,0 +1,325 @@
+"""What a team needs to run a queue: ids, retries, orderly stops, dead letters and figures."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+from itertools import pairwise
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, AsyncJob, AsyncQueue, JobLost, Outcome, QueueStats, TooLarge, Unreachable
+from raftkv.client.recipes.life_cycle import GRACE_S
+from raftkv.database.queue_load import count_queues
+from tests.support.api.node import RestNode
+from tests.support.waiting import until
+
+Function = Callable[[AsyncJob], Awaitable[object]]
+Worker = Callable[[AsyncQueue, Function], Awaitable[None]]
+
+
+async def plain_loop(queue: AsyncQueue, function: Function) -> None:
+    async for job in queue:
+        with suppress(OSError, JobLost):
+            async with job:
+                await function(job)
+
+
+workers = pytest.mark.parametrize("worker", [AsyncQueue.work, plain_loop])
+
+
+@pytest.fixture
+async def other(node: RestNode) -> AsyncIterator[AsyncClient]:
+    """The client of a worker's process."""
+    async with AsyncClient(node.url, learn=False) as client:
+        yield client
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def keys(client: AsyncClient) -> list[str]:
+    return [item.key async for item in client.scan("queues/")]
+
+
+async def drain(queue: AsyncQueue) -> list[str]:
+    texts = []
+    while job := await queue.get(wait=0):
+        texts.append(job.text)
+        await job.ack()
+    return texts
+
+
+async def crash(client: AsyncClient) -> None:
+    """End the leases of all jobs, as the death of their workers would."""
+    for lease in [item.lease async for item in client.scan("queues/") if item.key.endswith("/claim")]:
+        await client.revoke(lease)
+
+
+# -- producers -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("job_id", ["welcome-7", "a/claim", "1-2.3", "größe {x}"])
+async def test_an_id_has_one_job_at_a_time(client: AsyncClient, job_id: str) -> None:
+    queue = client.queue("q")
+    assert await queue.put("first", id=job_id) == await queue.put("waiting", id=job_id) == job_id
+    job = await queue.get()
+    await queue.put("running", id=job_id)
+    await job.retry(0)
+    await queue.put("retried", id=job_id)
+    assert (job.id, await drain(queue)) == (job_id, ["first"])
+    await queue.put("second", id=job_id)
+    assert (await drain(queue), await keys(client)) == (["second"], [])
+
+
+async def test_a_job_is_cancelled_in_every_state(client: AsyncClient) -> None:
+    queue = client.queue("q", max_attempts=2)
+    ids = await queue.put_many(["running", "retried", "dead", "waiting"])
+    running = await queue.get()
+    await (await queue.get()).retry()
+    await (await client.queue("q", max_attempts=1).get()).retry()
+    assert [await queue.cancel(each) for each in (*ids, *ids)] == [True] * 4 + [False] * 4
+    with pytest.raises(JobLost):
+        await running.retry()
+    assert await keys(client) == []
+
+
+async def test_many_jobs_keep_their_order(client: AsyncClient) -> None:
+    queue, values = client.queue("q"), {f"id{9999 - at}": str(at) for at in range(120)}
+    before = (await client.page()).revision
+    assert await queue.put_many(values) == tuple(values)
+    page = await client.page(prefix="queues/{q}/jobs/", limit=1000)
+    assert ([item.text for item in page.items], page.revision) == (list(values.values()), before + 3)
+    with pytest.raises(TypeError):
+        await queue.put_many("abc")
+
+
+async def test_an_error_says_that_the_first_jobs_were_added(client: AsyncClient) -> None:
+    with pytest.raises(TooLarge, match="first 1 of the 2") as raised:
+        await client.queue("q").put_many([b"small", bytes((1 << 20) + 1)])
+    assert raised.value.outcome is Outcome.UNKNOWN
+
+
+async def test_a_write_is_applied_once_for_its_key(client: AsyncClient, other: AsyncClient) -> None:
+    queue = client.queue("q", max_attempts=1)
+    job_id = await queue.put("a", idempotency_key="k")
+    job = await queue.get()
+    for _ in range(2):
+        await job.retry(idempotency_key="k")
+    assert await other.queue("q").put("a", idempotency_key="k") == job_id
+    for expected in (True, False):
+        assert await queue.retry_dead_letter(job_id, idempotency_key="k") is expected
+        if expected:
+            await (await queue.get()).retry()
+    assert await queue.cancel(job_id, idempotency_key="k")
+    await queue.put("b", id=job_id)
+    assert not await queue.cancel(job_id, idempotency_key="k")
+    await client.queue("another").put("c", idempotency_key="k")
+    assert (await drain(queue), await drain(client.queue("another"))) == (["b"], ["c"])
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda queue: queue.put("a", timeout=0.5),
+        lambda queue: queue.cancel("a", timeout=0.5),
+        lambda queue: queue.get(wait=0, timeout=0.5),
+        lambda queue: queue.stats(timeout=0.5),
+        lambda queue: queue.dead_letters(timeout=0.5),
+        lambda queue: queue.retry_dead_letter("a", timeout=0.5),
+    ],
+)
+async def test_every_call_has_a_timeout(
+    loop: object, call: Callable[[AsyncQueue], Awaitable[object]]
+) -> None:
+    async with AsyncClient("http://127.0.0.1:1", learn=False, timeout=60) as client:
+        began = now()
+        with pytest.raises(Unreachable):
+            await call(client.queue("q"))
+        assert now() - began < 1
+
+
+async def test_a_new_queue_object_for_each_job_needs_no_lease_or_task(client: AsyncClient) -> None:
+    tasks = []
+    for _ in range(10):
+        await client.queue("q").put("a")
+        await (await client.queue("q").get()).ack()
+        tasks.append(len(asyncio.all_tasks()))
+    assert (len(await client.leases()), tasks[-1]) == (1, tasks[1])
+
+
+# -- failures ------------------------------------------------------------------------------------------------
+
+
+@workers
+async def test_a_failing_job_waits_longer_each_time(client: AsyncClient, worker: Worker) -> None:
+    queue, times = client.queue("q", max_attempts=4, backoff=1), []
+
+    async def fail(job: AsyncJob) -> None:
+        times.append(now())
+        raise OSError("no mail server")
+
+    await queue.put("a", id="7")
+    working = asyncio.create_task(worker(queue, fail))
+    await asyncio.sleep(8)
+    for longest_s, (earlier, later) in zip((1, 2, 4), pairwise(times), strict=True):
+        assert 0.75 * longest_s <= later - earlier <= longest_s + 0.1
+    (dead,) = await queue.dead_letters()
+    assert (dead.id, dead.text, dead.error, dead.attempts) == ("7", "a", "OSError('no mail server')", 4)
+    assert await client._clock.read() - dead.time.timestamp() == pytest.approx(now() - times[-1], abs=1.1)
+    client.stop()
+    await working
+
+    assert await queue.retry_dead_letter("7")
+    assert ((await queue.get()).attempt, await queue.dead_letters()) == (1, ())
+
+
+async def test_a_dead_letter_does_not_replace_a_new_job(client: AsyncClient) -> None:
+    queue = client.queue("q", max_attempts=1)
+    await queue.put("old", id="7")
+    await (await queue.get()).retry()
+    await queue.put("new", id="7")
+    assert not await queue.retry_dead_letter("7")
+    assert (await drain(queue), len(await queue.dead_letters())) == (["new"], 1)
+
+
+async def test_a_functions_own_cancellation_is_a_failure(client: AsyncClient) -> None:
+    queue = client.queue("q", max_attempts=1)
+
+    async def function(job: AsyncJob) -> None:
+        if job.text == "bad":
+            raise asyncio.CancelledError
+        client.stop()
+
+    await queue.put_many(["bad", "good"])
+    await queue.work(function)
+    assert [each.error for each in await queue.dead_letters()] == ["CancelledError()"]
+
+
+@workers
+async def test_a_job_that_hangs_is_delivered_again(
+    client: AsyncClient, other: AsyncClient, worker: Worker
+) -> None:
+    hanging = []
+
+    async def hang(job: AsyncJob) -> None:
+        hanging.append(job)
+        other.stop() if job.attempt > 1 else await asyncio.sleep(5)
+
+    await client.queue("q").put("a")
+    await worker(other.queue("q", time_limit=2, backoff=1), hang)
+    assert [job.attempt for job in hanging] == [1, 2]
+    with pytest.raises(JobLost, match="time limit of 2 s"):
+        await hanging[0].ack()
+
+
+@workers
+@pytest.mark.parametrize("max_attempts", [1, 4])
+async def test_a_job_that_kills_its_worker_takes_no_other_with_it(
+    client: AsyncClient, worker: Worker, max_attempts: int
+) -> None:
+    queue, done = client.queue("q", max_attempts=max_attempts), set()
+
+    async def function(job: AsyncJob) -> None:
+        await asyncio.sleep(0.1 if job.text == "poison" else 1)
+        if job.text == "poison":
+            await crash(client)
+        await job.ack()
+        done.add(job.text)
+
+    await queue.put_many(["a", "poison", "b"])
+    working = asyncio.gather(*(worker(queue, function) for _ in range(3)))
+    await asyncio.sleep(15)
+    client.stop()
+    await working
+    (dead,) = await queue.dead_letters()
+    assert (done, dead.text, "died" in dead.error) == ({"a", "b"}, "poison", True)
+
+
+# -- orderly stops -------------------------------------------------------------------------------------------
+
+
+@workers
+async def test_a_stop_finishes_the_job_and_takes_no_other(
+    client: AsyncClient, other: AsyncClient, worker: Worker
+) -> None:
+    await client.queue("q").put_many(["a", "b"])
+    working = asyncio.create_task(worker(other.queue("q"), lambda job: asyncio.sleep(3)))
+    await asyncio.sleep(1)
+    await other.close()
+    await working
+    assert not await client.leases()
+    assert await drain(client.queue("q")) == ["b"]
+
+
+@workers
+@pytest.mark.parametrize("ending", ["cancel", "grace", "error"])
+async def test_a_stop_uses_no_attempt(
+    client: AsyncClient, other: AsyncClient, worker: Worker, ending: str
+) -> None:
+    async def function(job: AsyncJob) -> None:
+        await asyncio.sleep(2 if ending == "error" else GRACE_S + 2)
+        raise OSError("the connection to the database was closed")
+
+    await client.queue("q").put_many(["a", "b"])
+    working = asyncio.create_task(worker(other.queue("q", max_attempts=1), function))
+    await asyncio.sleep(1)
+    working.cancel() if ending == "cancel" else other.stop()
+    await asyncio.wait([working], timeout=GRACE_S + 0.5)
+    job = await client.queue("q").get(wait=0)
+    assert (job.text, job.attempt) == ("a", 1)
+    await asyncio.wait([working])
+
+
+async def test_a_cancelled_loop_returns_a_job_that_has_no_block(client: AsyncClient) -> None:
+    async def loop() -> None:
+        async for _ in client.queue("q"):
+            await asyncio.sleep(60)
+
+    await client.queue("q").put("a")
+    working = asyncio.create_task(loop())
+    await asyncio.sleep(1)
+    working.cancel()
+    del working
+    assert (await client.queue("q").get(wait=5)).attempt == 1
+
+
+async def test_a_job_that_is_handed_to_a_stopping_worker_keeps_its_attempt(
+    client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The worker hasn't noticed its job yet."""
+    queue = other.queue("q")
+    monkeypatch.setattr(queue, "_wait", lambda *_: asyncio.sleep(60))
+    working = asyncio.create_task(queue.work(lambda job: asyncio.sleep(0)))
+    await until(lambda: keys(client), "the worker waits")
+    await client.queue("q").put("a")
+    assert (await client.queue("q").stats()).running == 1
+    other.stop()
+    await working
+    assert (await client.queue("q").get(wait=0)).attempt == 1
+
+
+# -- figures -------------------------------------------------------------------------------------------------
+
+
+async def test_the_client_and_the_node_count_the_jobs(node: RestNode, client: AsyncClient) -> None:
+    queue = client.queue("q", max_attempts=1, ttl=600)
+    assert await queue.stats() == QueueStats(0, 0, 0, 0, 0)
+    await queue.put_many(list("abcdefg"))
+    await queue.put_many(["later"] * 3, delay="1h")
+    await client.queue("q/r").put("x")
+    await client.put("queues/{no queue", "")
+    await (await queue.get()).retry()
+    first, *_ = [await queue.get() for _ in range(3)]
+    await first.release()
+    await asyncio.sleep(20)
+    stats = await queue.stats()
+    assert stats == QueueStats(4, 3, 2, 1, pytest.approx(20, abs=0.5))
+
+    arguments: Any = node.service.machine.store, int(await client._clock.read() * 1000)
+    loads = await count_queues(*arguments, lambda key: True)
+    assert (set(loads), loads["q"]) == ({"q", "q/r"}, (4, 3, 2, 1, pytest.approx(20, abs=0.5)))
+    assert set(await count_queues(*arguments, lambda key: b"{q}" in key)) == {"q"}

@@ -1,0 +1,190 @@
+"""Restart the workers of a queue with SIGTERM again and again, while jobs arrive.
+
+Each worker is a process that only calls ``work``, with the default options. Its jobs call a service, which is
+down for a while. The service must see each job succeed exactly once, and each worker must exit with 0.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import sys
+import time
+from asyncio.subprocess import PIPE, Process
+from collections import Counter
+from collections.abc import Sequence
+from contextlib import suppress
+
+from raftkv import AsyncClient, AsyncQueue
+from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
+
+QUEUE = "mail"
+DEADLINE_S = 180.0
+JOBS_PER_S = 20
+RUN_S = 0.5  # of each generation of workers, once all of them are up
+
+BLOCKING = """
+import socket, sys, time, raftkv
+
+def send(job):
+    with socket.create_connection(("127.0.0.1", int(sys.argv[2]))) as service:
+        service.sendall(f"{job.id} {job.attempt}\\n".encode())
+        if service.recv(1) != b"+":
+            raise ConnectionError("the service is down")
+    time.sleep(0.1)
+
+with raftkv.Client(sys.argv[1]) as client:
+    client.queue("mail").work(send)
+"""
+
+ASYNCHRONOUS = """
+import asyncio, contextlib, sys, raftkv
+
+async def send(job):
+    reader, writer = await asyncio.open_connection("127.0.0.1", int(sys.argv[2]))
+    with contextlib.closing(writer):
+        writer.write(f"{job.id} {job.attempt}\\n".encode())
+        if await reader.read(1) != b"+":
+            raise ConnectionError("the service is down")
+    await asyncio.sleep(0.1)
+
+async def main():
+    async with raftkv.AsyncClient(sys.argv[1]) as client:
+        await client.queue("mail").work(send)
+
+asyncio.run(main())
+"""
+
+
+class Service:
+    """Counts the calls of each job."""
+
+    def __init__(self) -> None:
+        self.is_down = False
+        self.successes: Counter[str] = Counter()
+        self.failures: Counter[str] = Counter()
+        self.violations: list[str] = []
+
+    async def serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        job, attempt = (await reader.readline()).decode().split()
+        if int(attempt) > self.failures[job] + 1:
+            self.violations.append(f"{job} has attempt {attempt} after {self.failures[job]} failures")
+        (self.failures if self.is_down else self.successes)[job] += 1
+        writer.write(b"-" if self.is_down else b"+")
+        writer.close()
+
+    async def fail(self, duration_s: float) -> None:
+        self.is_down = True
+        await asyncio.sleep(duration_s)
+        self.is_down = False
+
+
+class Workers:
+    """Half of them are blocking, and half asynchronous."""
+
+    def __init__(self, count: int, urls: str, port: int) -> None:
+        self._count, self._arguments = count, (urls, str(port))
+        self._running: list[Process] = []
+        self.violations: list[str] = []
+
+    async def start(self) -> None:
+        for number in range(self._count):
+            program = (BLOCKING, ASYNCHRONOUS)[number % 2]
+            line = (sys.executable, "-c", program, *self._arguments)
+            self._running.append(await asyncio.create_subprocess_exec(*line, stderr=PIPE))
+
+    async def stop(self) -> None:
+        for process in self._running:
+            with suppress(ProcessLookupError):
+                process.terminate()
+        for process in self._running:
+            _, errors = await process.communicate()
+            if process.returncode:
+                self.violations.append(f"a worker exited with {process.returncode}: {errors[-500:]!r}")
+        self._running = []
+
+    async def kill(self) -> None:
+        for process in self._running:
+            with suppress(ProcessLookupError):
+                process.kill()
+            await process.wait()
+
+
+async def produce(queue: AsyncQueue, ids: list[str], is_enough: asyncio.Event) -> None:
+    while not is_enough.is_set():
+        ids.append(await queue.put("welcome"))
+        await asyncio.sleep(1 / JOBS_PER_S)
+
+
+async def until_up(client: AsyncClient, workers: int) -> None:
+    """Each worker that waits or runs a job has a key with a lease."""
+    while True:
+        items = [item async for item in client.scan(f"queues/{{{QUEUE}}}/jobs/", keys_only=True)]
+        if len({item.lease for item in items if item.lease}) >= workers:
+            return
+        await asyncio.sleep(0.05)
+
+
+async def until_empty(queue: AsyncQueue) -> None:
+    while True:
+        stats = await queue.stats()
+        if not stats.waiting + stats.delayed + stats.running:
+            return
+        await asyncio.sleep(0.5)
+
+
+async def deploy(
+    client: AsyncClient, service: Service, workers: Workers, options: argparse.Namespace
+) -> list[str]:
+    """Returns the ids of the jobs."""
+    queue, ids, is_enough = client.queue(QUEUE), list[str](), asyncio.Event()
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(produce(queue, ids, is_enough))
+        for number in range(options.restarts + 1):
+            await workers.start()
+            await asyncio.wait_for(until_up(client, options.workers), DEADLINE_S)
+            if number == options.restarts // 4:
+                tasks.create_task(service.fail(options.outage))
+            if number < options.restarts:
+                await asyncio.sleep(RUN_S)
+                began_s = time.perf_counter()
+                await asyncio.wait_for(workers.stop(), DEADLINE_S)
+                say(f"restart {number + 1}: the workers stopped within {time.perf_counter() - began_s:.2f} s")
+        is_enough.set()
+    await asyncio.wait_for(until_empty(queue), DEADLINE_S)
+    await asyncio.wait_for(workers.stop(), DEADLINE_S)
+    return ids
+
+
+async def run(options: argparse.Namespace) -> int:
+    service = Service()
+    async with (
+        running_cluster(options.directory) as cluster,
+        await asyncio.start_server(service.serve, "127.0.0.1") as server,
+        AsyncClient(urls := ",".join(node.url for node in cluster.nodes)) as client,
+    ):
+        workers = Workers(options.workers, urls, server.sockets[0].getsockname()[1])
+        try:
+            ids = await deploy(client, service, workers, options)
+        finally:
+            await workers.kill()
+        violations = [*service.violations, *workers.violations]
+        violations += [f"{each} succeeded {n} times" for each in ids if (n := service.successes[each]) != 1]
+        violations += [f"{item.key} is left" async for item in client.scan("queues/")]
+        if options.outage and not service.failures:
+            violations.append("no job has met the outage")
+        cluster.keep_data = bool(violations)
+    say(f"{len(ids)} jobs, of which {len(service.failures)} failed {service.failures.total()} times")
+    return finish("deployments", violations, [cluster.directory] if violations else [])
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("e2e deployments", "Restart a queue's workers. Each job must succeed exactly once.")
+    parser.add_argument("--workers", type=int, default=8, help="processes that work on the queue")
+    parser.add_argument("--restarts", type=int, default=20, help="restarts of all workers")
+    parser.add_argument("--outage", type=float, default=10.0, help="seconds for which their service is down")
+    return asyncio.run(run(parser.parse_args(arguments)))
+
+
+if __name__ == "__main__":
+    run_main(main)
