@@ -77,7 +77,7 @@ def json_value(ctx: click.Context, parameter: click.Parameter, value: str | None
 @ttl_option("If this process dies, the instance is removed after this time.")
 @lease_option("Attach the instance to this lease, without a COMMAND.")
 @click.option(
-    "--relist", is_flag=True, help="If the lease is lost, register again instead of stopping COMMAND."
+    "--relist", is_flag=True, help="If the lease is revoked, register again instead of stopping COMMAND."
 )
 @click.option(
     "--check-http", callback=http_probe, metavar="URL", help="Health check: the status is below 400."
@@ -121,9 +121,9 @@ def register(
 ) -> None:
     """Register an instance of the service NAME at ADDRESS while COMMAND runs.
 
-    If the cluster revokes the lease or it expires, COMMAND is stopped, unless you use --relist. COMMAND
-    continues while no node answers. Without a COMMAND, the instance is registered for --ttl: renew its lease
-    with raftkv lease keepalive.
+    If the lease is revoked, COMMAND is stopped, unless you use --relist. COMMAND continues through an outage,
+    and is registered again afterwards. Without a COMMAND, the instance is registered for --ttl: renew
+    its lease with raftkv lease keepalive.
 
     With a health check, the instance is listed only while that passes. Then no COMMAND is needed: this runs
     until it is stopped.
@@ -187,11 +187,14 @@ class _Listing:
         self._failures, self._next_try_s = 0, 0.0
 
     def update(self) -> None:
-        """Raises ``RaftkvError`` if it can't be registered at first, and ``Failure`` if its lease ends."""
+        """Raises ``RaftkvError`` if it can't be registered at first, and ``Failure`` if its lease is revoked.
+
+        A lease that has expired in an outage is always replaced: otherwise, all instances would stop at once.
+        """
         lease = self._lease
         if self._check is not None and not self._check.is_healthy:
             self.close()
-        elif lease is not None and lease.lost and not self._relist:
+        elif lease is not None and lease.lost and not self._relist and time.monotonic() < lease.renewed_until:
             raise Failure(f"lease {lease.id} has ended, so the command was stopped")
         elif (lease is None or lease.lost) and time.monotonic() >= self._next_try_s:
             try:

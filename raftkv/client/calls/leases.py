@@ -90,6 +90,11 @@ class AsyncKeptLease(Background):
         return float("inf") if self._survives_outages else self._valid_until
 
     @property
+    def renewed_until(self) -> float:
+        """Until when its last confirmed renewal lasts, in seconds of ``time.monotonic()``, even if lost."""
+        return self._valid_until
+
+    @property
     def why_lost(self) -> str:
         """If the lease is lost, a text that says when and why."""
         return self._why_lost or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"

@@ -75,6 +75,11 @@ class KeptLease(_Renewed[AsyncKeptLease]):
         return self._inner.valid_until
 
     @property
+    def renewed_until(self) -> float:
+        """Until when its last confirmed renewal lasts, in seconds of ``time.monotonic()``, even if lost."""
+        return self._inner.renewed_until
+
+    @property
     def why_lost(self) -> str:
         """If the lease is lost, a text that says when and why."""
         return self._inner.why_lost

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import signal
 import time
+from collections.abc import Awaitable, Callable
+from itertools import pairwise
 from pathlib import Path
 from unittest.mock import AsyncMock
 
@@ -18,6 +20,7 @@ from tests.support.cli.in_memory import FakeChildren, schedule_on
 from tests.support.cli.run_commands import run
 from tests.support.kv.encoded import encode_put, encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
+from tests.support.waiting import until
 
 COMMANDS = {
     "lock": ("lock", "job"),
@@ -29,7 +32,9 @@ COMMANDS = {
 QUEUES = {"lock": JOB, "election": CRON}
 ONCE = ("lock", "election", "service", "exec")  # they run their command once
 FOREVER_MS = 10**9
-OUTAGES = pytest.mark.parametrize("error", [NoQuorum("no leader")], ids=["outage"])
+OUTAGES = pytest.mark.parametrize(
+    "error", [NoQuorum("no leader"), Unauthenticated("the token has expired")], ids=["outage", "token"]
+)
 
 
 @pytest.fixture(autouse=True)
@@ -130,6 +135,34 @@ def test_a_sidecar_stops_without_an_error(
     assert (result.exit_code, result.output, leases_in(node, WEB)) == (0, "", [])
 
 
+@pytest.mark.parametrize(
+    ("work_ms", "status", "signals"),
+    [(2_000, "succeeded", []), (FOREVER_MS, "interrupted", [("first", "SIGTERM", 4), ("all", "SIGKILL", 5)])],
+)
+def test_a_scheduled_run_may_finish_within_the_grace_period(
+    node: RestNode, children: FakeChildren, work_ms: int, status: str, signals: list[object]
+) -> None:
+    stopped_while_it_works(children, work_ms)
+    children.ignores_sigterm = True
+    assert supervise(node, "cron", "--grace", "3s").exit_code == 0
+    assert ([each.signals for each in children], len(node.service.machine.leases)) == ([signals], 0)
+    assert [each.status for each in runs(node)] == [status]
+
+
+def test_an_idle_schedule_stops_without_an_error(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    loop.call_later(1, children.signal_raftkv)
+    assert (supervise(node, "cron").exit_code, children, len(node.service.machine.leases)) == (0, [], 0)
+
+
+def test_a_stop_uses_no_attempt_of_a_scheduled_run(node: RestNode, children: FakeChildren) -> None:
+    stopped_while_it_works(children, FOREVER_MS)
+    for _ in range(3):
+        assert supervise(node, "cron", "--grace", "100ms", "--retry", "--max-attempts", "1").exit_code == 0
+    assert len({each.variables["RAFTKV_DUE"] for each in children}) == 1
+
+
 # -- a command fails, or hangs -------------------------------------------------------------------------------
 
 
@@ -146,6 +179,33 @@ def test_a_time_limit_kills_a_command(node: RestNode, children: FakeChildren, na
     assert (result.exit_code, result.output) == (124, "The command has exceeded its time limit of 2 s\n")
     assert [each.signals for each in children] == [[("first", "SIGTERM", 2), ("all", "SIGKILL", 3)]]
     assert len(node.service.machine.leases) == 0
+
+
+def stop_in_run(children: FakeChildren, number: int, program: Callable[[], Awaitable[int | None]]) -> None:
+    """The runs before it do ``program``."""
+
+    async def until_stopped() -> int | None:
+        return await program() if len(children) < number else children.signal_raftkv()
+
+    children.program = until_stopped
+
+
+def test_a_run_that_hangs_has_failed_and_the_schedule_goes_on(node: RestNode, children: FakeChildren) -> None:
+    stop_in_run(children, 2, lambda: advance(FOREVER_MS))
+    assert supervise(node, "cron", "--time-limit", "1s").exit_code == 0
+    assert [each.error for each in runs(node)] == ["time limit of 1 s exceeded", None]
+
+
+def test_a_failing_run_is_retried_with_growing_delays_up_to_a_limit(
+    node: RestNode, children: FakeChildren
+) -> None:
+    stop_in_run(children, 5, AsyncMock(return_value=7))
+    assert "exit code 7" in supervise(node, "cron", "--retry", "--max-attempts", "4").stderr
+    dues = [each.variables["RAFTKV_DUE"] for each in children]
+    assert [dues.count(each) for each in sorted(set(dues))] == [4, 1]
+    first, second, third = (later.began_s - each.began_s for each, later in pairwise(children[:4]))
+    assert 0.5 < first < second < third
+    assert node.service.machine.numbered_keys.rows()  # so its writes can be retried
 
 
 # -- an outage, or a token that has expired ------------------------------------------------------------------
@@ -215,6 +275,40 @@ def test_what_needs_no_lease_keeps_running(
     result = supervise(node, name, "--timeout", "2s")
     assert (result.exit_code, [each.signals for each in children]) == (0, [[]])
     assert ("unavailable" if isinstance(error, NoQuorum) else error.detail) in result.stderr
+
+
+@OUTAGES
+def test_a_service_whose_lease_has_expired_is_listed_again(
+    node: RestNode, children: FakeChildren, error: RaftkvError
+) -> None:
+    async def program() -> None:
+        await node.service.propose(encode_revoke(1))
+        fail_with(node, error)
+        await advance(3_000)
+        fail_with(node, None)
+        await until(lambda: leases_in(node, WEB) == [2])
+
+    children.program = program
+    assert supervise(node, "service", "--ttl", "2s").exit_code == 0
+
+
+@OUTAGES
+def test_a_run_that_an_outage_has_stopped_is_retried(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, error: RaftkvError
+) -> None:
+    """It is stopped before the lease ends, and a late renewal saves that."""
+
+    async def program() -> None:
+        fail_with(node, error)
+        try:
+            await advance(FOREVER_MS)
+        finally:
+            fail_with(node, None)
+
+    stop_in_run(children, 2, program)
+    assert supervise(node, "cron", "--retry").exit_code == 0
+    assert len({each.variables["RAFTKV_DUE"] for each in children}) == 1
+    assert [each.status for each in runs(node)] == ["interrupted", "succeeded"]
 
 
 def test_exec_follows_its_keys_again_after_any_error(
