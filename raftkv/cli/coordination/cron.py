@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import shutil
-import sys
 import time
 from typing import get_args
 
@@ -23,7 +22,7 @@ from raftkv.cli.options import ParentCommand, connect, nonempty_name, ttl_option
 from raftkv.cli.output import print_json, print_rows, printable
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.schedule import Missed, RunInterrupted
+from raftkv.client.recipes.schedule import MAX_ATTEMPTS, Missed, RunInterrupted
 
 _SHOWN_INSTANTS = 3
 
@@ -39,7 +38,16 @@ _SHOWN_INSTANTS = 3
     default="once",
     help="For times that have passed: run the last one, run all, or skip them.",
 )
-@click.option("--retry", is_flag=True, help="Repeat a run whose host has died.")
+@click.option(
+    "--retry", is_flag=True, help="Repeat a run that has failed or was interrupted, with growing delays."
+)
+@click.option(
+    "--max-attempts",
+    type=click.IntRange(1, MAX_ATTEMPTS),
+    default=5,
+    metavar="N",
+    help="With --retry, give up a run after N attempts.",
+)
 @click.option("--show", is_flag=True, help="List the last runs.")
 @ttl_option("If this process dies, another one takes over after this time.")
 @supervision_options
@@ -52,6 +60,7 @@ def cron(
     timezone: str,
     missed: Missed,
     retry: bool,
+    max_attempts: int,
     show: bool,
     ttl_s: float,
     supervision: Supervision,
@@ -89,15 +98,20 @@ def cron(
         except CommandPrevented as prevented:
             why = "this process is stopping" if retrying.stopping else "another host may take over"
             raise RunInterrupted(f"{prevented}, because {why}") from None
-        finally:
-            if retrying.stopping:
-                sys.exit(0)
 
     # NB: without retries, a change of the cluster's leader while an instant is claimed would lose its run.
     with warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as retrying:
-        begin_supervising(lambda: sys.exit(0))
+        begin_supervising(retrying.stop)
         retrying.schedule(
-            name, expression, run_command, timezone=timezone, missed=missed, retry=retry, ttl=ttl_s
+            name,
+            expression,
+            run_command,
+            timezone=timezone,
+            missed=missed,
+            retry=retry,
+            max_attempts=max_attempts,
+            ttl=ttl_s,
+            grace=None,  # run_job enforces it
         )
 
 

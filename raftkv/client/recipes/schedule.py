@@ -40,7 +40,7 @@ Record = dict[str, Any]
 KEPT_RUNS = 100
 _ON_TIME_S = 60.0  # with "skip", a run may still begin this late
 _MAX_ERROR_CHARS = 500
-_MAX_ATTEMPTS = 1_000_000
+MAX_ATTEMPTS = 1_000_000
 _RECORD_S = 2.0  # how long a cancellation waits until its run is recorded as interrupted
 
 
@@ -140,7 +140,7 @@ class Schedule:
         self._runtime, self._calls, self._clock = runtime, calls, clock
         self._name, self._cron, self._function = name, cron, function
         self._missed, self._retry = missed, retry
-        self._max_attempts = whole_number("max_attempts", max_attempts, _MAX_ATTEMPTS)
+        self._max_attempts = whole_number("max_attempts", max_attempts, MAX_ATTEMPTS)
         self._time_limit_s = seconds_of_limit(time_limit)
         self._prefix = prefix_of("schedules", name)
         self.election = f"{self._prefix}leader"
