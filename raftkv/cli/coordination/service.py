@@ -44,8 +44,8 @@ from raftkv.cli.output import (
     show_rows,
 )
 from raftkv.client.encoding import key_bytes, key_text
+from raftkv.client.errors import is_outage
 from raftkv.client.recipes.life_cycle import backoff_s
-from raftkv.client.recipes.view import TEMPORARY_STATUS
 from raftkv.client.sync.locks import KeptLease
 
 COLUMNS = ("id", "address", "lease", "meta")
@@ -200,7 +200,7 @@ class _Listing:
             try:
                 self._lease, self._was_listed, self._failures = self._register(), True, 0
             except RaftkvError as error:
-                may_pass = self._check is not None and error.status >= TEMPORARY_STATUS
+                may_pass = self._check is not None and is_outage(error)
                 if not (self._was_listed or may_pass):
                     raise
                 self._failures += 1
