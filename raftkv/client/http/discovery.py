@@ -100,6 +100,7 @@ class EndpointDiscovery:
 
     def reopen(self) -> None:
         self._is_closed, self._learning = False, None
+        self._is_sharded, self._shards, self._read_s = False, None, float("-inf")
 
     async def close(self) -> None:
         self._is_closed = True
