@@ -14,7 +14,7 @@ from raftkv.client.recipes.base import is_temporary, logger
 from raftkv.client.recipes.life_cycle import LifeCycle, Part, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import RaftkvError, Unauthenticated
+from raftkv.errors import RaftkvError
 
 _PAUSE_S = 1.0
 _LONGEST_OUTAGE_PAUSE_S = 3.0
@@ -31,7 +31,7 @@ async def lead(
 
     Raises ``Stopped``, and the cluster's errors that would recur.
     """
-    failures, outages, is_first = 0, 0, True
+    failures = outages = 0
     while True:
         try:
             async with AsyncExitStack() as leading:
@@ -39,7 +39,7 @@ async def lead(
                 logger.info(
                     "This process has %s, with fencing token %d", leadership, leadership.fencing_token
                 )
-                began_s, outages, is_first = runtime.time(), 0, False
+                began_s, outages = runtime.time(), 0
                 failure = await work(leadership)
                 if runtime.time() - began_s > _HEALTHY_S or failure is None:
                     failures = 0
@@ -51,15 +51,14 @@ async def lead(
                     pause_s = backoff_s(failures, 2 * _PAUSE_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
-            # A token that was never valid is a mistake. One that expires later is an outage.
-            if not is_temporary(error) or (is_first and isinstance(error, Unauthenticated)):
+            if not is_temporary(error):
                 # The error of a background task is only seen when that is awaited.
                 if not runtime.has_threads:
                     logger.error("The campaign for %s has ended: %s", leadership, error)
                 raise
             if not part.is_stopping:
                 logger.warning("Campaigning again for %s: %s", leadership, error)
-            outages, is_first = outages + 1, False
+            outages += 1
             pause_s = backoff_s(outages, _PAUSE_S, _LONGEST_OUTAGE_PAUSE_S)
         await part.pause(pause_s)
 
