@@ -147,7 +147,7 @@ class AsyncQueue:
         """Add a job.
 
         Args:
-            value: The job, as bytes or text.
+            value: The job, as bytes or text, or as a dict or a list that is stored as JSON.
             id: Its id, of up to 200 characters. While a job with this id waits or runs, nothing is added.
                 None means a new id.
             delay: How long no worker gets it, in seconds.

@@ -1,0 +1,113 @@
+"""The examples of the documentation pass ``mypy --strict``, and typical mistakes don't. One run checks all.
+
+A block that begins with a docstring is a program. The other blocks of a page continue each other. Each line
+keeps its number, so an error names the line of the page. Blocks with a title are copies of ``examples/``.
+"""
+
+from __future__ import annotations
+
+import re
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+from textwrap import dedent
+
+from tests.support.pages import DOCS, ROOT
+
+# The internals quote raftkv's own code, which mypy checks where it stands.
+PAGES = [ROOT / "README.md", *(each for each in DOCS.rglob("*.md") if each.parent.name != "internals")]
+
+# What the text around the examples introduces.
+CLIENT = "import raftkv; client: raftkv.Client"
+GIVEN = {
+    "coordination": CLIENT,
+    "history": CLIENT,
+    "partitions": f"{CLIENT}; from collections.abc import Callable; from typing import Any; "
+    "customers: list[str]; serve: Callable[[str], None]; consumers: dict[int, Any]; Consumer: Any",
+    "security": "import raftkv",
+    "transactions": f"{CLIENT}; from raftkv import Increment, Value",
+    "watch": CLIENT,
+}
+
+# With --strict, an "ignore" that isn't needed is an error. So each line that has one must be rejected.
+PROMISES = """
+import dataclasses
+from typing import TypedDict, assert_type
+
+import raftkv
+import raftkv.backup
+
+
+class Limits(TypedDict):
+    workers: int
+
+
+def blocking(client: raftkv.Client, config: raftkv.Config, event: raftkv.Event, limits: Limits) -> None:
+    client.get("k", consistency="stale")
+    client.get("k", consistency="stael")  # type: ignore[arg-type]
+    client.scan("k", consistency="stael")  # type: ignore[arg-type]
+    raftkv.backup.save(client, "file", consistency="stael")  # type: ignore[arg-type]
+    client.schedule("s", "@daily", print, missed="none")  # type: ignore[arg-type]
+    raftkv.Permission(("raed",), prefix="")  # type: ignore[arg-type]
+    dataclasses.replace(config, consensus="rafts")  # type: ignore[arg-type]
+    print(event.kind == "deleted")  # type: ignore[comparison-overlap]
+    client.put("k", limits)
+    client.put("k", [1, 2])
+    client.put("k", 1)  # type: ignore[arg-type]
+    assert_type(client.view("").value("k"), bytes | None)
+    assert_type(client.view("").value("k", b""), bytes)
+    assert_type(client.queue("q").get(), raftkv.Job)
+    assert_type(client.queue("q").get(wait=1), raftkv.Job | None)
+
+
+async def asynchronous(client: raftkv.AsyncClient) -> None:
+    await client.get("k", consistency="stael")  # type: ignore[arg-type]
+    assert_type(client.view("").value("k", b""), bytes)
+    assert_type(await client.queue("q").get(), raftkv.AsyncJob)
+    assert_type(await client.queue("q").get(wait=1), raftkv.AsyncJob | None)
+"""
+
+SETTINGS = """
+[mypy]
+strict = True
+
+# These frameworks have no types, so their decorators have none either.
+[mypy-celery.*,django.*,gevent.*]
+ignore_missing_imports = True
+[mypy-celery_app]
+disallow_untyped_decorators = False
+"""
+
+
+def modules_of(page: Path) -> Iterator[tuple[str, str]]:
+    """The names and texts of the page's modules."""
+    text, name = page.read_text(encoding="utf-8"), re.sub(r"\W", "_", f"{page.parent.name}_{page.stem}")
+    joined = ""
+    for block in re.finditer(r"```py(?:thon)?\n(.*?)```", text, re.DOTALL):
+        before = text.count("\n", 0, block.start(1))
+        code = dedent(block[1])
+        if code.startswith('"""'):
+            yield f"page_{name}_{before}", "\n" * before + code
+        else:
+            joined += "\n" * (before - joined.count("\n")) + code
+    if joined:
+        yield f"page_{name}", GIVEN.get(page.stem, "") + joined
+
+
+def test_the_examples_pass_mypy_and_mistakes_do_not(tmp_path: Path) -> None:
+    modules = dict(each for page in PAGES for each in modules_of(page))
+    assert len(modules) > 15
+    for name, text in (modules | {"promises": PROMISES}).items():
+        (tmp_path / f"{name}.py").write_text(text, encoding="utf-8")
+    (tmp_path / "mypy.ini").write_text(SETTINGS)
+    files = [*tmp_path.glob("*.py"), *(ROOT / "examples").glob("*.py")]
+    options = ["--config-file", tmp_path / "mypy.ini", "--cache-dir", ROOT / ".mypy_cache" / "docs"]
+    done = subprocess.run(
+        [sys.executable, "-m", "mypy", *options, *files],
+        cwd=tmp_path,
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert done.returncode == 0, done.stdout + done.stderr
