@@ -58,6 +58,7 @@ async def test_a_wrong_host_at_a_wrong_member_runs_the_right_instants(
     assert "This host's clock is 86" in caplog.text
 
 
+@pytest.mark.deep
 async def test_a_member_that_is_alone_does_not_tell_the_time(tmp_path: Path) -> None:
     async with running(tmp_path) as cluster:
         await cluster.leader()
