@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 
 from raftkv.client.runtime.interface import Runtime
 
-_LINGER_S = 5.0  # how long an event loop may go on after SIGTERM has stopped its parts
+LINGER_S = 5.0  # how long an event loop may go on after SIGTERM has stopped its parts
 
 
 class _Handler:
@@ -59,7 +59,7 @@ def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[
 
                 # The parts may have been background tasks of a program that relies on SIGTERM to end it.
                 if handler.was_called and not runtime.has_threads:
-                    runtime.call_at(runtime.time() + _LINGER_S, _terminate)
+                    runtime.call_at(runtime.time() + LINGER_S, _terminate)
 
 
 def _own_handler() -> _Handler | None:

@@ -8,12 +8,13 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache, wraps
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.recipes import life_cycle
 from raftkv.client.recipes.locks import Held
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import RaftkvError
@@ -47,7 +48,13 @@ def observed() -> Iterator[None]:
     with ExitStack() as stack:
         for owner, name, observer in observers:
             patch(stack, owner, name, _wrapped(getattr(owner, name), observer))
+        patch(stack, life_cycle, "stopping_on_sigterm", _stopping_on_sigterm)
         yield
+
+
+def _stopping_on_sigterm(_: object, stop: Callable[[], None]) -> AbstractContextManager[None]:
+    loop = running_loop()
+    return loop.sigterm.stopping(stop) if isinstance(loop, ProgramLoop) else nullcontext()
 
 
 def _wrapped(method: Method, observer: Method) -> Method:

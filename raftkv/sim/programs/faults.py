@@ -36,6 +36,7 @@ _KINDS = {  # by occasion
     "request": ("lose_request", "lose_response", "delay_request"),  # to a service
 }
 _COUNTS = (0, 0, 1, 1, 2, 3)  # of faults for each kind of occasion
+_DEPLOYED_AT = ("time", "step")  # the occasions of deployments, which are drawn in addition
 _WITH_PROXY = 1 / 3  # of the seeds
 _LAST_OCCASIONS = (10, 100, 1000)
 _MAX_RENEWED_TTL_MS = 3_600_000.0
@@ -77,6 +78,10 @@ class ProgramFaults:
                 drawn[occasion, count] = random.choice(kinds), random.getrandbits(32)
         if random.random() < _WITH_PROXY:
             drawn["start", 1] = "proxy", random.getrandbits(32)
+        for occasion in _DEPLOYED_AT:
+            for _ in range(random.choice(_COUNTS)):
+                count = int(random.choice(_LAST_OCCASIONS) ** random.random())
+                drawn.setdefault((occasion, count), ("deploy", random.getrandbits(32)))
         for number, (when, fault) in enumerate(drawn.items(), 1):
             if only is None or number in only:
                 self._due[when] = ScheduledFault(number, 0.0, *fault)
@@ -176,6 +181,9 @@ class ProgramFaults:
                 self._world.tell(process.name, f"has sent {text}, and waits for the response")
         process.kill()
         self._later(process.start, self._outage_ms() * self._random.choice((0.01, 0.1, 1.0)))
+
+    def _deploy(self, process: Process) -> None:
+        process.deploy()
 
     def _pause(self, process: Process) -> None:
         loop, for_ms = process.loop, self._outage_ms()

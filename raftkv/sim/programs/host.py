@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import signal
 from collections.abc import Callable
+from functools import partial
 from typing import Any, NoReturn, Protocol
 
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.conditions import Conditions
+from raftkv.sim.programs.sigterm import Sigterm
 from raftkv.sim.programs.sockets import Sockets
 from raftkv.sim.programs.transport import SimulatedTransport
 from raftkv.sim.world.internals import unretrieved_error
@@ -86,6 +89,7 @@ class ProgramLoop(HostLoop):
         self.held = 0  # locks and leaderships that it believes to hold
         self.waits_since_ms = float("inf")  # for another one
         self.longest_sleep_ms = 0.0
+        self.sigterm = Sigterm(self)
         self.failed_tasks: list[asyncio.Task[Any]] = []
         self.after_callback = lambda: run.conditions.check_always(name)
 
@@ -147,10 +151,14 @@ class ProgramLoop(HostLoop):
         """For each ``AsyncClient`` on this loop: see ``loop_transport.OwnNetwork``."""
         return SimulatedTransport()
 
-    def add_signal_handler(self, *args: Any) -> None:  # type: ignore[override]
-        """It only gets signals that can't be handled."""
+    def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
+        """SIGTERM is the only signal that it gets and can handle."""
+        if sig == signal.SIGTERM:
+            self.sigterm.handler = partial(callback, *args)
 
     def remove_signal_handler(self, sig: int) -> bool:
+        if sig == signal.SIGTERM:
+            self.sigterm.handler = None
         return True
 
     def refuse(self, call: str, advice: str) -> NoReturn:

@@ -14,7 +14,8 @@ from raftkv.sim.world.world import World
 
 _CRASH_LOOP = 10  # crashes without any fault
 _START_MS = 10.0  # at most
-_RESTART_MS = (500.0, 2_000.0)  # after a crash
+_RESTART_MS = (500.0, 2_000.0)  # after a crash or a deployment
+_KILL_MS = 30_000.0  # after SIGTERM, as in Kubernetes
 
 
 class Supervisor(Protocol):
@@ -41,6 +42,7 @@ class Process:
         self.loop: ProgramLoop | None = None  # None while it is down
         self.has_finished = False
         self._late_crashes: list[str] = []  # after the end of the faults
+        self._is_replaced = False  # it has got SIGTERM
         self._run = run
         self._world = run.world
         self._main = main
@@ -49,6 +51,7 @@ class Process:
     def start(self) -> None:
         if self.loop is None and not self.has_finished:
             loop = self.loop = self._run.new_loop(self.name)
+            self._is_replaced = False
             self._world.tell(self.name, "starts", "running")
             loop.create_task(self._call_main()).add_done_callback(partial(self._returned, loop))
 
@@ -73,6 +76,26 @@ class Process:
             self._world.tell(self.name, "is killed", "down")
             self.loop.kill()
             self.loop = None
+
+    def deploy(self) -> None:
+        """Send SIGTERM, and start a new process when this one has ended."""
+        if (loop := self.loop) is None or self._is_replaced:
+            return
+
+        def terminate(why: str) -> None:
+            if self.loop is loop:
+                self._world.tell(self.name, why, "down")
+                loop.kill()
+                self.loop = None
+                self._restart()
+
+        self._is_replaced = True
+        self._world.tell(self.name, "gets SIGTERM for a deployment")
+        loop.call_soon(loop.sigterm.deliver, partial(terminate, "is ended by SIGTERM"))
+        self._world.after(_KILL_MS, partial(terminate, "is killed, because it hasn't stopped in time"))
+
+    def _restart(self) -> None:
+        self._world.after(self._world.random.uniform(*_RESTART_MS), self.start)
 
     async def _call_main(self) -> BaseException | None:
         """Returns the error that it has crashed with."""
@@ -107,6 +130,10 @@ class Process:
         self._run.check_tasks(loop)
         loop.kill()
         self.loop = None
+        if crash is None and self._is_replaced:
+            self._world.tell(self.name, "stops", "down")
+            self._restart()
+            return
         if crash is None:
             self.has_finished = True
             self._world.tell(self.name, "finishes", "finished")
@@ -116,4 +143,4 @@ class Process:
         self._world.tell(self.name, f"crashes with {type(crash).__name__}", "down")
         if self._run.faults_have_ended:
             self._late_crashes.append(f"{type(crash).__name__}: {crash}")
-        self._world.after(self._world.random.uniform(*_RESTART_MS), self.start)
+        self._restart()

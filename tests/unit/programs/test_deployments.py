@@ -1,0 +1,90 @@
+"""A deployment sends SIGTERM to a simulated process, and then starts a new one."""
+
+from __future__ import annotations
+
+import asyncio
+import signal
+from collections.abc import Awaitable, Callable
+
+import pytest
+
+from raftkv import AsyncClient, AsyncLeadership
+from raftkv.testing import Sim, SimulationFailed, simulate
+from tests.support.programs.faults import only
+
+Program = Callable[[AsyncClient, list[str]], Awaitable[None]]
+
+
+async def work(steps: list[str]) -> None:
+    await asyncio.sleep(1)
+    steps.append("worked")
+
+
+async def without_a_handler(client: AsyncClient, steps: list[str]) -> None:
+    await work(steps)
+
+
+async def with_a_handler(client: AsyncClient, steps: list[str]) -> None:
+    asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, steps.append, "handled")
+    await work(steps)
+
+
+async def that_ignores_it(client: AsyncClient, steps: list[str]) -> None:
+    await with_a_handler(client, steps)
+    await asyncio.Event().wait()
+
+
+async def with_a_part(client: AsyncClient, steps: list[str]) -> None:
+    async def lead(_: AsyncLeadership) -> None:
+        await work(steps)
+
+    await client.run_as_leader("boss", lead)
+    assert (await client.leader("boss")) is None
+
+
+async def with_a_part_in_the_background(client: AsyncClient, steps: list[str]) -> None:
+    await asyncio.gather(with_a_part(client, steps), asyncio.Event().wait())
+
+
+@pytest.mark.parametrize(
+    ("program", "between", "within_s"),
+    [
+        (without_a_handler, [], 4),
+        (with_a_handler, ["handled", "worked", "returned"], 4),
+        (that_ignores_it, ["handled", "worked"], 33),
+    ],
+)
+def test_a_new_process_follows(
+    monkeypatch: pytest.MonkeyPatch, program: Program, between: list[str], within_s: float
+) -> None:
+    only(monkeypatch, "step", "deploy")
+
+    @simulate(seeds=1, duration=within_s)
+    async def run(sim: Sim) -> None:
+        steps: list[str] = []
+
+        async def main(client: AsyncClient) -> None:
+            steps.append("started")
+            await program(client, steps)
+            steps.append("returned")
+
+        sim.process("a", main)
+        await asyncio.sleep(within_s)
+        assert steps[: len(between) + 2] == ["started", *between, "started"]
+
+    run()
+
+
+def test_a_bug_that_only_a_deployment_shows_is_found() -> None:
+    @simulate(seeds=30, duration=4)
+    async def run(sim: Sim) -> None:
+        async def main(client: AsyncClient) -> None:
+            stop = asyncio.Event()
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, stop.set)
+            await stop.wait()
+            raise ValueError("the cleanup is wrong")
+
+        sim.process("a", main)
+
+    with pytest.raises(SimulationFailed, match=r"(?s)with 1 fault.*a gets SIGTERM"):
+        run()
