@@ -177,6 +177,8 @@ class Caller:
         except (NotSent, NoReply) as error:
             raise self._unreachable(endpoint, error) from error
         self.endpoints.answered(endpoint)
+        if _FORWARDED in response.headers:
+            self.discovery.note_forwarded()
         response = response._replace(pieces=self._pieces(endpoint, response))
         if response.status >= 300:
             with closing(response):

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Get, Put, Value
+from raftkv.client.requests import Request
 from raftkv.kv.store.ring import SHARDS, shard_of
 from tests.support.client.stub import Answer, Stub
 from tests.support.virtual_time import advance
@@ -137,3 +138,32 @@ async def test_a_store_with_one_group_is_not_asked_for_a_table() -> None:
         await client.get(KEY)
         await advance(10_000)
         assert node.asked == ["/v1/cluster"]
+
+
+async def test_a_new_checksum_makes_the_client_ask_for_the_members_once() -> None:
+    async with Stub() as node, AsyncClient(node.url) as client:
+        for members in ([node.url], [node.url, NOBODY]):
+            node.members = members
+            node.script = [Answer(FOUND.document, headers={"Raftkv-Members": str(len(members))})]
+            for _ in range(3):
+                await client.get(KEY)
+                await advance(10_000)
+            assert list(client.endpoints) == members
+        assert node.asked == ["/v1/cluster"] * 2
+
+
+async def test_the_other_groups_help_if_all_known_members_are_gone() -> None:
+    async with Stub([FOUND]) as new, store() as (one, two, client):
+        await until_asked(two, client)
+        await one.close()
+        two.members = [two.url, new.url]
+        assert await client.get("another")
+        assert new.url in client.endpoints
+
+
+async def test_a_forwarded_stream_makes_the_client_learn_the_groups() -> None:
+    async with store() as (one, _, client):
+        one.script = [FORWARDED]
+        (await client._caller.open(one.url, Request("GET", "/v1/watch"), head_s=1, stall_s=1)).close()
+        await advance(1_000)
+        assert "/v1/shards" in one.asked
