@@ -13,6 +13,7 @@ from raftkv.client.calls import leases
 from raftkv.client.recipes import clock as cluster_clock
 from raftkv.client.recipes import partitions, schedule, spare_leases
 from tests.support.api.node import RestNode
+from tests.support.client.account import account  # noqa: F401
 from tests.support.client.node import ROOMY_LIMITS, passing_time
 from tests.support.virtual_time import MemoryLoop
 from tests.support.waiting import DEADLINE_S

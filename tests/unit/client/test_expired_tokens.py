@@ -4,50 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import AsyncIterator
-from pathlib import Path
 
 import pytest
 
-from raftkv import AsyncClient, AsyncLeadership, Permission, Unauthenticated
-from tests.support.api.node import RestNode
-from tests.support.client.node import ROOMY_LIMITS, passing_time
-from tests.support.virtual_time import MemoryLoop
-
-ROOT = "0123456789abcdef0123"
-
-
-class Account:
-    """A user, and the file with its token."""
-
-    def __init__(self, url: str, admin: AsyncClient, file: Path) -> None:
-        self.url, self.admin, self.file = url, admin, file
-        self._token_id = ""
-
-    async def renew(self) -> None:
-        created = await self.admin.tokens.create("shop")
-        self._token_id = created.id
-        self.file.write_text(created.token)
-
-    async def expire(self) -> None:
-        await self.admin.tokens.delete(self._token_id)
-
-    def client(self) -> AsyncClient:
-        return AsyncClient(self.url, token=self.file, learn=False)
-
-
-@pytest.fixture
-async def account(loop: MemoryLoop, tmp_path: Path) -> AsyncIterator[Account]:
-    async with (
-        RestNode(loop, ROOMY_LIMITS, root_token=ROOT) as node,
-        passing_time(node.service),
-        AsyncClient(node.url, token=ROOT, learn=False) as admin,
-    ):
-        await admin.roles.set("shop", [Permission(("read", "write", "watch"), prefix="")])
-        await admin.users.set("shop", roles=["shop"])
-        account = Account(node.url, admin, tmp_path / "token")
-        await account.renew()
-        yield account
+from raftkv import AsyncLeadership, Unauthenticated
+from tests.support.client.account import Account
 
 
 async def test_views_and_watches_wait_for_a_new_token(
@@ -115,3 +76,20 @@ async def test_a_token_that_never_was_valid_is_an_error_at_once(account: Account
         for call in (client.view("k").start, lambda: client.run_as_leader("boss", asyncio.sleep)):
             with pytest.raises(Unauthenticated):
                 await call()
+
+
+async def test_a_candidate_that_has_never_led_keeps_campaigning(account: Account) -> None:
+    led = asyncio.Event()
+
+    async def lead(_: AsyncLeadership) -> None:
+        led.set()
+
+    async with account.client() as client:
+        async with account.admin.campaign("boss"):
+            standby = asyncio.create_task(client.run_as_leader("boss", lead, ttl=3))
+            await asyncio.sleep(1)
+            await account.expire()
+            await asyncio.sleep(10)
+        await account.renew()
+        await asyncio.wait_for(led.wait(), 15)
+    await standby

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import gc
-from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import suppress
 from itertools import count
@@ -12,6 +10,7 @@ from itertools import count
 import pytest
 
 from raftkv import AsyncClient
+from tests.support.client.growth import size_of_clients
 
 ROUNDS = 20
 Rounds = Callable[[AsyncClient], AsyncGenerator[None]]
@@ -67,17 +66,6 @@ async def partitions(client: AsyncClient) -> AsyncGenerator[None]:
         while True:
             await divided.changed(0.4)
             yield
-
-
-def size_of_clients() -> int:
-    """Counts the objects of the client's classes, the items in their attributes, and the tasks."""
-    gc.collect()
-    size = len(asyncio.all_tasks())
-    for each in gc.get_objects():
-        if str(type(each).__module__).startswith("raftkv.client."):
-            held = getattr(each, "__dict__", {}).values()
-            size += 1 + sum(len(one) for one in held if isinstance(one, list | dict | set | deque))
-    return size
 
 
 @pytest.mark.deep

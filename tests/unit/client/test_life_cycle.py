@@ -8,6 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from itertools import pairwise
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -15,6 +16,12 @@ import pytest
 from raftkv import AsyncClient
 from raftkv.client.recipes.life_cycle import backoff_s
 from tests.support.api.node import RestNode
+from tests.support.client.account import Account
+from tests.support.client.growth import size_of_clients
+from tests.support.cluster import harness
+from tests.support.cluster.members import add, start_new_node, until_voters
+from tests.support.cluster.memory_process import processes_in_memory  # noqa: F401
+from tests.support.server.in_memory import nodes_in_memory  # noqa: F401
 from tests.support.virtual_time import MemoryLoop
 
 TTL_S = 3
@@ -136,7 +143,7 @@ class Process:
 
 @asynccontextmanager
 async def running(
-    kind: Kind, node: RestNode, behave: Work, client: AsyncClient | None = None, **options: Any
+    kind: Kind, node: RestNode | harness.Node, behave: Work, client: AsyncClient | None = None, **options: Any
 ) -> AsyncIterator[Process]:
     """The block begins with the first call of the function."""
     async with client or AsyncClient(node.url, learn=False, timeout=2) as own:
@@ -315,6 +322,52 @@ async def test_a_part_outlasts_an_outage(
         calls = len(process.began)
         await kind.offer(client)
         await process.has_begun(calls + 1)
+
+
+async def works_again(kind: Kind, process: Process, client: AsyncClient) -> None:
+    calls = len(process.began)
+    await kind.offer(client)
+    await asyncio.wait_for(process.has_begun(calls + 1), 20)
+
+
+@for_parts()
+async def test_a_part_outlasts_an_expired_token(
+    kind: Kind, account: Account, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running(kind, account.node, takes(0), account.client()) as process:
+        await account.expire()
+        await asyncio.sleep(3 * TTL_S)
+        assert "credentials are no longer accepted" in caplog.text
+        await account.renew()
+        await works_again(kind, process, account.admin)
+
+
+@pytest.mark.deep
+@for_parts()
+async def test_a_part_follows_when_all_members_are_replaced(kind: Kind, tmp_path: Path) -> None:
+    async with harness.running(tmp_path, size=1) as cluster:
+        (old,) = cluster.nodes
+        async with running(kind, old, takes(0), AsyncClient(old.url)) as process:
+            new = start_new_node(cluster, "n2", old)
+            await add(cluster, new, old)
+            await until_voters(cluster, old, "n1", "n2")
+            await asyncio.sleep(TTL_S)
+            async with AsyncClient(new.url) as client:
+                await client.remove_member("n1")
+                await old.exit_code()
+                await works_again(kind, process, client)
+
+
+@pytest.mark.deep
+@for_parts()
+async def test_nothing_grows(kind: Kind, node: RestNode, client: AsyncClient) -> None:
+    sizes, calls = [], 20
+    async with running(kind, node, takes(0)) as process:
+        for _ in range(2):
+            for _ in range(calls):
+                await works_again(kind, process, client)
+            sizes.append(size_of_clients())
+    assert sizes[1] - sizes[0] < calls
 
 
 async def test_a_waiter_queues_again(loop: MemoryLoop, node: RestNode, client: AsyncClient) -> None:

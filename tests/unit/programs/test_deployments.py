@@ -35,7 +35,7 @@ async def that_ignores_it(client: AsyncClient, steps: list[str]) -> None:
 
 
 async def with_a_part(client: AsyncClient, steps: list[str]) -> None:
-    async def lead(_: AsyncLeadership) -> None:
+    async def lead(leadership: AsyncLeadership, stop: asyncio.Event) -> None:
         await work(steps)
 
     await client.run_as_leader("boss", lead)
@@ -52,6 +52,8 @@ async def with_a_part_in_the_background(client: AsyncClient, steps: list[str]) -
         (without_a_handler, [], 4),
         (with_a_handler, ["handled", "worked", "returned"], 4),
         (that_ignores_it, ["handled", "worked"], 33),
+        (with_a_part, ["worked", "returned"], 4),
+        (with_a_part_in_the_background, ["worked"], 9),
     ],
 )
 def test_a_new_process_follows(

@@ -1,0 +1,48 @@
+"""A node that requires credentials, and a user whose token can expire and be renewed."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import pytest
+
+from raftkv import AsyncClient, Permission
+from tests.support.api.node import RestNode
+from tests.support.client.node import ROOMY_LIMITS, passing_time
+from tests.support.virtual_time import MemoryLoop
+
+ROOT = "0123456789abcdef0123"
+
+
+class Account:
+    """A user, and the file with its token."""
+
+    def __init__(self, node: RestNode, admin: AsyncClient, file: Path) -> None:
+        self.node, self.admin, self.file = node, admin, file
+        self._token_id = ""
+
+    async def renew(self) -> None:
+        created = await self.admin.tokens.create("shop")
+        self._token_id = created.id
+        self.file.write_text(created.token)
+
+    async def expire(self) -> None:
+        await self.admin.tokens.delete(self._token_id)
+
+    def client(self) -> AsyncClient:
+        return AsyncClient(self.node.url, token=self.file, learn=False)
+
+
+@pytest.fixture
+async def account(loop: MemoryLoop, tmp_path: Path) -> AsyncIterator[Account]:
+    async with (
+        RestNode(loop, ROOMY_LIMITS, root_token=ROOT) as node,
+        passing_time(node.service),
+        AsyncClient(node.url, token=ROOT, learn=False) as admin,
+    ):
+        await admin.roles.set("shop", [Permission(("read", "write", "watch"), prefix="")])
+        await admin.users.set("shop", roles=["shop"])
+        account = Account(node, admin, tmp_path / "token")
+        await account.renew()
+        yield account
