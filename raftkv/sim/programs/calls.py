@@ -36,7 +36,8 @@ _signature = cache(inspect.signature)
 
 @contextmanager
 def observed() -> Iterator[None]:
-    observers: list[tuple[type, str, Method]] = [
+    observers: list[tuple[object, str, Method]] = [
+        (life_cycle, "_error_of", _function),
         (Held, "acquire", _acquire),
         (Held, "release", _release),
         (AsyncKeptLease, "start", _keep),
@@ -97,6 +98,14 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
     loop.tell(f"calls {text}{result_text(result)}")
     await run.faults.step(loop)
     return result
+
+
+async def _function(loop: ProgramLoop, method: Method, function: Method) -> Any:
+    """A worker only logs the errors of the user's function, but a failed assertion must fail the test."""
+    error = await method(function)
+    if isinstance(error, AssertionError):
+        run_of(loop).raised(loop.name, error)
+    return error
 
 
 async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:

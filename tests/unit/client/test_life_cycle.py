@@ -366,6 +366,7 @@ async def test_nothing_grows(kind: Kind, node: RestNode, client: AsyncClient) ->
         for _ in range(2):
             for _ in range(calls):
                 await works_again(kind, process, client)
+            await asyncio.sleep(3)  # cancelled timers are dropped
             sizes.append(size_of_clients())
     assert sizes[1] - sizes[0] < calls
 

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import AsyncClient, AsyncLeadership
 from raftkv.testing import Sim, SimulationFailed, simulate
-from tests.support.programs.faults import only
+from tests.support.programs.faults import without_faults
 
 Program = Callable[[AsyncClient, list[str]], Awaitable[None]]
 
@@ -56,12 +56,8 @@ async def with_a_part_in_the_background(client: AsyncClient, steps: list[str]) -
         (with_a_part_in_the_background, ["worked"], 9),
     ],
 )
-def test_a_new_process_follows(
-    monkeypatch: pytest.MonkeyPatch, program: Program, between: list[str], within_s: float
-) -> None:
-    only(monkeypatch, "step", "deploy")
-
-    @simulate(seeds=1, duration=within_s)
+def test_a_new_process_follows(program: Program, between: list[str], within_s: float) -> None:
+    @without_faults
     async def run(sim: Sim) -> None:
         steps: list[str] = []
 
@@ -71,6 +67,8 @@ def test_a_new_process_follows(
             steps.append("returned")
 
         sim.process("a", main)
+        await asyncio.sleep(0.5)
+        sim._run.processes["a"].deploy()
         await asyncio.sleep(within_s)
         assert steps[: len(between) + 2] == ["started", *between, "started"]
 
@@ -89,4 +87,16 @@ def test_a_bug_that_only_a_deployment_shows_is_found() -> None:
         sim.process("a", main)
 
     with pytest.raises(SimulationFailed, match=r"(?s)with 1 fault.*a gets SIGTERM"):
+        run()
+
+
+def test_an_assertion_in_the_function_of_a_part_fails_the_test() -> None:
+    async def lead(_: AsyncLeadership) -> None:
+        raise AssertionError("it leads twice")
+
+    @without_faults
+    async def run(sim: Sim) -> None:
+        sim.process("a", lambda client: client.run_as_leader("boss", lead))
+
+    with pytest.raises(SimulationFailed, match="a raises AssertionError: it leads twice"):
         run()
