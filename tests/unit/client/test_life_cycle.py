@@ -363,12 +363,14 @@ async def test_a_part_follows_when_all_members_are_replaced(kind: Kind, tmp_path
 async def test_nothing_grows(kind: Kind, node: RestNode, client: AsyncClient) -> None:
     sizes, calls = [], 20
     async with running(kind, node, takes(0)) as process:
-        for _ in range(2):
+        for _ in range(3):
             for _ in range(calls):
                 await works_again(kind, process, client)
-            await asyncio.sleep(3)  # cancelled timers are dropped
+            await asyncio.sleep(TTL_S)
             sizes.append(size_of_clients())
-    assert sizes[1] - sizes[0] < calls
+
+    # Some objects live on for a while, so the size varies. A leak would show in each interval.
+    assert min(later - earlier for earlier, later in pairwise(sizes)) < calls / 2
 
 
 async def test_a_waiter_queues_again(loop: MemoryLoop, node: RestNode, client: AsyncClient) -> None:
