@@ -18,9 +18,8 @@ from contextlib import suppress
 from raftkv import AsyncClient, AsyncQueue
 from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
 
-QUEUE = "mail"
 DEADLINE_S = 180.0
-JOBS_PER_S = 20
+JOBS_PER_S = 10
 RUN_S = 0.5  # of each generation of workers, once all of them are up
 
 BLOCKING = """
@@ -117,12 +116,11 @@ async def produce(queue: AsyncQueue, ids: list[str], is_enough: asyncio.Event) -
 
 
 async def until_up(client: AsyncClient, workers: int) -> None:
-    """Each worker that waits or runs a job has a key with a lease."""
+    """Each worker has one lease."""
     while True:
-        items = [item async for item in client.scan(f"queues/{{{QUEUE}}}/jobs/", keys_only=True)]
-        if len({item.lease for item in items if item.lease}) >= workers:
+        if len(await client.leases()) >= workers:
             return
-        await asyncio.sleep(0.05)
+        await asyncio.sleep(0.1)
 
 
 async def until_empty(queue: AsyncQueue) -> None:
@@ -137,7 +135,7 @@ async def deploy(
     client: AsyncClient, service: Service, workers: Workers, options: argparse.Namespace
 ) -> list[str]:
     """Returns the ids of the jobs."""
-    queue, ids, is_enough = client.queue(QUEUE), list[str](), asyncio.Event()
+    queue, ids, is_enough = client.queue("mail"), list[str](), asyncio.Event()
     async with asyncio.TaskGroup() as tasks:
         tasks.create_task(produce(queue, ids, is_enough))
         for number in range(options.restarts + 1):
@@ -149,6 +147,8 @@ async def deploy(
                 await asyncio.sleep(RUN_S)
                 began_s = time.perf_counter()
                 await asyncio.wait_for(workers.stop(), DEADLINE_S)
+                if leases := await client.leases():
+                    workers.violations.append(f"{len(leases)} leases have outlived their workers")
                 say(f"restart {number + 1}: the workers stopped within {time.perf_counter() - began_s:.2f} s")
         is_enough.set()
     await asyncio.wait_for(until_empty(queue), DEADLINE_S)
