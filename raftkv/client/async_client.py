@@ -356,7 +356,6 @@ class AsyncClient(BaseClient):
         self._is_closed, self._spares = False, SpareLeases()
         self._caller.reopen()
         self._life.restart()
-        self._queues = SharedByQueues(self._life, self, self._clock)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -19,8 +19,7 @@ class LeasePool:
 
     async def take(self) -> AsyncKeptLease:
         """A lease without keys. Stop it, or give it back."""
-        if (ending := self._ending) is not None and not self._runtime.owns(ending):
-            self._unused, self._ending = [], None  # they are of the parent process, or of another event loop
+        self._forget_abandoned()
         while (lease := self._pop()) is not None:
             if not lease.lost:
                 return lease
@@ -41,12 +40,18 @@ class LeasePool:
 
     async def end_unused(self) -> None:
         """End the unused leases now."""
+        self._forget_abandoned()
         ending, self._ending = self._ending, None
         if ending is not None:
             await self._runtime.stop(ending)
         for lease in list(iter(self._pop, None)):
             with suppress(RuntimeError):  # the client is closed
                 await lease.stop()
+
+    def _forget_abandoned(self) -> None:
+        """The leases may be those of the parent process, of another event loop, or of a closed client."""
+        if (ending := self._ending) is not None and (ending.cancelled() or not self._runtime.owns(ending)):
+            self._unused, self._ending = [], None
 
     def _pop(self) -> AsyncKeptLease | None:
         try:

@@ -58,6 +58,17 @@ def test_a_new_queue_object_for_each_job_costs_no_threads(client: Client) -> Non
     assert threading.active_count() < before + 10
 
 
+def test_a_reopened_client_uses_no_lease_that_it_has_stopped_renewing(node: RestNode) -> None:
+    client, leases = Client(node.url, timeout=DEADLINE_S, learn=False), set()
+    queue = client.queue("q", ttl=TTL_S)
+    for _ in range(2):
+        with client:
+            queue.put("a")
+            with queue.get():
+                leases |= {item.lease for item in client.scan("queues/") if item.lease}
+    assert len(leases) == 2
+
+
 def test_threads_let_a_suspect_job_run_alone(client: Client) -> None:
     queue, running = client.queue("q", ttl=TTL_S, max_attempts=1), {}
     queue.put("suspect")

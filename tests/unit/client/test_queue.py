@@ -302,6 +302,14 @@ async def test_a_job_that_is_handed_to_a_stopping_worker_keeps_its_attempt(
     assert (await client.queue("q").get(wait=0)).attempt == 1
 
 
+async def test_an_idle_worker_leaves_nothing_behind(client: AsyncClient, other: AsyncClient) -> None:
+    working = asyncio.create_task(other.queue("q").work(lambda job: asyncio.sleep(0)))
+    await until(lambda: keys(client), "the worker waits")
+    await other.close()
+    await working
+    assert (await keys(client), len(await client.leases())) == ([], 0)
+
+
 # -- figures -------------------------------------------------------------------------------------------------
 
 
