@@ -48,6 +48,7 @@ DATABASE: dict[str, Any] = {
     "leases": (0, 9),
     "other_groups": (),
     "locks": None,
+    "queue_load": (),
     "quota_bytes": (),
     "refresh": None,
     "require_history": None,
