@@ -26,6 +26,7 @@ from raftkv.client.encoding import folder_prefix
 from raftkv.client.recipes.life_cycle import backoff_s
 
 _MAX_VARIABLE_BYTES = 128 << 10  # Linux starts no program with a longer one
+_MOST_SETTLES = 10  # or a key that changes all the time would prevent every restart
 
 
 @click.command("exec", cls=ParentCommand)
@@ -43,7 +44,7 @@ _MAX_VARIABLE_BYTES = 128 << 10  # Linux starts no program with a longer one
     callback=wait_time,
     default="1s",
     metavar="DURATION",
-    help="Restart only when the keys haven't changed for so long.",
+    help="Restart only when the keys haven't changed for so long, or after ten times as long.",
 )
 @supervision_options
 @read_options
@@ -131,15 +132,18 @@ class _Variables:
 
     def __init__(self, folders: Sequence[_Folder], settle_s: float) -> None:
         self._folders, self._settle_s = folders, settle_s
-        self._settles_at_s = inf
+        self._settles_at_s = self._overdue_at_s = inf
         self.settled = self._current()
 
     def update(self) -> None:
         for folder in self._folders:
             if folder.maybe_update():
                 self._settles_at_s = time.monotonic() + self._settle_s
-        if time.monotonic() >= self._settles_at_s:
-            self._settles_at_s = inf
+                self._overdue_at_s = min(
+                    self._overdue_at_s, time.monotonic() + _MOST_SETTLES * self._settle_s
+                )
+        if time.monotonic() >= min(self._settles_at_s, self._overdue_at_s):
+            self._settles_at_s = self._overdue_at_s = inf
             try:
                 self.settled = self._current()
             except Failure as failure:

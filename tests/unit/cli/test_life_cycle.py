@@ -366,6 +366,20 @@ def test_one_restart_follows_when_changes_have_settled(
     ]
 
 
+def test_changes_that_never_settle_cause_a_restart_too(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    async def change() -> None:
+        for number in range(23):
+            await advance(500)
+            await put(node, "shop/counter", str(number))
+
+    loop.start(change())
+    children.program = lambda: advance(12_000)
+    assert supervise(node, "exec").exit_code == 0
+    assert len(children) > 1
+
+
 def test_a_stop_during_a_restart_starts_nothing(node: RestNode, children: FakeChildren) -> None:
     async def program() -> int:
         await put(node, "shop/colour", "blue")
