@@ -24,6 +24,9 @@ _LONGEST_POLL_S = 3600
 class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
     """Public calls of ``AsyncClient``."""
 
+    @property
+    def timeout_s(self) -> float: ...
+
     async def commit(
         self, txn: Txn, *, idempotency_key: str | None = None, timeout: Duration | None = None
     ) -> TxnResult: ...

@@ -217,7 +217,8 @@ class AsyncJob:
         runtime = self._source.life.runtime
         if error is None:
             if self._open or self._why_taken:
-                await self.ack()
+                # The work is done, so giving up while the lease lives would repeat it for nothing.
+                await self.ack(timeout=max(self._source.calls.timeout_s, self.valid_until - runtime.time()))
         elif isinstance(error, Exception):
             await self._end_after(error)
         else:

@@ -98,6 +98,13 @@ async def run_as_leader(
         await lead(runtime, part, leadership, work)
 
 
+def check_result(result: object) -> None:
+    """Raises ``TypeError`` if a blocking function has returned a coroutine, so its work isn't done."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise TypeError("the function has returned a coroutine, which Client can't run: use AsyncClient")
+
+
 def accepts(function: Callable[..., object], count: int) -> bool:
     """Whether ``function`` can be called with so many arguments."""
     try:

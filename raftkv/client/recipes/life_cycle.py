@@ -192,7 +192,7 @@ class Part:
             return reasons[0] if reasons else error
 
         # NB: only a task of its own tells the function's CancelledError from the cancellation of the part.
-        task = runtime.spawn(_error_of(function))
+        task = runtime.spawn(_error_or_exit_of(function))
         task.add_done_callback(self.changed.notify)
         self.workers.add(task)
         try:
@@ -201,6 +201,9 @@ class Part:
             if not task.done():
                 await runtime.stop(task)
             self.workers.discard(task)
+        error = None if task.cancelled() else task.result()
+        if error is not None and not is_failure(error):
+            raise error
         return reason or task.result()
 
     @asynccontextmanager
@@ -267,6 +270,14 @@ def is_failure(error: BaseException) -> bool:
     # The blocking client doesn't import asyncio, but the user's function may.
     asyncio = sys.modules.get("asyncio")
     return isinstance(error, Exception) or (asyncio is not None and isinstance(error, asyncio.CancelledError))
+
+
+async def _error_or_exit_of(function: Callable[[], Awaitable[object]]) -> BaseException | None:
+    """A task's ``SystemExit`` would end the event loop at once, and its part would see a cancellation."""
+    try:
+        return await _error_of(function)
+    except SystemExit as ending:
+        return ending
 
 
 async def _error_of(function: Callable[[], Awaitable[object]]) -> BaseException | None:

@@ -228,6 +228,8 @@ class Schedule:
             message = "The run of %s of the schedule %r has failed: %r"
             logger.error(message, local, self._name, error, exc_info=error)
             run |= {"error": repr(error)[:_MAX_ERROR_CHARS], "is_final": not self._retry}
+            if part.is_stopping:  # the stop may be what it has failed of
+                run["used"] -= 1
             await self._end(leadership, key, run, "failed", ended=self._now())
         return run
 

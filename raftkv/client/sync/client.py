@@ -16,7 +16,7 @@ from raftkv.client.async_client import AsyncClient, BaseClient
 from raftkv.client.encoding import Data
 from raftkv.client.http.tls import File
 from raftkv.client.http.transport import Transport
-from raftkv.client.recipes.leader import check_function, run_as_leader
+from raftkv.client.recipes.leader import check_function, check_result, run_as_leader
 from raftkv.client.recipes.life_cycle import GRACE_S
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.recipes.schedule import Missed, Run
@@ -233,7 +233,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         check_function(function, "leadership", "stop", is_blocking=True)
 
         async def work(leadership: AsyncLeadership, stop: threading.Event) -> None:
-            function(Leadership(self._runner, leadership), stop)
+            check_result(function(Leadership(self._runner, leadership), stop))
 
         campaign = self._inner.campaign(name, value, ttl=ttl)
         self._runner.run(run_as_leader(self._life, campaign, work, grace=grace, time_limit=time_limit))
@@ -255,7 +255,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         check_function(function, "run", is_blocking=True)
 
         async def work(run: Run) -> None:
-            function(run)
+            check_result(function(run))
 
         self._runner.run(
             self._inner.schedule(

@@ -10,7 +10,7 @@ from raftkv.client.encoding import Key
 from raftkv.client.operations import Compare
 from raftkv.client.recipes.barrier import AsyncBarrier
 from raftkv.client.recipes.job import AsyncJob
-from raftkv.client.recipes.leader import check_function
+from raftkv.client.recipes.leader import check_function, check_result
 from raftkv.client.recipes.life_cycle import GRACE_S
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.client.recipes.queue import AsyncQueue
@@ -113,7 +113,7 @@ class Queue(Wrapper[AsyncQueue]):
         check_function(function, "job", is_blocking=True)
 
         async def call(job: AsyncJob) -> None:
-            function(Job(self._runner, job))
+            check_result(function(Job(self._runner, job)))
 
         self._runner.run(self._inner.work(call, time_limit=time_limit, grace=grace))
 

@@ -105,3 +105,14 @@ def test_a_command_works_on_jobs_and_finishes_one_after_sigterm(
         assert worker.wait(DEADLINE_S) == 0
     assert [(each.id, each.error) for each in queue.dead_letters()] == [("1", "exit code 7")]
     assert (queue.get().id, queue.get(wait=0)) == ("3", None)
+
+
+def test_a_job_whose_coroutine_is_never_awaited_is_not_done(client: Client) -> None:
+    async def send(job: Job) -> None: ...
+
+    queue = client.queue("q", ttl=TTL_S, max_attempts=1)
+    queue.put("a")
+    queue.put("stop")
+    queue.work(lambda job: client.stop() if job.text == "stop" else send(job))
+    (letter,) = queue.dead_letters()
+    assert "use AsyncClient" in letter.error

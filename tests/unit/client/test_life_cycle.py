@@ -471,3 +471,37 @@ async def test_a_loop_that_was_left_does_not_delay_closing(client: AsyncClient) 
     await client.close()
     with pytest.raises(RuntimeError, match="closed"):
         await client.get("input")
+
+
+async def test_a_job_that_exits_the_program_uses_an_attempt(client: AsyncClient) -> None:
+    queue = client.queue("part", backoff=0)
+    await put_job(client)
+    with pytest.raises(SystemExit):
+        await queue.work(lambda _: exits())
+    async with await queue.get() as job:
+        assert job.attempt == 2
+
+
+async def test_a_run_that_fails_during_a_stop_uses_no_attempt(node: RestNode, client: AsyncClient) -> None:
+    async def fails_soon() -> None:
+        await asyncio.sleep(1)
+        await raises()
+
+    for behave in (fails_soon, takes(0)):
+        async with running(Kind(schedule), node, behave, max_attempts=1):
+            pass
+    assert await attempts(client) == [(1, "failed"), (1, "succeeded")]
+
+
+async def test_a_job_is_done_once_if_its_lease_outlasts_an_outage(
+    loop: MemoryLoop, node: RestNode, client: AsyncClient
+) -> None:
+    async def patient_worker(own: AsyncClient, work: Work) -> None:
+        await own.queue("part", ttl=30).work(lambda _: work())
+
+    async with running(Kind(patient_worker, put_job), node, takes(0.5)) as process:
+        loop.sockets.reset_all(loop)  # or an open connection would deliver the first request later
+        await outage(loop, node, 2 * process.client.timeout_s)
+        await asyncio.sleep(5)
+        assert process.finished == 1
+    assert await client.queue("part").get(wait=0) is None
