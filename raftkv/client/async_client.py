@@ -38,6 +38,7 @@ from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import (
     Data,
     Key,
+    content_type_of,
     data_bytes,
     duration_text,
     field,
@@ -58,12 +59,14 @@ from raftkv.client.http.transport import Transport
 from raftkv.client.operations import Increment, Operation, Txn, TxnParts, checked
 from raftkv.client.recipes.barrier import AsyncBarrier
 from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.clock import ClusterClock
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.leader import check_function, lead
+from raftkv.client.recipes.leader import accepts, check_function, lead, run_as_leader
+from raftkv.client.recipes.life_cycle import GRACE_S, LifeCycle
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock
 from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.client.recipes.queue import AsyncQueue
+from raftkv.client.recipes.queue import AsyncQueue, SharedByQueues
 from raftkv.client.recipes.rate_limiter import AsyncRateLimiter
 from raftkv.client.recipes.schedule import Missed, Run, RunRecord, Schedule, read_runs
 from raftkv.client.recipes.services import SERVICES, AsyncRegistration, read_instances, registration
@@ -103,7 +106,7 @@ from raftkv.client.results import (
     read_result,
     read_txn,
 )
-from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.interface import Runtime, Task
 from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError, TooCostly
 from raftkv.kv.store.locks import MAX_LIMIT
 
@@ -113,13 +116,30 @@ ENDPOINTS_VARIABLE = "RAFTKV_ENDPOINTS"
 _SCAN_ITEMS = 500  # a page
 _MEMBERS = "/v1/cluster/members"
 _STALL_S = 30.0
+_FINALIZER_PASSES = 3
 
 
 class BaseClient:
     """What both clients know without a request: their settings, and their cluster."""
 
-    def __init__(self, caller: Caller) -> None:
+    def __init__(self, caller: Caller, life: LifeCycle) -> None:
         self._caller = caller
+        self._life = life
+
+    def stop(self) -> None:
+        """Begin an orderly stop of this client's workers, schedules, campaigns and other endless loops.
+
+        They take no new work, finish their current work within their grace period, release what they hold,
+        and return without an error. Those that start later return at once. Single calls still work.
+
+        This returns at once, so any thread or signal handler may call it.
+        """
+        self._life.stop()
+
+    @property
+    def stopping(self) -> bool:
+        """Whether an orderly stop has begun. A long function can then return early."""
+        return self._life.is_stopping
 
     @property
     def cluster_id(self) -> str:
@@ -275,13 +295,17 @@ class AsyncClient(BaseClient):
             tls=TlsSettings.of(ca, cert, key),
             credentials=Credentials(token, user, password),
         )
-        super().__init__(caller)
+        super().__init__(caller, LifeCycle(caller.runtime))
+        self._is_closed = False
+        self._closing: Task[None] | None = None
         self.users, self.roles, self.tokens = AsyncUsers(caller), AsyncRoles(caller), AsyncTokens(caller)
         self.locks, self.elections = AsyncLocks(caller), AsyncElections(caller)
         self.history = AsyncHistory(caller)
         self.nodes, self.shards = AsyncNodes(caller), AsyncShards(caller)
         self.snapshots, self.imports = AsyncSnapshots(caller), AsyncImports(caller)
         self._spares = SpareLeases()
+        self._clock = ClusterClock(caller.runtime, self.status)
+        self._queues = SharedByQueues(self._life, self, self._clock)
 
     def _io(self) -> tuple[Runtime, Transport]:
         """They are imported here, because ``Client`` must start without asyncio and aiohttp."""
@@ -291,8 +315,30 @@ class AsyncClient(BaseClient):
         return EventLoopRuntime(), LoopTransport()
 
     async def close(self) -> None:
-        """Close the client's connections. This may be repeated."""
-        await self._caller.close()
+        """Stop as ``stop`` does, wait for that, and close the client's connections. This may be repeated.
+
+        Called by a worker's own function, it returns at once, and the client closes when the worker has
+        ended. A closed client opens again with its next ``async with`` block.
+        """
+        await self._stop_loops()
+        if self._life.is_within_part:
+            self._closing = self._caller.runtime.spawn(self._close())
+        else:
+            await self._close()
+
+    async def _stop_loops(self) -> None:
+        self.stop()
+
+        # The event loop needs a few passes to finalize the generator of a loop that was left with "break".
+        for _ in range(_FINALIZER_PASSES if self._life.is_running else 0):
+            await self._caller.runtime.sleep(0)
+
+    async def _close(self) -> None:
+        try:
+            await self._life.ended()
+        finally:
+            self._is_closed = True
+            await self._caller.close()
 
     if not TYPE_CHECKING:  # NB: type checkers must reject "with", too
 
@@ -302,12 +348,20 @@ class AsyncClient(BaseClient):
         __exit__ = __enter__
 
     async def __aenter__(self) -> Self:
+        if self._is_closed:
+            self._reopen()
         return self
+
+    def _reopen(self) -> None:
+        self._is_closed, self._spares = False, SpareLeases()
+        self._caller.reopen()
+        self._life.restart()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self.close()
+        await self._stop_loops()
+        await self._close()
 
     # -- keys and values -------------------------------------------------------------------------------------
 
@@ -409,9 +463,10 @@ class AsyncClient(BaseClient):
         Args:
             key: The key, as text or bytes. It can't be empty. By default, nodes
                 accept up to 4 KiB.
-            value: The value, as bytes, or as text that is stored in UTF-8. By default, nodes accept up to 1
-                MiB.
-            content_type: A media type of up to 256 characters, which is stored with the value.
+            value: Bytes, text that is stored in UTF-8, or a dict or a list that is stored as JSON. By
+                default, nodes accept up to 1 MiB.
+            content_type: A media type of up to 256 characters, which is stored with the value. For a dict or
+                a list, the default is ``application/json``.
             if_revision: Write only if this is the key's ``mod_revision``. 0 means that the key must not
                 exist.
             if_absent: Write only if the key doesn't exist. It can't be combined with ``if_revision``.
@@ -437,7 +492,7 @@ class AsyncClient(BaseClient):
         request = requests.put(
             key,
             data_bytes(value),
-            content_type=content_type,
+            content_type=content_type_of(value, content_type),
             if_revision=if_revision,
             if_absent=if_absent,
             ttl=ttl,
@@ -813,7 +868,13 @@ class AsyncClient(BaseClient):
         if (key is not None) + (prefix is not None) + (start is not None or end is not None) != 1:
             raise BadRequest("watch a key, a prefix, or from start to end; all keys: prefix=''")
         keys = key_range(prefix, start, end) if key is None else (("key", key_bytes(key)),)
-        return AsyncWatch(self._caller, (*keys, *query_of(prev=flag(previous))), from_revision, **options)
+        return AsyncWatch(
+            self._caller,
+            self._life.iterate,
+            (*keys, *query_of(prev=flag(previous))),
+            from_revision,
+            **options,
+        )
 
     def view(self, prefix: Key, *, cache: str | os.PathLike[str] | None = None) -> AsyncView:
         """Prepare a local copy of the keys under a prefix.
@@ -829,7 +890,7 @@ class AsyncClient(BaseClient):
         Returns:
             A mapping of keys to items.
         """
-        return AsyncView(self._caller.runtime, self, prefix, cache)
+        return AsyncView(self._caller.runtime, self, prefix, cache, self._life)
 
     # -- leases ----------------------------------------------------------------------------------------------
 
@@ -995,7 +1056,7 @@ class AsyncClient(BaseClient):
         """Prepare one permit of a semaphore: a lock that up to ``limit`` clients hold together.
 
         It is used as a ``lock``, and clients get their permits in order. Call this again for each task or
-        thread. Acquiring raises ``BadRequest`` if the semaphore is in use with another limit.
+        thread. The limit can change while the semaphore is in use: each permit goes by its own.
 
         Args:
             name: The name of the semaphore. A plain lock of this name excludes all of its holders.
@@ -1106,7 +1167,9 @@ class AsyncClient(BaseClient):
             RaftkvError: No node accepted the request in time, at first or after a broken connection.
         """
         path = name_path("/v1/elections", election, "observe")
-        async with aclosing(follow(self._caller, path, has_ids=False, **options)) as groups:
+        async with aclosing(
+            self._life.until_stopped(follow(self._caller, path, has_ids=False, **options))
+        ) as groups:
             async for group in groups:
                 for event in group.events:
                     if "leader" in event.data:
@@ -1162,7 +1225,9 @@ class AsyncClient(BaseClient):
             RaftkvError: No node accepted the request in time, at first or after a broken connection.
         """
         path, query = name_path(SERVICES, service), (("watch", "true"),)
-        async with aclosing(follow(self._caller, path, query, has_ids=False, **options)) as groups:
+        async with aclosing(
+            self._life.until_stopped(follow(self._caller, path, query, has_ids=False, **options))
+        ) as groups:
             async for group in groups:
                 for event in group.events:
                     if "instances" in event.data:
@@ -1283,7 +1348,7 @@ class AsyncClient(BaseClient):
             ValueError: The name, the count or ``stall_timeout`` is invalid.
         """
         return AsyncPartitions(
-            self._caller.runtime, self, name, count, ttl=ttl, value=value, stall_timeout=stall_timeout
+            self._life, self, name, count, ttl=ttl, value=value, stall_timeout=stall_timeout
         )
 
     def barrier(self, name: str, parties: int, *, ttl: Duration = 10.0) -> AsyncBarrier:
@@ -1302,13 +1367,25 @@ class AsyncClient(BaseClient):
         """
         return AsyncBarrier(self._caller.runtime, self, name, parties, ttl)
 
-    def queue(self, name: str, *, ttl: Duration = 10.0, max_attempts: int = 5) -> AsyncQueue:
+    def queue(
+        self,
+        name: str,
+        *,
+        ttl: Duration = 10.0,
+        max_attempts: int = 5,
+        backoff: Duration = 5.0,
+        time_limit: Duration | None = None,
+    ) -> AsyncQueue:
         """Prepare a queue of jobs, each of which is delivered at least once.
 
         Args:
             name: The name of the queue, without braces. Its keys begin with ``queues/{NAME}/``.
             ttl: If this process dies, its jobs are delivered again after this time, in seconds.
             max_attempts: After so many deliveries, this worker makes a job a dead letter.
+            backoff: The delay after a job's first failure, in seconds. It doubles with each further one, up
+                to an hour, and is shortened by up to 25% at random.
+            time_limit: In ``work`` or a loop over the queue, an attempt fails after so many seconds. None
+                means no limit.
 
         Returns:
             The queue, which tasks and threads can share. It needn't be closed.
@@ -1316,13 +1393,16 @@ class AsyncClient(BaseClient):
         Raises:
             ValueError: An argument is invalid.
         """
-        return AsyncQueue(self._caller.runtime, self, name, ttl=ttl, max_attempts=max_attempts)
+        return AsyncQueue(
+            self._queues, name, ttl=ttl, max_attempts=max_attempts, backoff=backoff, time_limit=time_limit
+        )
 
     def rate_limiter(self, name: str, rate: int, per: Duration = 1.0) -> AsyncRateLimiter:
         """Prepare a limit that all processes share: ``rate`` permits in each window of ``per`` seconds.
 
         A window begins with its first permit, and ends by the cluster's clock. So up to twice the rate may
-        be used around the end of a window.
+        be used around the end of a window. The limit can change while it is in use: each process compares
+        the window's permits with its own ``rate``, and each length has windows of its own.
 
         Args:
             name: The name of the limiter, without braces. Its keys begin with ``rate-limiters/{NAME}/``.
@@ -1340,29 +1420,45 @@ class AsyncClient(BaseClient):
     async def run_as_leader(
         self,
         name: str,
-        function: Callable[[AsyncLeadership], Awaitable[object]],
+        function: Callable[[AsyncLeadership], Awaitable[object]]
+        | Callable[[AsyncLeadership, Any], Awaitable[object]],
         *,
         ttl: Duration = 10.0,
         value: Data | None = None,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
-        """Campaign for ever, and run ``function`` whenever this process is the leader.
+        """Campaign until an orderly stop, and run ``function`` whenever this process is the leader.
 
         If the leadership is lost, the function is cancelled. If it returns, this process resigns. Either way,
-        it campaigns again a second later, as it does during outages.
+        it campaigns again a second later, as it does during outages. If the function fails, that is logged,
+        and the process campaigns again after a growing delay.
 
         Args:
             name: The name of the election.
-            function: ``async def work(leadership)``. Fence its writes with the leadership's ``held`` or
-                ``fencing_token``. An exception ends this call, unless it is a temporary error of raftkv.
+            function: ``async def work(leadership, stop)``. An orderly stop sets the ``asyncio.Event``
+                ``stop``. A function without that parameter is cancelled at once instead. Fence its writes
+                with the leadership's ``held`` or ``fencing_token``.
             ttl: If this process dies, another one takes over after this time, in seconds.
             value: What other clients see of the leader. None means the process id and the host name.
+            grace: How long the function may go on after ``stop`` is set, in seconds. None means no limit.
+            time_limit: After so many seconds, a call of the function is cancelled, and has failed.
 
         Raises:
-            TypeError: The function doesn't take one argument.
+            TypeError: The function doesn't take one or two arguments.
             RaftkvError: The cluster rejects the campaign, for example for a missing permission.
         """
-        check_function(function, "leadership", is_blocking=False)
-        await lead(self._caller.runtime, self.campaign(name, value, ttl=ttl), function)
+        work: Callable[..., Awaitable[object]] = function
+        is_told = not accepts(function, 1) and accepts(function, 2)
+        if not is_told:
+            check_function(function, "leadership", is_blocking=False)
+        await run_as_leader(
+            self._life,
+            self.campaign(name, value, ttl=ttl),
+            work if is_told else lambda leadership, _: work(leadership),
+            grace=grace if is_told else 0,
+            time_limit=time_limit,
+        )
 
     async def schedule(
         self,
@@ -1373,12 +1469,16 @@ class AsyncClient(BaseClient):
         timezone: str = "UTC",
         missed: Missed = "once",
         retry: bool = False,
+        max_attempts: int = 5,
         ttl: Duration = 10.0,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
-        """Run ``function`` at each instant of ``cron``, in one of the processes that call this, for ever.
+        """Run ``function`` at each instant of ``cron``, in one of the processes that call this.
 
-        Runs don't overlap: instants that pass during a run are missed. If the process loses the election
-        during a run, a coroutine is cancelled, and a blocking function finds that its run is ``lost``.
+        It returns after an orderly stop. Runs don't overlap: instants that pass during a run are missed. If
+        the process loses the election during a run, or the time limit or grace period is over, a coroutine is
+        cancelled, and a blocking function finds that its run is ``lost``.
 
         Args:
             name: The name of the schedule, without braces. Its keys begin with ``schedules/{NAME}/``.
@@ -1389,9 +1489,13 @@ class AsyncClient(BaseClient):
                 after the change, and one that it repeats runs once.
             missed: What to do about instants that have passed. ``once``: run the last one. ``all``: run each.
                 ``skip``: run the last one only if it is at most a minute ago.
-            retry: Whether a run whose process died is repeated. Then each instant runs at least once, and
-                otherwise at most once.
+            retry: Whether a run that has failed or was interrupted is repeated, after a growing delay. Then
+                each instant runs at least once, and otherwise at most once.
+            max_attempts: With ``retry``, after how many attempts a run is given up. One that an orderly stop
+                has interrupted doesn't count.
             ttl: If this process dies, another one takes over after this time, in seconds.
+            grace: How long a run may go on after an orderly stop, in seconds. None means no limit.
+            time_limit: After so many seconds, a run has failed. None means no limit.
 
         Raises:
             ValueError: An argument is invalid.
@@ -1400,8 +1504,20 @@ class AsyncClient(BaseClient):
         """
         check_function(function, "run", is_blocking=False)
         runtime = self._caller.runtime
-        schedule = Schedule(runtime, self, name, Cron(cron, timezone), function, missed=missed, retry=retry)
-        await lead(runtime, self.campaign(schedule.election, ttl=ttl), schedule.work)
+        schedule = Schedule(
+            runtime,
+            self,
+            name,
+            Cron(cron, timezone),
+            function,
+            clock=self._clock,
+            missed=missed,
+            retry=retry,
+            max_attempts=max_attempts,
+            time_limit=time_limit,
+        )
+        with self._life.part(grace) as part:
+            await lead(runtime, part, self.campaign(schedule.election, ttl=ttl), partial(schedule.work, part))
 
     async def schedule_runs(self, name: str) -> tuple[RunRecord, ...]:
         """List the last 100 runs of a schedule.

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftkv.errors import Outcome, RaftkvError, WrongCluster
+from raftkv.errors import Outcome, RaftkvError, TooManyRequests, Unauthenticated, WrongCluster
 
 _KNOWN = frozenset({"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"})
 
@@ -53,7 +53,10 @@ class BarrierBroken(RaftkvError):
 
 
 class RateLimited(RaftkvError):
-    """A rate limiter had no permit in time."""
+    """A rate limiter had no permit in time.
+
+    Its ``retry_after_ms`` says when the next permit is due.
+    """
 
     status, code, title = 429, "rate_limited", "No permit"
 
@@ -115,3 +118,12 @@ def _classes() -> dict[str, type[RaftkvError]]:
         found.setdefault(each.code, each)
         waiting += each.__subclasses__()
     return found
+
+
+def is_outage(error: RaftkvError) -> bool:
+    """Whether the same request may succeed later: the cluster is unavailable or overloaded, or credentials
+    that were valid have expired (``Availability.rejected``).
+    """
+    if isinstance(error, Unauthenticated):
+        return error.retry_after_ms is not None
+    return error.status >= TooManyRequests.status

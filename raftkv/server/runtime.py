@@ -169,7 +169,7 @@ class NodeRuntime:
             comparison=self._comparison,
             revisions=self._revisions,
             log_monitor=self._log_monitor,
-            archive=self._history.archive,
+            history=self._history,
             memory=self._memory,
             damage=self._damage,
         )
@@ -259,6 +259,8 @@ class NodeRuntime:
             self._network.publish(self.service.summary() | self._history.report() | self._handover.report())
             self._note_links()
             self._members.check()
+            if self.service.maybe_update_members_checksum():
+                self._hub.beat()  # the streams tell their clients
             self._memory.check()
             self._rejection.check()
             self._comparison.compare(self._network.views())

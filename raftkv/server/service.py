@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import dataclasses
 from typing import Any
+from zlib import crc32
 
-from raftkv.archive.archive import Archive
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId
 from raftkv.database.etcd import alarms
@@ -16,6 +16,7 @@ from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.disk_space import OwnSpace
 from raftkv.server.monitors.eviction import RejectionMonitor, committed_members
 from raftkv.server.monitors.handover import Handover
+from raftkv.server.monitors.history import HistoryMonitor
 from raftkv.server.monitors.housekeeping import Housekeeping, own_report
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
@@ -43,7 +44,7 @@ class NodeService:
         comparison: StateComparison,
         revisions: RevisionWaiters,
         log_monitor: LogMonitor,
-        archive: Archive | None,
+        history: HistoryMonitor,
         memory: MemoryMonitor,
         damage: DamageMonitor,
     ) -> None:
@@ -62,10 +63,11 @@ class NodeService:
         self._snapshots = snapshots
         self._comparison = comparison
         self._log_monitor = log_monitor
-        self._archive = archive
+        self._history, self._archive = history, history.archive
         self._memory = memory
         self._damage = damage
         self.stopping = False
+        self.members_checksum = "0"  # until the first update
         self.own_space = OwnSpace()
         self._started_s = asyncio.get_running_loop().time()
         self.propose = driver.propose  # the hot path: no layer in between
@@ -104,6 +106,11 @@ class NodeService:
         if node == self.node_id:
             return self._config.client_url
         return self._network.client_url(node)
+
+    def maybe_update_members_checksum(self) -> bool:
+        urls = sorted([self._config.client_url, *(peer.client_url or "" for peer in self.peers())])
+        former, self.members_checksum = self.members_checksum, f"{crc32(' '.join(urls).encode()):08x}"
+        return former != self.members_checksum
 
     def members(self) -> dict[str, Any]:
         view = self._members.view(self.summary(), self._network.views())
@@ -202,6 +209,7 @@ class NodeService:
             "log": self._snapshots.own.log_status(),
             "snapshot": self._snapshots.status(),
             "disk": dataclasses.asdict(self._core.disk.statistics()),
+            **self._history.status(),
         }
         if isinstance(node.role, Leader):
             status["peers"] = {

@@ -2,34 +2,29 @@
 
 from __future__ import annotations
 
-import logging
 import shutil
 import time
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
 from typing import get_args
 
 import click
 
 from raftkv import Client, Run
-from raftkv.base.platforms import require_unix
-from raftkv.cli.coordination.holding import MIN_TTL_S, CommandPrevented, run_while_valid
+from raftkv.cli.coordination.supervision import (
+    MIN_TTL_S,
+    CommandPrevented,
+    Supervision,
+    begin_supervising,
+    run_job,
+    supervision_options,
+    warnings_shown,
+)
 from raftkv.cli.options import ParentCommand, connect, nonempty_name, ttl_option, write_options
 from raftkv.cli.output import print_json, print_rows, printable
-from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.schedule import Missed, RunInterrupted
+from raftkv.client.recipes.schedule import MAX_ATTEMPTS, Missed, RunInterrupted
 
 _SHOWN_INSTANTS = 3
-
-
-class CommandFailed(Exception):
-    """A scheduled command has exited with another code than 0."""
-
-    def __repr__(self) -> str:
-        """As the log and the list of runs show it."""
-        return str(self)
 
 
 @click.command(cls=ParentCommand)
@@ -43,9 +38,19 @@ class CommandFailed(Exception):
     default="once",
     help="For times that have passed: run the last one, run all, or skip them.",
 )
-@click.option("--retry", is_flag=True, help="Repeat a run whose host has died.")
+@click.option(
+    "--retry", is_flag=True, help="Repeat a run that has failed or was interrupted, with growing delays."
+)
+@click.option(
+    "--max-attempts",
+    type=click.IntRange(1, MAX_ATTEMPTS),
+    default=5,
+    metavar="N",
+    help="With --retry, give up a run after N attempts.",
+)
 @click.option("--show", is_flag=True, help="List the last runs.")
 @ttl_option("If this process dies, another one takes over after this time.")
+@supervision_options
 @write_options
 def cron(
     *,
@@ -55,8 +60,10 @@ def cron(
     timezone: str,
     missed: Missed,
     retry: bool,
+    max_attempts: int,
     show: bool,
     ttl_s: float,
+    supervision: Supervision,
     client: Client,
     output: str,
 ) -> None:
@@ -66,6 +73,8 @@ def cron(
     claimed by one of them, and runs don't overlap. If another host takes over, COMMAND is stopped first.
 
     COMMAND finds the scheduled time in RAFTKV_DUE, and a fencing token in RAFTKV_FENCING_TOKEN.
+
+    On SIGTERM, a COMMAND that is running may finish within --grace. Then this exits with 0.
     """
     if (expression or command) if show else not command:
         raise click.UsageError("Give an EXPRESSION and a COMMAND after --, or use --show.")
@@ -77,8 +86,6 @@ def cron(
     if expression is None:
         _show_runs(client, name, output)
         return
-    require_unix("Running a COMMAND")
-    end_on_sigterm()
     click.echo(f"Next runs: {', '.join(instants)}", err=True)
     if shutil.which(command[0]) is None:
         click.echo(f"Warning: there is no command {command[0]!r} now. Runs fail until there is.", err=True)
@@ -87,34 +94,25 @@ def cron(
     def run_command(run: Run) -> None:
         variables = {"RAFTKV_DUE": run.due.isoformat(), "RAFTKV_FENCING_TOKEN": str(run.fencing_token)}
         try:
-            code = run_while_valid(run, command, variables, ttl_s)
+            run_job(run, command, variables, supervision, ttl_s=ttl_s, on_stop=retrying.stop)
         except CommandPrevented as prevented:
-            raise RunInterrupted(f"{prevented}, because another host may take over") from None
-        if code:
-            raise CommandFailed(f"exit code {code}")
+            why = "this process is stopping" if retrying.stopping else "another host may take over"
+            raise RunInterrupted(f"{prevented}, because {why}") from None
 
     # NB: without retries, a change of the cluster's leader while an instant is claimed would lose its run.
-    with _warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as retrying:
+    with warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as retrying:
+        begin_supervising(retrying.stop)
         retrying.schedule(
-            name, expression, run_command, timezone=timezone, missed=missed, retry=retry, ttl=ttl_s
+            name,
+            expression,
+            run_command,
+            timezone=timezone,
+            missed=missed,
+            retry=retry,
+            max_attempts=max_attempts,
+            ttl=ttl_s,
+            grace=None,  # run_job enforces it
         )
-
-
-class _Warnings(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        with suppress(OSError):
-            click.echo(record.getMessage(), err=True)
-
-
-@contextmanager
-def _warnings_shown() -> Iterator[None]:
-    """The client's: failed runs and outages don't end this command."""
-    logger, handler = logging.getLogger("raftkv.client"), _Warnings(logging.WARNING)
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
 
 
 def _next_instants(cron: Cron) -> list[str]:

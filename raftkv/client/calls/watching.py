@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Self, Unpack
@@ -13,6 +13,9 @@ from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, f
 from raftkv.client.requests import Query, query_of
 from raftkv.client.results import Event, read_item
 
+# It repeats a step for the user's loop, until an orderly stop.
+Iterate = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
+
 PUT, DELETE = "put", "delete"
 _EVENTS_AT_ONCE = 500  # of a large revision: the client must go on renewing its leases
 
@@ -21,7 +24,7 @@ class AsyncWatch:
     """An endless stream of changes. Get one from ``AsyncClient.watch``, and read it with ``async for``.
 
     Without ``from_revision``, it starts with its ``async with`` block, or else with the first read. To end
-    it, leave the block or call ``aclose``.
+    it, leave the block or call ``aclose``. The client's ``stop`` ends its loop.
 
     Attributes:
         revision: All changes up to this revision were received. Once you have handled them, a new watch from
@@ -29,10 +32,15 @@ class AsyncWatch:
     """
 
     def __init__(
-        self, caller: Caller, query: Query, from_revision: int | None, **options: Unpack[StreamOptions]
+        self,
+        caller: Caller,
+        iterate: Iterate,
+        query: Query,
+        from_revision: int | None,
+        **options: Unpack[StreamOptions],
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
-        self._runtime = caller.runtime
+        self._runtime, self._iterate = caller.runtime, iterate
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
         self._received = self._read(follow(caller, "/v1/watch", query, start=begin, **options))
@@ -82,7 +90,7 @@ class AsyncWatch:
         """The changes. Raises ``RevisionCompacted`` if some of them were compacted. Its ``extra`` has the
         ``oldest`` revision that can still be read.
         """
-        return self._events
+        return self._iterate(self._events.__anext__)
 
     def together(self) -> AsyncIterator[tuple[Event, ...]]:
         """Iterate over whole revisions instead of single changes. Use only one of the two ways.
@@ -91,7 +99,7 @@ class AsyncWatch:
             An endless iterator that has a tuple with the changes of each revision. An empty tuple means that
             the watch has reached its ``revision``, and the first one comes at once.
         """
-        return self._together
+        return self._iterate(self._together.__anext__)
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
@@ -114,7 +122,7 @@ def _event(sent: ServerEvent) -> Event:
     previous: Mapping[str, Any] | None = data.get("prev")
     return Event(
         document={"event": sent.name, **({} if sent.id is None else {"id": sent.id}), **data},
-        kind=sent.name,
+        kind="put" if sent.name == PUT else "delete",
         key=key_text(read_field(data, "key")),
         revision=int(data["revision"]),
         item=read_item(data) if sent.name == PUT else None,

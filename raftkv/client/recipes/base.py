@@ -11,9 +11,9 @@ from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import LeaseCalls
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key
-from raftkv.client.errors import LeaseLost
+from raftkv.client.errors import LeaseLost, is_outage
 from raftkv.client.operations import Txn
-from raftkv.client.recipes.view import TEMPORARY_STATUS, ViewCalls
+from raftkv.client.recipes.view import ViewCalls
 from raftkv.client.results import Item, LeaseInfo, Page, ReadResult, TxnResult
 from raftkv.errors import NoSuchLease, NotHolder, RaftkvError, RevisionCompacted
 
@@ -24,11 +24,20 @@ _LONGEST_POLL_S = 3600
 class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
     """Public calls of ``AsyncClient``."""
 
-    async def commit(self, txn: Txn) -> TxnResult: ...
+    @property
+    def timeout_s(self) -> float: ...
+
+    async def commit(
+        self, txn: Txn, *, idempotency_key: str | None = None, timeout: Duration | None = None
+    ) -> TxnResult: ...
+
+    async def get(self, key: Key, *, timeout: Duration | None = None) -> Item | None: ...
 
     async def poll(self, key: Key, *, since: int, wait: Duration) -> ReadResult | None: ...
 
-    def scan(self, prefix: Key, *, reverse: bool = False) -> AsyncIterator[Item]: ...
+    def scan(
+        self, prefix: Key, *, reverse: bool = False, timeout: Duration | None = None
+    ) -> AsyncIterator[Item]: ...
 
     async def page(
         self,
@@ -40,6 +49,9 @@ class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
         cursor: str | None = ...,
         reverse: bool = ...,
         keys_only: bool = ...,
+        count: bool = ...,
+        revision: int = ...,
+        timeout: Duration | None = ...,
     ) -> Page: ...
 
     def watch(
@@ -70,7 +82,7 @@ def prefix_of(kind: str, name: str) -> str:
 def is_temporary(error: RaftkvError) -> bool:
     """Whether to begin again, with a new lease. Other errors, such as a missing permission, would recur."""
     ended = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
-    return isinstance(error, ended) or error.status >= TEMPORARY_STATUS
+    return isinstance(error, ended) or is_outage(error)
 
 
 async def until_changed(calls: RecipeCalls, key: Key, revision: int, wait_s: float) -> None:

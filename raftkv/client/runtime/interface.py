@@ -27,6 +27,8 @@ class Task(Protocol[T_co]):
 
     def add_done_callback(self, callback: Callable[[Any], object], /) -> None: ...
 
+    def remove_done_callback(self, callback: Callable[[Any], object], /) -> object: ...
+
 
 class Timeout(Protocol):
     def expired(self) -> bool: ...
@@ -64,6 +66,15 @@ class Runtime(Protocol):
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
+
+    def current(self) -> object:
+        """What identifies the caller's task or thread."""
+
+    def threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
+        """A function for any thread or signal handler. It calls ``callback`` where tasks can be woken."""
+
+    def gets_signals(self) -> bool:
+        """Whether the caller may handle the signals of this process."""
 
     async def call_blocking(self, function: Callable[[], T]) -> T:
         """Call a function that may block, such as one that writes a file, without holding up other tasks."""
@@ -136,4 +147,7 @@ async def wait_for(runtime: Runtime, task: Task[object], timeout_s: float | None
     """Whether the task ends within ``timeout_s``."""
     ended = Signal(runtime)
     task.add_done_callback(ended.notify)
-    return await ended.until(task.done, timeout_s)
+    try:
+        return await ended.until(task.done, timeout_s)
+    finally:
+        task.remove_done_callback(ended.notify)

@@ -69,6 +69,10 @@ class Waiter:
         for timeout in self.timeouts:
             if timeout.when <= now:
                 timeout.has_expired = True
+
+                # A block that is cut short is interrupted once, as with asyncio. Its cleanup may wait again.
+                if timeout.when == -inf:
+                    timeout.when = inf
                 raise _Interrupted(timeout)
         times = (*(each.when for each in self.timers), *(each.when for each in self.timeouts))
         return max(0.0, min((now + _LONGEST_WAIT_S, *times)) - now)
@@ -172,7 +176,7 @@ class ThreadTask(Generic[T]):
         self.process = os.getpid()
         self._is_done = False
         self._error: BaseException | None = None
-        self._callbacks: list[Callable[[Any], object]] = []
+        self._callbacks: dict[Callable[[Any], object], bool] = {}
 
     def run(self) -> None:
         try:
@@ -202,17 +206,17 @@ class ThreadTask(Generic[T]):
         return self._result
 
     def add_done_callback(self, callback: Callable[[Any], object], /) -> None:
-        self._callbacks.append(callback)
+        self._callbacks[callback] = True
         if self._is_done:
             self._call_back()
 
+    def remove_done_callback(self, callback: Callable[[Any], object], /) -> None:
+        self._callbacks.pop(callback, None)
+
     def _call_back(self) -> None:
-        while True:
-            try:
-                callback = self._callbacks.pop(0)  # NB: atomic, so each is called once
-            except IndexError:
-                return
-            callback(self)
+        for callback in self._callbacks.copy():
+            if self._callbacks.pop(callback, False):  # NB: atomic, so each is called once
+                callback(self)
 
 
 class ThreadRuntime:
@@ -260,6 +264,10 @@ class ThreadRuntime:
         for waiter in self._calls.copy():
             waiter.close()
         self.end_tasks()
+
+    def reopen(self) -> None:
+        """After ``close``: accept calls again."""
+        self.is_closed = self._has_ended = False
 
     def end_tasks(self) -> None:
         """Interrupt all tasks, and their cleanup."""
@@ -309,6 +317,15 @@ class ThreadRuntime:
         start_thread(partial(copy_context().run, task.run))
         task.has_thread = True
 
+    def current(self) -> object:
+        return threading.get_ident()
+
+    def threadsafe(self, callback: Callable[[], object]) -> Callable[[], object]:
+        return callback
+
+    def gets_signals(self) -> bool:
+        return threading.current_thread() is threading.main_thread()
+
     async def call_blocking(self, function: Callable[[], T]) -> T:
         return function()
 
@@ -325,8 +342,11 @@ class ThreadRuntime:
             await wait_for(self, task)
 
     async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
-        if isinstance(sys.exception(), Exception) or self.is_closed:  # ``end_calls`` limits the time
+        error = sys.exception()
+        if isinstance(error, Exception) or self.is_closed:  # ``end_calls`` limits the time
             await work
+        elif isinstance(error, _Interrupted) and error.timeout is not None:  # such as an orderly stop
+            await wait_for(self, self.spawn(work), _CLEANUP_S)
         else:  # such as Ctrl-C, which must not wait for a cluster that is down
             await wait_for(self, self.spawn(work), _GRACE_S)
 

@@ -16,11 +16,14 @@ from raftkv.client.async_client import AsyncClient, BaseClient
 from raftkv.client.encoding import Data
 from raftkv.client.http.tls import File
 from raftkv.client.http.transport import Transport
-from raftkv.client.recipes.leader import check_function
+from raftkv.client.recipes.leader import check_function, check_result, run_as_leader
+from raftkv.client.recipes.life_cycle import GRACE_S
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.recipes.schedule import Missed, Run
 from raftkv.client.results import Holder, Instance, Listing
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.sigterm import is_in_signal_handler
+from raftkv.client.runtime.threads import start_thread
 from raftkv.client.sync.calls import (
     Elections,
     History,
@@ -38,7 +41,7 @@ from raftkv.client.sync.iterators import Steps, Watch
 from raftkv.client.sync.locks import KeptLease, Leadership, Lock, ReadWriteLock
 from raftkv.client.sync.recipes import Barrier, Partitions, Queue, RateLimiter, Registration
 from raftkv.client.sync.runner import Runner
-from raftkv.client.sync.view import View
+from raftkv.client.sync.view import View, restart_views
 from raftkv.client.sync.wrapper import Wrapper, blocking
 
 
@@ -129,7 +132,8 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         runner = Runner()
         given |= {"idempotent": idempotent, "learn": learn}
         inner = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
-        BaseClient.__init__(self, inner._caller)
+        runner.life = inner._life
+        BaseClient.__init__(self, inner._caller, inner._life)
         Wrapper.__init__(self, runner, inner)
         self.history = History(runner, inner.history)
         self.users = Users(runner, inner.users)
@@ -203,40 +207,36 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         *,
         ttl: Duration = 10.0,
         value: Data | None = None,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
-        """Campaign for ever, and call ``function`` in this thread whenever this process is the leader.
+        """Campaign until an orderly stop, and call ``function`` in this thread whenever this process leads.
 
         When the function returns, this process resigns. It campaigns again a second later, as it does during
-        outages. To end this call from another thread, close the client: it then raises ``RuntimeError``.
+        outages. If the function fails, that is logged, and the process campaigns again after a growing delay.
 
         Args:
             name: The name of the election.
             function: ``def work(leadership, stop)``. It must return soon after the event ``stop`` is set:
-                the leadership is lost then, or the client is closed. Fence its writes with the leadership's
-                ``held`` or ``fencing_token``. An exception ends this call, unless it is a temporary error of
-                raftkv.
+                the leadership is lost then, or an orderly stop has begun. Fence its writes with the
+                leadership's ``held`` or ``fencing_token``.
             ttl: If this process dies, another one takes over after this time, in seconds.
             value: What other clients see of the leader. None means the process id and the host name.
+            grace: How long ``close`` waits for the function, in seconds. None means no limit. The process
+                only resigns when the function has returned.
+            time_limit: After so many seconds, ``stop`` is set, and the call of the function has failed.
 
         Raises:
             TypeError: The function doesn't take two arguments.
             RaftkvError: The cluster rejects the campaign, for example for a missing permission.
         """
         check_function(function, "leadership", "stop", is_blocking=True)
-        runner = self._runner
 
-        async def work(leadership: AsyncLeadership) -> None:
-            async def until_lost() -> None:
-                runner.run(leadership.wait_lost())  # as a call, so that ``close`` ends it at once
+        async def work(leadership: AsyncLeadership, stop: threading.Event) -> None:
+            check_result(function(Leadership(self._runner, leadership), stop))
 
-            stop = threading.Event()
-            runner.runtime.spawn(until_lost()).add_done_callback(lambda _: stop.set())
-            try:
-                function(Leadership(runner, leadership), stop)
-            finally:
-                await runner.runtime.sleep(0)  # ``close`` interrupts this, rather than the resignation
-
-        runner.run(self._inner.run_as_leader(name, work, ttl=ttl, value=value))
+        campaign = self._inner.campaign(name, value, ttl=ttl)
+        self._runner.run(run_as_leader(self._life, campaign, work, grace=grace, time_limit=time_limit))
 
     def schedule(
         self,
@@ -247,27 +247,68 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         timezone: str = "UTC",
         missed: Missed = "once",
         retry: bool = False,
+        max_attempts: int = 5,
         ttl: Duration = 10.0,
+        grace: Duration | None = GRACE_S,
+        time_limit: Duration | None = None,
     ) -> None:
         check_function(function, "run", is_blocking=True)
 
         async def work(run: Run) -> None:
-            function(run)
+            check_result(function(run))
 
         self._runner.run(
-            self._inner.schedule(name, cron, work, timezone=timezone, missed=missed, retry=retry, ttl=ttl)
+            self._inner.schedule(
+                name,
+                cron,
+                work,
+                timezone=timezone,
+                missed=missed,
+                retry=retry,
+                max_attempts=max_attempts,
+                ttl=ttl,
+                grace=grace,
+                time_limit=time_limit,
+            )
         )
 
     schedule.__doc__ = AsyncClient.schedule.__doc__
 
     def close(self) -> None:
-        """Close the client's connections, and end pending calls of other threads. This may be repeated.
+        """Stop as ``stop`` does, wait for that, and close the client's connections. This may be repeated.
 
-        A thread that waits for a lock leaves its queue first. This waits up to 5 seconds for that.
+        Pending calls of other threads then end. A thread that waits for a lock leaves its queue first, for
+        which this waits up to 5 seconds.
+
+        In a signal handler, or in a worker's own thread, this returns at once. It also returns if a function
+        outlasts its grace period. In these cases, the client closes when its workers have ended.
+
+        A closed client opens again with its next ``with`` block.
         """
+        self.stop()
+        life = self._life
+        if is_in_signal_handler() or (
+            life.is_running and (life.is_within_part or not self._wait_for_parts())
+        ):
+            start_thread(self._close_later)
+        else:
+            self._runner.close()
+
+    def _wait_for_parts(self, *, is_patient: bool = False) -> bool:
+        try:
+            return self._runner.run(self._life.ended(is_patient=is_patient))
+        except RuntimeError:  # another thread has closed the client
+            return True
+
+    def _close_later(self) -> None:
+        self._wait_for_parts(is_patient=True)
         self._runner.close()
 
     def __enter__(self) -> Self:
+        if self._runner.runtime.is_closed:
+            self._runner.runtime.reopen()
+            self._inner._reopen()
+            restart_views(self._runner)
         return self
 
     def __exit__(

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import AsyncGenerator, AsyncIterator, Generator
-from typing import TypeVar
+from collections.abc import AsyncGenerator, AsyncIterator, Coroutine, Generator
+from typing import Any, TypeVar
 
 from raftkv.client.http.urllib3_transport import Urllib3Transport
+from raftkv.client.recipes.life_cycle import LifeCycle
 from raftkv.client.runtime.threads import ThreadRuntime
 
 T = TypeVar("T")
@@ -19,6 +20,7 @@ class Runner:
 
     def __init__(self) -> None:
         self.runtime, self.transport = ThreadRuntime(), Urllib3Transport()
+        self.life = LifeCycle(self.runtime)  # a client replaces it with its own
         self.run = self.runtime.run
         weakref.finalize(self, _close, self.runtime, self.transport).atexit = False
 
@@ -30,8 +32,16 @@ class Runner:
         except StopAsyncIteration:
             return
         finally:
-            if isinstance(items, AsyncGenerator) and not self.runtime.is_closed:
-                self.run(items.aclose())
+            if isinstance(items, AsyncGenerator):
+                self.release(items.aclose())
+
+    def release(self, work: Coroutine[Any, Any, object]) -> None:
+        """Run the end of a block. If the client is closed, even meanwhile, there is nothing left to do."""
+        try:
+            self.run(work)
+        except RuntimeError:
+            if not self.runtime.is_closed:
+                raise
 
     def close(self) -> None:
         """Interrupt all calls, and wait until the threads have ended. This may be repeated."""

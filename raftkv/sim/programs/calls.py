@@ -8,12 +8,13 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from functools import cache, wraps
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.recipes import life_cycle
 from raftkv.client.recipes.locks import Held
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import RaftkvError
@@ -35,7 +36,8 @@ _signature = cache(inspect.signature)
 
 @contextmanager
 def observed() -> Iterator[None]:
-    observers: list[tuple[type, str, Method]] = [
+    observers: list[tuple[object, str, Method]] = [
+        (life_cycle, "_error_of", _function),
         (Held, "acquire", _acquire),
         (Held, "release", _release),
         (AsyncKeptLease, "start", _keep),
@@ -47,7 +49,13 @@ def observed() -> Iterator[None]:
     with ExitStack() as stack:
         for owner, name, observer in observers:
             patch(stack, owner, name, _wrapped(getattr(owner, name), observer))
+        patch(stack, life_cycle, "stopping_on_sigterm", _stopping_on_sigterm)
         yield
+
+
+def _stopping_on_sigterm(_: object, stop: Callable[[], None]) -> AbstractContextManager[None]:
+    loop = running_loop()
+    return loop.sigterm.stopping(stop) if isinstance(loop, ProgramLoop) else nullcontext()
 
 
 def _wrapped(method: Method, observer: Method) -> Method:
@@ -90,6 +98,14 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
     loop.tell(f"calls {text}{result_text(result)}")
     await run.faults.step(loop)
     return result
+
+
+async def _function(loop: ProgramLoop, method: Method, function: Method) -> Any:
+    """A worker only logs the errors of the user's function, but a failed assertion must fail the test."""
+    error = await method(function)
+    if isinstance(error, AssertionError):
+        run_of(loop).raised(loop.name, error)
+    return error
 
 
 async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:

@@ -1,0 +1,391 @@
+"""The table of the life cycle, for the commands that run a COMMAND, in virtual time."""
+
+from __future__ import annotations
+
+import signal
+import time
+from collections.abc import Awaitable, Callable
+from itertools import pairwise
+from pathlib import Path
+from unittest.mock import AsyncMock
+
+import pytest
+from click.testing import Result
+
+from raftkv import Client, RunRecord
+from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, Unauthenticated
+from tests.support.api.node import RestNode
+from tests.support.cli.holders import CRON, JOB, WEB, hold, leases_in
+from tests.support.cli.in_memory import FakeChildren, schedule_on
+from tests.support.cli.run_commands import run
+from tests.support.kv.encoded import encode_put, encode_revoke
+from tests.support.virtual_time import MemoryLoop, advance
+from tests.support.waiting import until
+
+COMMANDS = {
+    "lock": ("lock", "job"),
+    "election": ("election", "campaign", "cron"),
+    "service": ("service", "register", "web", "h:80"),
+    "exec": ("exec", "--prefix", "shop"),
+    "cron": ("cron", "report", "* * * * *"),
+}
+QUEUES = {"lock": JOB, "election": CRON}
+ONCE = ("lock", "election", "service", "exec")  # they run their command once
+FOREVER_MS = 10**9
+OUTAGES = pytest.mark.parametrize(
+    "error", [NoQuorum("no leader"), Unauthenticated("the token has expired")], ids=["outage", "token"]
+)
+
+
+@pytest.fixture(autouse=True)
+def _prepared(command_loop: MemoryLoop, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    schedule_on(command_loop, monkeypatch)
+    node.run(put(node, "shop/colour", "red"))
+
+
+def supervise(node: RestNode, name: str, *options: str) -> Result:
+    return run(node, *COMMANDS[name], *options, "--", "work")
+
+
+async def put(node: RestNode, key: str, value: str) -> None:
+    await node.service.propose(encode_put(key.encode(), value.encode()))
+
+
+def fail_with(node: RestNode, error: RaftkvError | None) -> None:
+    node.service.propose_error = node.service.barrier_error = error
+
+
+def runs(node: RestNode) -> tuple[RunRecord, ...]:
+    with Client(node.url, learn=False) as client:
+        return client.schedule_runs("report")[::-1]
+
+
+def stopped_while_it_works(children: FakeChildren, work_ms: int, code: int = 0) -> None:
+    async def program() -> int:
+        await advance(1_000)
+        children.signal_raftkv()
+        await advance(work_ms)
+        return code
+
+    children.program = program
+
+
+# -- an orderly stop, and the end of the grace period --------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_command_is_told_to_stop_and_may_finish(node: RestNode, children: FakeChildren, name: str) -> None:
+    stopped_while_it_works(children, 9_000, code=7)
+    children.ignores_sigterm = True
+    result = supervise(node, name)
+    assert (result.exit_code, result.output, len(node.service.machine.leases)) == (7, "", 0)
+    assert [each.signals for each in children] == [[("first", "SIGTERM", 1)]]
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_command_is_killed_when_the_grace_period_ends(
+    node: RestNode, children: FakeChildren, name: str
+) -> None:
+    stopped_while_it_works(children, FOREVER_MS)
+    children.ignores_sigterm = True
+    assert supervise(node, name, "--grace", "3s").exit_code == 128 + signal.SIGKILL
+    assert children[0].signals == [("first", "SIGTERM", 1), ("all", "SIGKILL", 4)]
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_signal_to_reload_begins_no_grace_period(node: RestNode, children: FakeChildren, name: str) -> None:
+    async def program() -> None:
+        children.signal_raftkv(signal.SIGHUP)
+        await advance(3_000)
+
+    children.program = program
+    assert supervise(node, name, "--grace", "1s").exit_code == 0
+    assert children[0].signals == [("first", "SIGHUP", 0)]
+
+
+@pytest.mark.parametrize("name", QUEUES)
+def test_a_lock_is_kept_until_the_group_is_gone(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str
+) -> None:
+    """Its lease is renewed meanwhile, so the grace period may be longer than the TTL."""
+    holders = []
+    loop.call_later(7, lambda: holders.extend(leases_in(node, QUEUES[name])))
+    children.have_workers = True
+    assert supervise(node, name, "--ttl", "3s", "--grace", "8s").exit_code == 0
+    assert children[0].signals == [("all", "SIGTERM", 0), ("all", "SIGKILL", 8)]
+    assert (holders, leases_in(node, QUEUES[name])) == ([1], [])
+
+
+def test_a_service_leaves_the_list_when_its_stop_begins(node: RestNode, children: FakeChildren) -> None:
+    async def program() -> int:
+        children.signal_raftkv()
+        await advance(1_000)
+        return len(leases_in(node, WEB))
+
+    children.program, children.ignores_sigterm = program, True
+    assert supervise(node, "service").exit_code == 0
+
+
+def test_a_sidecar_stops_without_an_error(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("raftkv.cli.coordination.service.HealthCheck", lambda *_: AsyncMock(is_healthy=True))
+    loop.call_later(1, children.signal_raftkv)
+    result = run(node, *COMMANDS["service"], "--check-command", "true")
+    assert (result.exit_code, result.output, leases_in(node, WEB)) == (0, "", [])
+
+
+@pytest.mark.parametrize(
+    ("work_ms", "status", "signals"),
+    [(2_000, "succeeded", []), (FOREVER_MS, "interrupted", [("first", "SIGTERM", 4), ("all", "SIGKILL", 5)])],
+)
+def test_a_scheduled_run_may_finish_within_the_grace_period(
+    node: RestNode, children: FakeChildren, work_ms: int, status: str, signals: list[object]
+) -> None:
+    stopped_while_it_works(children, work_ms)
+    children.ignores_sigterm = True
+    assert supervise(node, "cron", "--grace", "3s").exit_code == 0
+    assert ([each.signals for each in children], len(node.service.machine.leases)) == ([signals], 0)
+    assert [each.status for each in runs(node)] == [status]
+
+
+def test_an_idle_schedule_stops_without_an_error(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    loop.call_later(1, children.signal_raftkv)
+    assert (supervise(node, "cron").exit_code, children, len(node.service.machine.leases)) == (0, [], 0)
+
+
+def test_a_stop_uses_no_attempt_of_a_scheduled_run(node: RestNode, children: FakeChildren) -> None:
+    stopped_while_it_works(children, FOREVER_MS)
+    for _ in range(3):
+        assert supervise(node, "cron", "--grace", "100ms", "--retry", "--max-attempts", "1").exit_code == 0
+    assert len({each.variables["RAFTKV_DUE"] for each in children}) == 1
+
+
+# -- a command fails, or hangs -------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_failed_command_is_not_repeated(node: RestNode, children: FakeChildren, name: str) -> None:
+    children.program = AsyncMock(return_value=7)
+    assert (supervise(node, name).exit_code, len(children)) == (7, 1)
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_time_limit_kills_a_command(node: RestNode, children: FakeChildren, name: str) -> None:
+    children.program, children.ignores_sigterm = lambda: advance(FOREVER_MS), True
+    result = supervise(node, name, "--time-limit", "2s", "--grace", "1s")
+    assert (result.exit_code, result.output) == (124, "The command has exceeded its time limit of 2 s\n")
+    assert [each.signals for each in children] == [[("first", "SIGTERM", 2), ("all", "SIGKILL", 3)]]
+    assert len(node.service.machine.leases) == 0
+
+
+def stop_in_run(children: FakeChildren, number: int, program: Callable[[], Awaitable[int | None]]) -> None:
+    """The runs before it do ``program``."""
+
+    async def until_stopped() -> int | None:
+        return await program() if len(children) < number else children.signal_raftkv()
+
+    children.program = until_stopped
+
+
+def test_a_run_that_hangs_has_failed_and_the_schedule_goes_on(node: RestNode, children: FakeChildren) -> None:
+    stop_in_run(children, 2, lambda: advance(FOREVER_MS))
+    assert supervise(node, "cron", "--time-limit", "1s").exit_code == 0
+    assert [each.error for each in runs(node)] == ["time limit of 1 s exceeded", None]
+
+
+def test_a_failing_run_is_retried_with_growing_delays_up_to_a_limit(
+    node: RestNode, children: FakeChildren
+) -> None:
+    stop_in_run(children, 5, AsyncMock(return_value=7))
+    assert "exit code 7" in supervise(node, "cron", "--retry", "--max-attempts", "4").stderr
+    dues = [each.variables["RAFTKV_DUE"] for each in children]
+    assert [dues.count(each) for each in sorted(set(dues))] == [4, 1]
+    first, second, third = (later.began_s - each.began_s for each, later in pairwise(children[:4]))
+    assert 0.5 < first < second < third
+    assert node.service.machine.numbered_keys.rows()  # so its writes can be retried
+
+
+# -- an outage, or a token that has expired ------------------------------------------------------------------
+
+
+@OUTAGES
+@pytest.mark.parametrize("name", QUEUES)
+def test_a_waiter_queues_again(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str, error: RaftkvError
+) -> None:
+    async def disturb() -> None:
+        await advance(1_000)
+        await node.service.propose(encode_revoke(2))
+        fail_with(node, error)
+        await advance(30_000)
+        fail_with(node, None)
+        await advance(15_000)
+        assert (children, len(leases_in(node, QUEUES[name]))) == ([], 2)
+        await node.service.propose(encode_revoke(1))
+
+    node.run(hold(node, QUEUES[name]))
+    disturbing = loop.start(disturb())
+    result = supervise(node, name, "--timeout", "2s")
+    disturbing.result()
+    assert (result.exit_code, len(children)) == (0, 1)
+    assert 1 <= result.stderr.count("Still waiting for the ") < 10
+
+
+def test_a_waiter_gives_up_when_its_wait_is_over(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    node.run(hold(node, JOB))
+    loop.call_later(1, fail_with, node, NoQuorum("no leader"))
+    began_s = time.monotonic()
+    assert supervise(node, "lock", "--wait", "20s", "--timeout", "1s").exit_code != 0
+    assert (children, time.monotonic() - began_s) == ([], pytest.approx(22, abs=2))
+
+
+@pytest.mark.deep
+def test_a_standby_waits_for_more_than_an_hour(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    node.run(hold(node, JOB))
+    loop.call_later(3700, lambda: loop.start(node.service.propose(encode_revoke(1))))
+    assert (supervise(node, "lock", "--ttl", "1h").exit_code, len(children)) == (0, 1)
+
+
+@pytest.mark.parametrize("name", ONCE)
+def test_a_wrong_token_at_the_start_is_an_error(node: RestNode, children: FakeChildren, name: str) -> None:
+    fail_with(node, Unauthenticated("no such token"))
+    assert (supervise(node, name).exit_code, children) == (1, [])
+
+
+@OUTAGES
+@pytest.mark.parametrize("name", ["service", "exec"])
+def test_what_needs_no_lease_keeps_running(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, name: str, error: RaftkvError
+) -> None:
+    async def program() -> None:
+        await advance(1_000)
+        fail_with(node, error)
+        loop.sockets.reset_all(loop)
+        await advance(7_000)
+        fail_with(node, None)
+
+    children.program = program
+    result = supervise(node, name, "--timeout", "2s")
+    assert (result.exit_code, [each.signals for each in children]) == (0, [[]])
+    assert ("unavailable" if isinstance(error, NoQuorum) else error.detail) in result.stderr
+
+
+@OUTAGES
+def test_a_service_whose_lease_has_expired_is_listed_again(
+    node: RestNode, children: FakeChildren, error: RaftkvError
+) -> None:
+    async def program() -> None:
+        await node.service.propose(encode_revoke(1))
+        fail_with(node, error)
+        await advance(3_000)
+        fail_with(node, None)
+        await until(lambda: leases_in(node, WEB) == [2])
+
+    children.program = program
+    assert supervise(node, "service", "--ttl", "2s").exit_code == 0
+
+
+@OUTAGES
+def test_a_run_that_an_outage_has_stopped_is_retried(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren, error: RaftkvError
+) -> None:
+    """It is stopped before the lease ends, and a late renewal saves that."""
+
+    async def program() -> None:
+        fail_with(node, error)
+        try:
+            await advance(FOREVER_MS)
+        finally:
+            fail_with(node, None)
+
+    stop_in_run(children, 2, program)
+    assert supervise(node, "cron", "--retry").exit_code == 0
+    assert len({each.variables["RAFTKV_DUE"] for each in children}) == 1
+    assert [each.status for each in runs(node)] == ["interrupted", "succeeded"]
+
+
+def test_exec_follows_its_keys_again_after_any_error(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    async def program() -> None:
+        if len(children) == 1:
+            await advance(1_000)
+            fail_with(node, PermissionDenied("the role was changed"))
+            loop.sockets.reset_all(loop)
+            await advance(5_000)
+            fail_with(node, None)
+            await put(node, "shop/colour", "blue")
+            await advance(60_000)
+
+    children.program = program
+    assert "The command keeps its variables" in supervise(node, "exec").stderr
+    assert [each.variables["COLOUR"] for each in children] == ["red", "blue"]
+
+
+# -- the keys of exec ----------------------------------------------------------------------------------------
+
+
+def test_a_prefix_leaves_out_its_neighbours(node: RestNode, children: FakeChildren, tmp_path: Path) -> None:
+    for key in ("shop-admin/password", "shopping/cart"):
+        node.run(put(node, key, "secret"))
+    (tmp_path / "raftkv.toml").write_text('[exec]\nprefix = "shop"')
+    for options in (("--prefix", "shop"), ("--prefix", "shop/"), ("--config", f"{tmp_path}/raftkv.toml")):
+        assert run(node, "exec", *options, "--", "work").output == ""
+        assert children[-1].variables == {"COLOUR": "red"}
+
+
+def test_later_prefixes_take_precedence(node: RestNode, children: FakeChildren) -> None:
+    for key in ("common/colour", "common/size"):
+        node.run(put(node, key, "default"))
+    result = run(node, "exec", "--prefix", "common", "--prefix", "shop", "--prefix", "shpo", "--", "work")
+    assert children[0].variables == {"COLOUR": "red", "SIZE": "default"}
+    assert result.stderr == "Warning: there are no keys below 'shpo/'\n"
+
+
+def test_one_restart_follows_when_changes_have_settled(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    async def change() -> None:
+        for number in range(6):
+            await advance(500)
+            await put(node, f"{('shop', 'common')[number % 2]}/v{number}", "new")
+
+    loop.start(change())
+    children.program = lambda: advance(6_000)
+    assert supervise(node, "exec", "--prefix", "common").exit_code == 0
+    assert [(len(each.variables), each.signals) for each in children] == [
+        (1, [("first", "SIGTERM", 4)]),
+        (7, []),
+    ]
+
+
+def test_changes_that_never_settle_cause_a_restart_too(
+    loop: MemoryLoop, node: RestNode, children: FakeChildren
+) -> None:
+    async def change() -> None:
+        for number in range(23):
+            await advance(500)
+            await put(node, "shop/counter", str(number))
+
+    loop.start(change())
+    children.program = lambda: advance(12_000)
+    assert supervise(node, "exec").exit_code == 0
+    assert len(children) > 1
+
+
+def test_a_stop_during_a_restart_starts_nothing(node: RestNode, children: FakeChildren) -> None:
+    async def program() -> int:
+        await put(node, "shop/colour", "blue")
+        await advance(3_000)
+        children.signal_raftkv()
+        return 7
+
+    children.program, children.ignores_sigterm = program, True
+    assert (supervise(node, "exec").exit_code, len(children)) == (7, 1)
