@@ -86,6 +86,7 @@ SERVICE: dict[str, Any] = {
     "histograms": (),
     "leader": None,
     "members": (),
+    "members_checksum": None,
     "node_id": None,
     "peers": (),
     "previous_cluster_ids": None,
