@@ -50,6 +50,7 @@ from tools.mutants import leases as leases_mutants
 from tools.mutants import machine as machine_mutants
 from tools.mutants import members as members_mutants
 from tools.mutants import paxos as paxos_mutants
+from tools.mutants import races
 from tools.mutants import reads as reads_mutants
 from tools.mutants import scripted as scripted_mutants
 from tools.mutants import sharding as sharding_mutants
@@ -304,7 +305,7 @@ def _deny_everything() -> Patch:
 
 _SEVERAL_PATCHES = identity_mutants.ALL | machine_mutants.ALL | time_mutants.ALL
 _ONE_PATCH = leases_mutants.ALL | reads_mutants.ALL | gray_mutants.ALL | costs_mutants.ALL
-MUTANTS: tuple[Mutant, ...] = (
+_MUTANTS: tuple[Mutant, ...] = (
     Mutant("vote not persisted", (_vote_not_persisted(),)),
     Mutant("promises leave before the fsync", ((Driver, "_carry_out", _promises_before_fsync),)),
     Mutant("promises overtake earlier writes", ((Driver, "_carry_out", _promises_overtake),)),
@@ -365,3 +366,13 @@ MUTANTS: tuple[Mutant, ...] = (
     *damage_mutants.ALL,
     *history_mutants.ALL,
 )
+# Random runs notice these mutants too rarely, so each has a scenario instead.
+_RACES = {
+    "transfer targets get spent votes": races.two_targets_of_transfers,
+    "an earlier snapshot installed": races.snapshot_after_a_needless_one,
+    "a removed leader stays": races.leader_is_removed,
+    "lease taken up after a transfer": races.target_takes_over_late,
+    "fresh before it is applied": races.stale_read_while_catching_up,
+    "small entries overtake large ones": races.small_entry_behind_large_ones,
+}
+MUTANTS = tuple(replace(each, scenario=_RACES.get(each.name, each.scenario)) for each in _MUTANTS)

@@ -1,0 +1,159 @@
+"""Few random runs reach these orders of events. The seed only varies the timing and the leader."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from unittest.mock import patch
+
+from raftkv.consensus.messages import AppendEntries, Envelope
+from raftkv.consensus.types import Limits, NodeId, Remove, Timing
+from raftkv.database import Database
+from raftkv.database.consistency import Consistency, wait_until_fresh
+from raftkv.sim.node.server import SimServer
+from tools.mutants.cluster import ScriptedCluster, checked_scenario, scenario
+from tools.mutants.damage import expect_all_data, take_snapshots, write
+
+# After this time, all starts are registered, and the leader appends nothing by itself.
+SETTLE_MS = 2_000
+
+
+def _leader_first(cluster: ScriptedCluster) -> list[SimServer]:
+    return sorted(cluster.nodes, key=lambda each: not each.leads)
+
+
+@checked_scenario()
+def two_targets_of_transfers(cluster: ScriptedCluster) -> None:
+    """Two nodes without a link are told to stand in one term. Only one may get the third node's vote."""
+    leader, one, other = _leader_first(cluster)
+    network, elections = cluster.network, cluster.checks.elections
+    network.cut([(one.name, other.name), (other.name, one.name)])
+    network.clog(network.outgoing(leader.name), cluster.world.now_ms + 50)
+    for target in (one, other):
+        leader.transfer(target.name, 1_000)
+        cluster.wait(10)
+    cluster.wait(200)
+    assert cluster.checks.elections > elections, "no target has taken over"
+    network.heal_all()
+    cluster.start()
+
+
+@scenario(timing=Timing(lease_ms=300.0))
+def target_takes_over_late(cluster: ScriptedCluster) -> None:
+    """A target is told to stand after the leader has given up. The old leader must not read by its lease."""
+    leader, target, other = _leader_first(cluster)
+    network, late_ms = cluster.network, cluster.plan.timing.election_timeout_min_ms + 100
+    cluster.put(leader, b"old")
+    cluster.wait(SETTLE_MS)
+    network.clog([(leader.name, target.name)], cluster.world.now_ms + late_ms)
+    leader.transfer(target.name, 1_000)
+    cluster.wait(late_ms - 1)
+    network.cut([*network.incoming(leader.name), (leader.name, other.name)])
+    cluster.wait_until(lambda: target.leads, f"{target.name} doesn't take over")
+    cluster.put(target, b"new")
+    assert leader.leads, f"{leader.name} already knows that it was replaced"
+    read = cluster.send(
+        leader, lambda db, until: db.get(b"k", deadline=until, consistency=Consistency("lease"))
+    )
+    cluster.wait(10)
+    network.heal_all()
+    cluster.wait_until(read.done, "the read doesn't end")
+    item = read.result()
+    assert item is not None
+    assert item.value == b"new", f"{leader.name} reads {item.value!r} after b'new' was acknowledged"
+
+
+@scenario(limits=Limits(max_apply_bytes=1))
+def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
+    """A follower applies what it has missed, one entry per turn. Meanwhile, it must admit its data's age."""
+    leader, follower = cluster.leader, cluster.follower
+    cluster.network.cut(cluster.network.links_of(follower.name))
+    first, *_, last = [cluster.put(leader, b"missed") for _ in range(20)]
+    written_ms = cluster.world.now_ms
+    cluster.wait(1_000)
+
+    async def read(db: Database, deadline: float) -> None:
+        store = follower.machine.store
+        _, claimed_ms = await wait_until_fresh(db.service, store, Consistency("stale", first), deadline)
+        assert store.revision < last, "the read came too late to show anything"
+        age_ms = cluster.world.now_ms - written_ms
+        assert claimed_ms is not None
+        assert claimed_ms >= age_ms, f"data is {age_ms:.0f} ms old, but claims {claimed_ms:.0f} ms"
+
+    cluster.network.heal_all()
+    cluster.call(follower, read)
+
+
+@checked_scenario(limits=Limits(max_urgent_bytes=1_000))
+def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
+    """A small entry would fit beside the heartbeats, but an earlier one is still under way in bulk. If it
+    arrives first, the followers refuse it, and entries are sent twice over links that are slow already.
+    """
+    leader, network = cluster.leader, cluster.network
+    store, refused = leader.machine.store, network.refusals.total()
+    revision = store.revision
+    network.narrow(network.links, bytes_per_ms=50.0)
+    for size in (1_100, 700):
+        leader.put(b"k", bytes(size), 5_000)
+        cluster.wait(1)
+    cluster.wait_until(lambda: store.revision > revision, "the large entry isn't committed")
+    leader.put(b"k", b"small", 5_000)
+    cluster.wait(500)
+    assert network.refusals.total() == refused, "entries overtook earlier ones on a slow link"
+    assert store.revision == revision + 3
+
+
+@checked_scenario()
+def leader_is_removed(cluster: ScriptedCluster) -> None:
+    """One of the remaining members must take over at once."""
+    leader, *others = _leader_first(cluster)
+    write(cluster, range(2))
+    change = Remove(leader.name)
+    cluster.call(others[0], lambda db, until: db.service.change_members(change, force=False, deadline=until))
+    cluster.wait(cluster.plan.timing.election_timeout_min_ms / 2)
+    assert not leader.leads, f"{leader.name} is removed, but still leads"
+    assert any(each.leads for each in others), f"no member has taken over from {leader.name}"
+    expect_all_data(cluster, others, 1)
+
+
+def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
+    """The leader loses its connection to ``follower``, and compacts its log. Then the network heals."""
+    leader, network = cluster.leader, cluster.network
+    network.cut(network.links_of(follower.name))
+    network.disconnect(leader.name, follower.name, notified=[leader.name])
+    cluster.wait(20)
+    take_snapshots(cluster, [leader])
+    network.heal_all()
+
+
+@checked_scenario()
+def snapshot_after_a_needless_one(cluster: ScriptedCluster) -> None:
+    """Late entries make a snapshot needless while it is received. It must not replace the next one."""
+    cluster.wait(SETTLE_MS)
+    follower, network = cluster.follower, cluster.network
+    deliver, probes = network.deliver, cluster.world.probes
+    late: list[Envelope] = []
+
+    def delay_entries(receiver: NodeId, frame: Sequence[Envelope]) -> None:
+        for each in frame:
+            if receiver == follower.name and isinstance(each.message, AppendEntries) and each.message.entries:
+                late.append(each)
+            else:
+                deliver(receiver, [each])
+
+    with patch.object(network, "deliver", delay_entries):
+        write(cluster, range(3))
+        _leave_behind(cluster, follower)
+        follower.slow_ms = 100.0
+        peers = follower.peers
+        assert peers is not None
+        cluster.wait_until(lambda: bool(peers._incoming), f"{follower.name} is offered no snapshot")
+    deliver(follower.name, late)
+    follower.slow_ms = 0.0
+    cluster.wait(1_000)
+    assert not follower.installed, "the first snapshot was needed"
+    assert not probes["snapshot not needed"] + probes["snapshot matched the log"], "it wasn't received"
+    network.cut(network.links_of(follower.name))
+    write(cluster, range(3, 6))
+    _leave_behind(cluster, follower)
+    expect_all_data(cluster, cluster.nodes, 5)
+    assert follower.installed, "the second snapshot wasn't needed"
