@@ -94,7 +94,7 @@ def test_a_put_with_a_lease(node: RestNode, client: Connection, loop: MemoryLoop
 
 
 @pytest.mark.parametrize(
-    "query", ["ttl=5d", "ttl=99ms", "ttl=", "lease=0", "lease=x", "ttl=5s&lease=1", "ttl=999999999h"]
+    "query", ["ttl=5w", "ttl=99ms", "ttl=", "lease=0", "lease=x", "ttl=5s&lease=1", "ttl=999999999h"]
 )
 def test_a_lease_that_cannot_be(node: RestNode, client: Connection, query: str) -> None:
     assert client.request("PUT", f"/v1/kv/a?{query}", body=b"").status == 400

@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 from raftkv.consensus import Log
 from raftkv.errors import StartError
 from raftkv.storage.inspect import dump, verify
+from raftkv.storage.manifest import check_end
 from raftkv.storage.record import (
     COMMIT_RECORD_BYTES,
     MAX_PAYLOAD_BYTES,
@@ -26,6 +27,7 @@ from raftkv.storage.record import (
     encode_boot,
     encode_commit,
 )
+from raftkv.storage.recovery import recover
 from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, decode_header, encode_header
 from tests.support.fuzz.mutations import mutated
 from tests.support.scale import examples
@@ -59,6 +61,9 @@ def check(files: FaultyFiles) -> bool:
     except StartError as error:
         refusal = error
     try:
+        # A start also checks the log's end.
+        found = recover(files, DIRECTORY, HEADER.owner)
+        check_end(DIRECTORY, None, found.last, found.incarnation)
         _, recovered = open_wal(files)
     except StartError as refused:
         told = refused

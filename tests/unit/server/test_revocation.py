@@ -70,7 +70,11 @@ async def test_while_no_key_can_be_written(
                 await admin._caller.call(Request("DELETE", path))
 
         for user, token in tokens.items():
-            async with AsyncClient(node.url, token=token) as client, client.watch(prefix="k") as watch:
+            # A watch waits for new credentials until its patience ends.
+            async with (
+                AsyncClient(node.url, token=token) as client,
+                client.watch(prefix="k", patience=1) as watch,
+            ):
                 await client.get("k")
                 await revoke(user)
                 with pytest.raises(Unauthenticated):

@@ -12,12 +12,14 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
 from raftkv.errors import StartError
+from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.inspect import verify
-from raftkv.storage.recovery import RecoveredLog
+from raftkv.storage.recovery import RecoveredLog, Recovery, recover
+from raftkv.storage.segment import FileOwner
 from raftkv.storage.wal import Wal
 from tests.support.scale import examples
 from tests.support.storage.faulty_files import FaultyFiles, Tear
-from tests.support.storage.samples import DIRECTORY, apply, open_wal
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, apply
 
 VALUES = st.one_of(
     st.binary(max_size=64),
@@ -34,14 +36,24 @@ class WalModel(RuleBasedStateMachine):
         self.segment_bytes = segment_bytes
         self.acknowledged = RecoveredLog()
         self.under_way: RecoveredLog | None = None  # with the batch that was written but not acknowledged
-        self.incarnation = 0
+        identity = open_identity(self.files, DIRECTORY, NODE)
+        begin_log(self.files, DIRECTORY, identity, NewCluster(CLUSTER, {NodeId("n2"): "n2:1"}))
+        self.incarnation = recover(self.files, DIRECTORY, FileOwner(CLUSTER, NODE)).incarnation
         self.start()
+
+    def open(self) -> tuple[Wal, Recovery]:
+        """Open the log with a manifest, as a node does."""
+        owner = FileOwner(CLUSTER, NODE)
+        recovery = recover(self.files, DIRECTORY, owner)
+        return Wal.resume(
+            self.files, DIRECTORY, owner, recovery, self.segment_bytes, has_manifest=True
+        ), recovery
 
     def start(self) -> None:
         report = verify(DIRECTORY, self.files)
         assert report["damage"] is None
         self.wal: Wal | None
-        self.wal, recovered = open_wal(self.files, segment_bytes=self.segment_bytes)
+        self.wal, recovered = self.open()
         assert recovered.log in ([self.acknowledged] + [self.under_way] * (self.under_way is not None))
         assert self.wal.incarnation == self.incarnation + 1
         assert recovered.torn_tail_bytes == report["torn_tail_bytes"]
@@ -113,7 +125,7 @@ class WalModel(RuleBasedStateMachine):
         self.files.kill()
         setattr(self.files, fails, 1)
         with pytest.raises(StartError, match="writing a new segment failed"):
-            open_wal(self.files, segment_bytes=self.segment_bytes)
+            self.open()
         self.files.kill() if tear is None else self.files.crash(tear)
         self.start()
 
