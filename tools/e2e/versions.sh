@@ -6,7 +6,11 @@
 ensure_venv dev
 
 readonly oldest_python=3.11 newest_python=3.15
-readonly http_tests=(tests/unit/api tests/system/api/test_sockets.py)
+readonly http_tests=(
+  tests/unit/api/test_{accept,bad_input,broken_bodies,closing,connection_limits,connections,drain}.py
+  tests/unit/api/test_{history,keys,response,split_requests,waiting_requests,watch}.py
+  tests/unit/api/sharding/test_forwarding.py tests/system/api/test_sockets.py
+)
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$venv_bin/uv" --quiet "$@"; }
