@@ -12,7 +12,8 @@ import pytest
 from raftkv import AsyncClient
 from tests.support.client.growth import size_of_clients
 
-ROUNDS = 20
+# A view's size rises and falls by about 20 as the rounds go on. A leak must stand out from that.
+ROUNDS = 100
 Rounds = Callable[[AsyncClient], AsyncGenerator[None]]
 
 

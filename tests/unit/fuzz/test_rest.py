@@ -186,7 +186,10 @@ def test_requests(
         reply = client.reply(method)
         if reply.is_from_aiohttp:
             assert reply.status == 400
-            assert not (target.isascii() and " " not in target and target.startswith("/")), "it is valid HTTP"
+            is_target_valid = target.isascii() and " " not in target and target.startswith("/")
+            # Content-Type may occur only once (RFC 9110, section 5.3).
+            repeats_type = [name for name, _ in headers].count("Content-Type") > 1
+            assert repeats_type or not is_target_valid, "it is valid HTTP"
         else:
             sound(reply)
     with Connection(node) as client:
