@@ -267,8 +267,9 @@ class _Search:
         for place in self._next_in_time():
             if self._rank[place] in (None, chained):
                 after = step(state, self.known[place])
-                if after == state:
-                    # It changes nothing, so any order that has it later also works with it here.
+                # An operation that writes nothing may as well be here as later. That isn't so for a put
+                # of the current value, which would change something after a deletion.
+                if after == state and not self.known[place].changed:
                     yield place, after
                     return
                 if after is not None:

@@ -10,7 +10,7 @@ from itertools import combinations, permutations
 from random import Random
 
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.verify import check, linearizability, revisions
@@ -172,6 +172,7 @@ def test_one_answer_changed_where_others_were_lost(seed: int, size: int, overlap
 
 @CHECKED
 @given(st.integers(0, 2**32), st.integers(1, 6), st.floats(0, 5))
+@example(4340, 5, 1.0)  # a put of the current value overlaps a deletion
 def test_a_register_is_searched_exactly(seed: int, size: int, overlap: float) -> None:
     random = Random(seed)
     made: History = []
