@@ -302,8 +302,10 @@ class Restore(Generic[Machine]):
                 raise ValueError("not a change")
             former = last[key] if old is False else old
             for row in (former, new):
-                if row is not None:
+                if type(row) is bytes:
                     check_row(row, revision)
+                elif row is not None:
+                    raise ValueError("not a row")
             if new is None and former is None:
                 raise ValueError("a change in the history changes nothing")
             changes.append((revision, key, former, new))

@@ -9,7 +9,7 @@ from typing import Any
 
 import msgpack
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from raftkv.kv.commands.commands import BatchId
@@ -215,6 +215,7 @@ def test_arrays_in_arrays_take_no_memory(fed: list[Any], claim: str) -> None:
 
 
 @given(st.integers(0, 10**6), st.sampled_from(range(256)))
+@example(17768, 85)  # a row of the history becomes a number
 def test_a_changed_byte_is_refused_or_makes_a_sound_machine(place: int, byte: int) -> None:
     chunks = [bytearray(chunk) for chunk in sample().export()]
     chunk = chunks[place % len(chunks)]
