@@ -88,6 +88,8 @@ def test_metrics_the_openapi_document_and_etcds_gateway(cluster: LocalCluster) -
 def test_a_passing_simulated_test_prints_no_tracebacks(tmp_path: Path) -> None:
     file = tmp_path / "test_simulated.py"
     file.write_text(SIMULATED_TEST)
-    output = run("pytest", "-q", "-W", "error", "-p", "no:schemathesis", "-p", "no:asyncio", file)
+    # Without --rootdir, pytest would keep its cache in a parent directory that other users share.
+    options = ("-q", "-W", "error", "-p", "no:schemathesis", "-p", "no:asyncio", "--rootdir", tmp_path)
+    output = run("pytest", *options, file)
     assert "Traceback" not in output
     assert "1 passed" in output
