@@ -42,7 +42,8 @@ _PAGE_BYTES = 1 << 20  # of keys and rows in one answer; a watch also gets the r
 _MAX_WATCHED_BYTES = 64 << 20  # of previous values in one revision: each watch would load its own copy
 _INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
 _ROW_BYTES = 100  # in the file, besides the replaced row
-_GIVEN_BYTES = 8 << 20  # that give way in one call
+# At most this much gives way in one call.
+_GIVEN_BYTES = 8 << 20
 _BUSY_KEYS = 10_000
 _LAST_POSITION = 1 << 62  # after any change of a revision
 _COLUMNS = ", ".join([*Record._fields, "checksum"])
@@ -86,7 +87,8 @@ class State(NamedTuple):
     founded: int = 0
     range_gaps: tuple[RangeGap, ...] = ()
     first_ms: int = 0  # the time of the earliest change that it has ever had; 0: there was none
-    cut_cluster_ms: int | None = None  # of the last change that had no room, and was not meant to give way
+    # This is the time of the last change that had no room, and was not meant to give way.
+    cut_cluster_ms: int | None = None
 
     @property
     def span(self) -> Span:

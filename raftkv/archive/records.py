@@ -114,7 +114,8 @@ class Founded(NamedTuple):
 
 class Purged(NamedTuple):
     key: bytes
-    revision: int  # that the purge has taken
+    # The purge has taken this revision.
+    revision: int
     prefix: bytes = b""  # see ``Purge``
 
 

@@ -15,7 +15,8 @@ from raftkv.kv.store.store import Store, prefix_end
 
 MAX_QUEUES = 500  # each has five series on each node
 _QUEUES = b"queues/{"
-_PASSED_KEYS = 2_000  # of running jobs, on the way to the oldest waiting one: about a millisecond
+# The search for the oldest waiting job passes at most this many keys of running jobs.
+_PASSED_KEYS = 2_000
 _DUE_DIGITS = 17
 _HEAD_START_US = 1_000_000  # a job without a delay is due so long before it is put
 

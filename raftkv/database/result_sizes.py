@@ -14,7 +14,8 @@ from raftkv.kv.commands.operations import Claim, Get, GetRange, Put, Txn
 from raftkv.kv.store.store import Store
 
 _MAX_VISITED = 2_000  # rows of ranges, for one command. The others count as much as the average of these
-_ROW_BYTES = 100  # of memory, besides the key and the row
+# A row takes this much memory, besides its key and its own bytes.
+_ROW_BYTES = 100
 _CLAIM_CANDIDATES = 8
 
 

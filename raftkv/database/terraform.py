@@ -26,7 +26,8 @@ from raftkv.kv.store.store import prefix_end
 
 PART_BYTES = 512 << 10
 MAX_PARTS = 64
-_MAX_NAME_BYTES = 64  # of a part
+# The name of a part is at most this long.
+_MAX_NAME_BYTES = 64
 _KEY = re.compile(rb"(terraform/\{[^{}]+\}/)(?:state\Z|parts/)")
 _JSON, _PARTS = "application/json", "application/vnd.raftkv.parts"
 

@@ -41,9 +41,11 @@ _FIELDS = struct.Struct("<8sI8sQQQQ?QQQB64s")
 
 @dataclass(frozen=True, slots=True)
 class Manifest:
-    incarnation: int  # of the start that wrote it
+    # This is the incarnation of the start that wrote the manifest.
+    incarnation: int
     segment: int  # the number of the last segment
-    first_index: int  # of that segment
+    # This is the first index of the newest segment.
+    first_index: int
     durable_bytes: int  # the segment's complete batches reach at least this far
     is_open: bool  # False after an orderly stop: then all bounds are exact
     max_term: Term  # the node has not voted in a later term

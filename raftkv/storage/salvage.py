@@ -46,7 +46,8 @@ class Piece:
     lost_end: LogEnd = NOTHING_LOST  # of an earlier repair; known if ``hard_state`` is
     boundary: SnapshotMeta | None = None  # the entry before ``entries``
     entries: list[Entry] = field(default_factory=list)  # consecutive, up to the end of the log
-    scan: SegmentScan | None = None  # of the segment in which it ends
+    # This is the scan of the segment in which the log ends.
+    scan: SegmentScan | None = None
 
     @property
     def tail(self) -> Entry | SnapshotMeta | None:

@@ -81,7 +81,8 @@ class Wal:
         self._repeats_state = False
         self._has_manifest = False
         self._max_term = Term(0)  # in the manifest
-        self._file_bytes = 0  # of the last segment, if there is a manifest
+        # This is the size of the last segment's file, if there is a manifest.
+        self._file_bytes = 0
         self._older = recovery.segments.copy()  # all segments but the last
         self._current = self._older.pop() if self._older else None
         self._next_batch = recovery.last.next_batch if recovery.last else 1

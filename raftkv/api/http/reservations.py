@@ -20,10 +20,13 @@ from math import inf
 from raftkv.errors import Overloaded
 
 SMALL_BYTES = 128 << 10
-PAGE_BYTES = 4 << 20  # of the keys and values in a page of a list
-ITEM_BYTES = 400  # of memory for a key in a response, besides its own bytes
+# A page of a list has this much of keys and values.
+PAGE_BYTES = 4 << 20
+# A key in a response takes this much memory, besides its own bytes.
+ITEM_BYTES = 400
 
-_WORKING_SHARE = 0.25  # of its time that is left for a request that has waited
+# A request that has waited keeps this share of its time for its work.
+_WORKING_SHARE = 0.25
 
 
 class MustWait(Exception):

@@ -156,7 +156,8 @@ class Parser:
         self._limits = limits
         self.operations = 0  # and conditions, also nested ones
         self._txn_until: int | None = None  # within a transaction: the number of its last allowed operation
-        self.items = 0  # that its ranges may return
+        # The request's ranges may return this many items.
+        self.items = 0
         self.adds_bytes = 0  # of keys and values that it may store
 
     def txn(self, document: Transaction) -> Txn:

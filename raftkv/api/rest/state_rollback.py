@@ -39,7 +39,8 @@ class StatePlan(NamedTuple):
 
     keys: StateKeys
     reason: Reason | None = None
-    mod_revision: int = 0  # of the key ``state`` now
+    # This is the current revision of the key ``state``.
+    mod_revision: int = 0
     old_parts: tuple[bytes, ...] = ()
     new_parts: tuple[bytes, ...] = ()
     writes: tuple[Write, ...] = ()

@@ -32,7 +32,8 @@ routes = Routes("transactions", are_large=True)
 _OUTCOMES_AT_ONCE = 200  # other requests need several passes of the event loop, each with such a step
 _OUTCOME_BYTES = 50  # without keys and values
 _MANY_OPERATIONS = 1_000  # a batch with more reserves memory even if it only writes
-_OPERATION_BYTES = 1 << 10  # of memory, from the request to the response
+# An operation takes this much memory, from the request to the response.
+_OPERATION_BYTES = 1 << 10
 _FEW_BYTES = 4 << 10
 _NOT_KEPT = (
     "this request was applied at revision {}, but its results were too large to be returned, or stored "

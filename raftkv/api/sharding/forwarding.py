@@ -54,7 +54,8 @@ from raftkv.kv.store.row import client_key
 _NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 OF_THE_HOME_CLUSTER = frozenset({"accounts", "groups"})  # the tags of routes for what it manages
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.005, 0.08
-_PASSING_BYTES = 1 << 20  # of a response that is passed on, in the buffers of both connections
+# A response that is passed on takes this much in the buffers of both connections.
+_PASSING_BYTES = 1 << 20
 _LEAVE_S = 60.0  # to remove an entry from a lock that is moving
 # The headers that handlers read, in addition to those that their route declares.
 _SENT = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
@@ -189,7 +190,8 @@ class Forwarding:
                         if answer.error is None:
                             entry = None
                         elif entry is not None and answer.status >= HTTPStatus.INTERNAL_SERVER_ERROR:
-                            raise answer.error  # that group doesn't know that the request has an entry
+                            # The other group doesn't know that the request has an entry.
+                            raise answer.error
                         return answer
                 if not await attempts.maybe_pause():
                     raise moved

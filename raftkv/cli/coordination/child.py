@@ -147,7 +147,8 @@ class Group:
             return True
         if set(self._states()) != {b"Z"}:
             return False
-        self.signal_all(signal.SIGKILL)  # for a process that was forked while the states were read
+        # A process may have been forked while the states were read.
+        self.signal_all(signal.SIGKILL)
         return True
 
     def _states(self) -> Iterator[bytes]:

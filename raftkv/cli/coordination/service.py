@@ -160,7 +160,8 @@ def _while_running(
         return 0
     with child(command, {}, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s) as running:
         while (code := running.wait(POLL_S)) is None:
-            if running.is_stopping:  # so that it gets no new requests while it finishes the others
+            # The command must get no new requests while it finishes the others.
+            if running.is_stopping:
                 listing.close()
             else:
                 listing.update()

@@ -59,7 +59,8 @@ class EndpointDiscovery:
         self._is_sharded = False
         self._shards: _Shards | None = None
         self._read_s = float("-inf")  # when the table was read
-        self._checksums: set[str] = set()  # of members, as far as they were seen
+        # These are the checksums of the members that responses have shown.
+        self._checksums: set[str] = set()
         self._informed: str | None = None  # the endpoint that has shown a new checksum, until it is asked
 
     def endpoints_for(self, request: Request) -> Endpoints:

@@ -62,7 +62,8 @@ class Held:
         self._kept: AsyncKeptLease | None = None
         self._token: int | None = None
         self._has_queued = False  # in the current attempt to acquire it
-        self._key = b""  # of the entry
+        # This is the key of the lock's entry.
+        self._key = b""
         self._why_lost = ""  # the last time, if it was
         self._block: AbstractAsyncContextManager[Timeout] | None = None
 

@@ -51,12 +51,14 @@ class HistoryPage(Struct):
     cluster_id: str
     now_ms: int
     moments: list[Moment]  # with the times of ages
-    pins: list[Pin]  # of this group, for these moments
+    # These say what the moments mean in this group.
+    pins: list[Pin]
     revisions: list[int]  # what they mean; 0 if this member doesn't know that exactly
     rows: list[tuple[bytes, bytes]]
     formers: list[Former]
     rest: bytes | None
-    since_ms: int = 0  # for deletions: earlier ones may be missing; 0: none are
+    # Deletions before this time may be missing. With 0, none are.
+    since_ms: int = 0
 
 
 class KeyQuestion(Struct, frozen=True, tag="key"):

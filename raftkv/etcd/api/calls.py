@@ -36,7 +36,8 @@ Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 
 _OVERHEAD_BYTES = 512 << 10  # as in etcd: a request that is too large by less gets a clearer error
 _FIELDS_BYTES = 4 << 10  # of a request in a stream, besides its two keys
-_MESSAGE_BYTES = 64  # of memory for a request that waits, besides its own bytes
+# A request that waits takes this much memory, besides its own bytes.
+_MESSAGE_BYTES = 64
 _TINY_BYTES = 4 << 10  # instead of ``SMALL_BYTES``, if the client hasn't read earlier responses
 PART_BYTES = 512 << 10  # of a large message, between two waits for its client
 _KEPT_SHARE = 8  # a message keeps encoded pieces up to an eighth of the byte budget

@@ -43,9 +43,12 @@ class Timeline:
     is_undated: bool = False  # the next stamp will be ``begins_ms``
     compacted: int = 0  # by a client: no earlier revision can be read by its number
     purged: int = 0  # the revision that the last purge has taken
-    now_ms: int = 0  # of the last batch; 0: none had a stamp
-    cluster_ms: int = 0  # of that batch
-    steady_ms: int = 0  # of the last leap
+    # This is the time of the last batch, or 0 if no batch had a stamp.
+    now_ms: int = 0
+    # This is the cluster time of the last batch.
+    cluster_ms: int = 0
+    # This is the time of the last leap.
+    steady_ms: int = 0
     behind_cluster_ms: int = 0  # since when all stamps are behind; 0: they aren't
     setbacks: tuple[Setback, ...] = ()
 

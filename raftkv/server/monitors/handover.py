@@ -24,7 +24,8 @@ _SILENT_MS = 5_000.0  # a member without a report for so long is dead, and isn't
 class Holding(NamedTuple):
     """What a member's archive has. The defaults are those of a member without an archive."""
 
-    after: int = 0  # it has the changes after this revision
+    # The member has the changes after this revision.
+    after: int = 0
     is_fetching: bool = False
     size_bytes: int = 0  # 0 if it has no changes
     limit_bytes: int = 0

@@ -48,7 +48,8 @@ class Version:
     is_restored: bool = False  # a restore brought it back
     proposed_ms: float = -inf  # when a node stamped its batch
     since_ms: float = -inf  # when the first node applied it
-    order: int = 0  # of its revision, among those of all clusters
+    # This is the position of the version's revision among those of all clusters.
+    order: int = 0
     next: Version | None = None
     purged_ms: float = inf  # when a purge of it was acknowledged
     time: str | None = None  # as the first member has shown it

@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from random import Random
 
-LARGE_BYTES = 1 << 30  # of an archive that never has to make room
-FOR_SETTINGS_BYTES = 192 << 10  # of one that has room for small settings, but not for jobs
+# An archive of this size never has to make room.
+LARGE_BYTES = 1 << 30
+# An archive of this size has room for small settings, but not for jobs.
+FOR_SETTINGS_BYTES = 192 << 10
 
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")  # ``history_faults.py``
 _OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
@@ -17,11 +19,14 @@ class HistoryPlan:
     """By default, a healthy cluster that keeps everything."""
 
     duration_ms: float = 20_000.0
-    size: int = 3  # of the first cluster
+    # The first cluster has this many nodes.
+    size: int = 3
     archives: tuple[int, ...] = (LARGE_BYTES,)  # size limits of the servers, in turn; 0: no archive
     archive_ms: float = 86_400_000.0
-    snapshot_bytes: tuple[int, ...] = (0,)  # of which each cluster draws one
-    value_bytes: int = 20  # of settings
+    # Each cluster draws one of these sizes.
+    snapshot_bytes: tuple[int, ...] = (0,)
+    # Settings have values of this size.
+    value_bytes: int = 20
     has_jobs: bool = False  # and keys with a lease
     purges: bool = False
     faults: tuple[tuple[str, float], ...] = ()  # as in ``Plan``

@@ -31,7 +31,8 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import NotLive
 from raftkv.sim.world.loop import VirtualLoop
 
-_WITHIN_MS = 150_000.0  # for all that follows the faults
+# All that follows the faults must end within this time.
+_WITHIN_MS = 150_000.0
 _ATTEMPTS, _RETRY_S = 8, 1.0  # a member may only now notice damage, and fetch its archive again
 _EXAMINED = 2  # moments of each kind, at each member
 _MARGIN_MS = 2_000.0  # after the history began, because clocks differ

@@ -34,9 +34,12 @@ class Workload:
         self._world, self._model, self._plan = clusters.world, clusters.model, clusters.plan
         self._random = clusters.world.random
         self._written = self._jobs = 0
-        self.moments: list[Moment] = []  # that members have pinned
-        self.presents: list[Moment] = []  # those that were "now", which needs no clock
-        self.times: list[Time] = []  # that members' clocks have shown
+        # Members have pinned these moments.
+        self.moments: list[Moment] = []
+        # These moments were "now", which needs no clock.
+        self.presents: list[Moment] = []
+        # The members' clocks have shown these times.
+        self.times: list[Time] = []
         self.purged: set[bytes] = set()  # perhaps
 
     def users(self) -> list[Coroutine[Any, Any, None]]:

@@ -42,7 +42,8 @@ class Process:
         self.loop: ProgramLoop | None = None  # None while it is down
         self.has_finished = False
         self._late_crashes: list[str] = []  # after the end of the faults
-        self._is_replaced = False  # it has got SIGTERM
+        # This is true once the process has got SIGTERM.
+        self._is_replaced = False
         self._run = run
         self._world = run.world
         self._main = main

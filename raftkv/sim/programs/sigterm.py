@@ -15,7 +15,8 @@ class Sigterm:
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.handler: Callable[[], object] | None = None  # the program's own
         self._loop = loop
-        self._stops: list[Callable[[], None]] = []  # of the parts that run, such as workers
+        # Each function stops one running part, such as a worker.
+        self._stops: list[Callable[[], None]] = []
         self._terminate: Callable[[], None] | None = None  # once it has stopped those
 
     def deliver(self, terminate: Callable[[], None]) -> None:

@@ -77,7 +77,8 @@ class Table(NamedTuple):
     accounts_version: int = 0  # of a copy: that of the users, roles and tokens that came with it
     # When a group last left with its history; not stored if none has. The wall time is only shown to users.
     lost_ms: int = 0
-    lost_revision: int = 0  # of the home cluster
+    # This revision is the home cluster's.
+    lost_revision: int = 0
     lost_history_ms: int = 0  # by the home cluster's timeline
 
     @property
