@@ -45,7 +45,8 @@ _OWN_SHARE = 64  # only if this node has accepted 1/64 of it: a change is far la
 _STALLED_S = 10.0
 _MAX_WAITING_BYTES = 64 << 20  # of added memory: the disk is too slow, and they are left to the backfill
 _CHANGE_BYTES = 200  # in memory, besides its rows
-KEPT_SHARE = 0.9  # of the size limit, after making room
+# After making room, the archive takes this share of its size limit.
+KEPT_SHARE = 0.9
 _STEP_CHANGES = 2_000  # of a large revision, in one pass of the event loop
 _ATTEMPTS = 5
 _SCRUB_PAUSE_S = 0.25  # after each MiB
@@ -89,7 +90,8 @@ class Archive:
         self.accepted_bytes = 0  # of keys and values, from this node's clients since the last write
         self._flushed_s = float("-inf")  # when the last write began
         self._written = -1  # the store's revision at the last write
-        self._skipped = 0  # NB: the file may not know it yet
+        # The file may not know of this skip yet.
+        self._skipped = 0
         self._has_failed = False
         self._is_due = asyncio.Event()
         self._reading = asyncio.Lock()  # so a write waits for at most one read

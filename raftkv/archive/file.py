@@ -35,11 +35,15 @@ from raftkv.archive.sqlite import DamagedArchive
 from raftkv.kv.store.row import FIRST_KEY, has_lease
 from raftkv.kv.store.store import prefix_end
 
-KEPT_VERSIONS = 10  # of each key, while other keys have more
+# Each key keeps this many versions while other keys have more.
+KEPT_VERSIONS = 10
 _VERSION = 3
-_STEP_ROWS = 5_000  # that one call visits or removes, so that writes needn't wait long
-_PAGE_BYTES = 1 << 20  # of keys and rows in one answer; a watch also gets the rest of the last revision
-_MAX_WATCHED_BYTES = 64 << 20  # of previous values in one revision: each watch would load its own copy
+# One call visits or removes at most this many rows, so that writes needn't wait long.
+_STEP_ROWS = 5_000
+# An answer has this much of keys and rows. A watch also gets the rest of the last revision.
+_PAGE_BYTES = 1 << 20
+# This limits the previous values in one revision, because each watch loads its own copy.
+_MAX_WATCHED_BYTES = 64 << 20
 _INSERTED_ROWS, _INSERTED_BYTES = 1_000, 8 << 20  # in one statement, for which SQLite copies them
 _ROW_BYTES = 100  # in the file, besides the replaced row
 # At most this much gives way in one call.
@@ -275,7 +279,8 @@ class ArchiveFile:
             return None
         records: list[Record] = []
         size_bytes, left, begins = 0, 0, (span.after, span.after_wall_ms)
-        if after > span.after:  # NB: the last change up to it may have been removed
+        # The last change up to ``after`` may have been removed.
+        if after > span.after:
             first = "SELECT wall_ms FROM changes WHERE revision > ? ORDER BY revision LIMIT 1"
             begins = after, self._one(first, after) or _LAST_POSITION
         query = (

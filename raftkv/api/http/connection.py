@@ -112,7 +112,8 @@ class Connection(asyncio.Protocol):
         self._protocol: asyncio.Protocol | None = None  # aiohttp's, once the first bytes have shown HTTP/1
         self._first_bytes = b""
         self._switching: asyncio.Task[None] | None = None  # to HTTP/2
-        self._body: StreamReader | None = None  # of the last request
+        # This is the body of the last request.
+        self._body: StreamReader | None = None
         self._answered_s: float | None = self._loop.time()  # None: a request is in progress
         # These count what has arrived outside of bodies: between requests, and during requests.
         self._head_bytes = self._pipelined_bytes = 0

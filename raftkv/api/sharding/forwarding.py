@@ -165,7 +165,8 @@ class Forwarding:
         """
         if self._sharding.shards is not None and request.signature.in_path:
             first = request.signature.in_path[0]
-            if first in _NAMES and request.history_moment() is None:  # else all groups are asked, from here
+            # A read of the history isn't forwarded, because this node asks all groups.
+            if first in _NAMES and request.history_moment() is None:
                 self._sharding.require(shard_of(client_key(request[first])))
             elif first is LEASE_ID:
                 self._sharding.require_lease(request[LEASE_ID])
@@ -312,7 +313,8 @@ class Forwarding:
         if is_small or method == "HEAD" or answer.status == HTTPStatus.NOT_MODIFIED or answer.error:
             return await _complete(request, answer)
         with closing(answer), self._lasting(request) if length is None else nullcontext():
-            if length is not None and method == "GET" and request.wait_until is None:  # it can be sent again
+            # Such a request can be sent again.
+            if length is not None and method == "GET" and request.wait_until is None:
                 request.reserve(min(int(length), _PASSING_BYTES))
             return await _streamed(request, answer, None if length is None else int(length))
 
