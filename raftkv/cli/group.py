@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from raftkv.cli.settings import config_option, option_word
+from raftkv.cli.settings import CommandLineOption, config_option, option_word
 from raftkv.cli.signals import signals_end_it
 from raftkv.errors import NotInstalled
 
@@ -93,6 +93,8 @@ def _hint_for(error: click.NoSuchOption) -> str:
     has_endpoints = any(each.name == "endpoints" for each in parameters)
     if has_endpoints and error.option_name in ("--host", "--port", "--url"):
         return "To choose a node, use --endpoints HOST:PORT."
+    if error.option_name == "--prefix":
+        return "This command takes no prefix."
     if not error.possibilities and any(isinstance(each, click.Argument) for each in parameters):
         return 'Write "--" before a value that begins with a dash.'
     return ""
@@ -116,6 +118,8 @@ def _adopt(command: click.Command) -> None:
         # Error messages should ask for an "integer", not for an "integer range".
         if isinstance(parameter.type, click.IntRange | click.FloatRange):
             parameter.type.name = parameter.type.name.removesuffix(" range")
+        if isinstance(parameter, CommandLineOption):
+            continue
         if isinstance(parameter, click.Option) and parameter.envvar is None:
             name = f"RAFTKV_{option_word(parameter).upper()}"
             parameter.envvar = None if _is_service_link(name) else name

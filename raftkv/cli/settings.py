@@ -18,6 +18,10 @@ CONFIG_META = "raftkv.config"
 """Key of the file's path in ``ctx.meta``, for a command that starts others."""
 
 
+class CommandLineOption(click.Option):
+    """An option that neither the environment nor a file can set, because it chooses the keys to act on."""
+
+
 def option_word(option: click.Option) -> str:
     """Return the name of an option in files and in the environment: ``data_dir`` for ``--data-dir``."""
     long_names = [name for name in option.opts if name.startswith("--")]
@@ -98,11 +102,13 @@ class _Reader:
         options = {
             option_word(option): option
             for option in (command.params if command else ())
-            if isinstance(option, click.Option) and option.name != "config"
+            if isinstance(option, click.Option)
+            and not isinstance(option, CommandLineOption)
+            and option.name != "config"
         }
         own = {_word(key): value for key, value in table.items()}
         for key in own.keys() - options.keys():
-            raise self._error(f"[{name}] has no option {key!r}")
+            raise self._error(f"[{name}] has no option {key!r} that a file can set")
         self._used |= self._shared.keys() & options.keys()
         given = self._shared | own
         return {

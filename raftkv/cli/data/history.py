@@ -19,6 +19,7 @@ from raftkv.base.text import counted
 from raftkv.cli.data.kv import preview
 from raftkv.cli.options import combined, moment_option, raw_bytes, raw_key, with_client
 from raftkv.cli.output import Failure, endpoints_argument, print_json, printable, reported, show, show_rows
+from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import field, key_bytes
 
@@ -55,16 +56,13 @@ So treat a leaked secret as known, and replace it."""
 
 _read_options = with_client("30s", _TIMEOUT, writes=False)
 
-# ``_keys`` checks that exactly one of these two is given.
 _keys_options = combined(
     click.argument("key", callback=raw_bytes, required=False),
-    click.option("--prefix", callback=raw_bytes, metavar="PREFIX", help="Instead of KEY. '' means all keys."),
+    prefix_option("All keys that begin with PREFIX, instead of KEY. '' means every key."),
 )
 
 
 def _keys(key: bytes | None, prefix: bytes | None) -> dict[str, Any]:
-    if (key is None) == (prefix is None):
-        raise click.UsageError("Give either KEY or --prefix.")
     return {"key": key} if prefix is None else {"prefix": prefix}
 
 
@@ -94,25 +92,33 @@ def _name(key: str) -> str:
     return printable(key_bytes(key))
 
 
-@click.command()
-@click.argument("key", callback=raw_bytes)
-@click.option("--deleted", is_flag=True, help="List the deleted keys that begin with KEY instead.")
+@click.command(cls=PrefixCommand)
+@click.argument("key", callback=raw_bytes, required=False)
+@click.option("--deleted", is_flag=True, help="List deleted keys, instead of the versions of one key.")
+@prefix_option("With --deleted: list those that begin with PREFIX. '' means every key.")
 @click.option("--limit", type=click.IntRange(min=1), default=100, metavar="N", help="Show up to N versions.")
 @_read_options
-def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: str) -> None:
+def history(
+    *, key: bytes | None, prefix: bytes | None, deleted: bool, limit: int, client: Client, output: str
+) -> None:
     """Show the versions of KEY: when, by whom, and what.
 
     The newest comes first. It also works after KEY was deleted. Times are in this machine's zone. Exits with
     1 if no version is kept.
     """
     if deleted:
-        keys = client.history.deleted(key)
+        keys = client.history.deleted(prefix or key or b"")
         lines = [(_name(each.key), _local(each.time), each.user or "", str(each.revision)) for each in keys]
         columns = ("key", "deleted", "user", "revision")
         show_rows([each.document for each in keys], output, columns, lines, empty="no deleted keys")
         if keys.since is not None:
             click.echo(f"Keys that were deleted before {_local(keys.since)} may be missing.", err=True)
         return
+    if key is None:
+        raise click.UsageError(
+            "Versions are shown for one KEY. For a prefix, add --deleted to list its deleted keys, "
+            f"or see its changes with: raftkv diff --prefix={_quoted(prefix)} --from 1h"
+        )
     page = client.history.versions(key, limit=min(limit, _PAGE_VERSIONS))
     versions = list(page.versions)
     while page.cursor is not None and len(versions) < limit:
@@ -123,7 +129,7 @@ def history(*, key: bytes, deleted: bool, limit: int, client: Client, output: st
     if not versions:
         advice = (
             f"If it is a prefix, use: raftkv diff --prefix={_quoted(key)} --from 1h,"
-            f" or: raftkv history --deleted -- {_quoted(key)}"
+            f" or: raftkv history --deleted --prefix={_quoted(key)}"
         )
         raise Failure(f"there is no version of {printable(key)}. {_end_of(page)}".strip() + f" {advice}")
     rows = [
@@ -150,7 +156,7 @@ def _end_of(page: KeyHistory) -> str:
     return "" if page.since is None else f"The history begins at {_local(page.since)}."
 
 
-@click.command()
+@click.command(cls=PrefixCommand)
 @_keys_options
 @moment_option("--from", "since", what="The first moment", required=True)
 @moment_option("--to", "until", what="The second moment, instead of now")
@@ -197,7 +203,7 @@ def _changed_lines(before: Item | None, after: Item | None) -> Iterator[str]:
                 yield f"{sign}({counted(len(value), 'byte')})"
 
 
-@click.command()
+@click.command(cls=PrefixCommand)
 @_keys_options
 @moment_option("--to", "to", what="The moment to return to", required=True)
 @moment_option("--unchanged-since", "unchanged_since", what="Skip keys that have changed after this moment")

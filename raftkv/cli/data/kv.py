@@ -29,7 +29,9 @@ from raftkv.cli.options import (
     write_options,
 )
 from raftkv.cli.output import Failure, on_terminal, print_json, print_rows, printable, show
+from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.progress import bar
+from raftkv.cli.settings import CommandLineOption
 from raftkv.client.encoding import read_field
 from raftkv.client.requests import Replicated
 from raftkv.errors import NotReplicated, TokenReused, TooCostly
@@ -139,11 +141,15 @@ def get(key: bytes, client: Client, output: str, **freshness: Any) -> None:
         click.echo(err=True)
 
 
-@click.command()
-@click.argument("key", callback=raw_key)
-@click.option("--prefix", is_flag=True, help="Delete all keys that begin with KEY.")
+@click.command(cls=PrefixCommand)
+@click.argument("key", callback=raw_bytes, required=False)
+@prefix_option("Delete all keys that begin with PREFIX, instead of KEY.")
 @click.option(
-    "--end", callback=raw_bytes, metavar="END", help="Delete all keys from KEY up to, but not including, END."
+    "--end",
+    cls=CommandLineOption,
+    callback=raw_bytes,
+    metavar="END",
+    help="Delete all keys from KEY up to, but not including, END.",
 )
 @click.option("--if-revision", type=click.IntRange(min=1), metavar="N", help=REVISION)
 @replicated_option
@@ -151,8 +157,8 @@ def get(key: bytes, client: Client, output: str, **freshness: Any) -> None:
 @write_options
 def delete(
     *,
-    key: bytes,
-    prefix: bool,
+    key: bytes | None,
+    prefix: bytes | None,
     end: bytes | None,
     if_revision: int | None,
     replicated: Replicated,
@@ -160,15 +166,17 @@ def delete(
     client: Client,
     output: str,
 ) -> None:
-    """Delete KEY, or a range of keys.
+    """Delete KEY, or all keys with a prefix or in a range.
 
     It isn't an error if the key doesn't exist. A range is deleted in one revision, unless it has hundreds of
     thousands of keys. Then it takes several steps: if one fails, run the command again.
     """
-    if prefix + (end is not None) + (if_revision is not None) > 1:
+    if not (key or prefix):
+        raise click.UsageError(f"The {'prefix' if key is None else 'key'} must not be empty.")
+    if (prefix is not None) + (end is not None) + (if_revision is not None) > 1:
         raise click.UsageError("Use only one of --prefix, --end and --if-revision.")
-    if prefix or end:
-        keys = {"prefix": key} if prefix else {"start": key, "end": end}
+    if key is None or end:
+        keys = {"prefix": prefix} if key is None else {"start": key, "end": end}
         deleted, revision = _delete_range(client, keys, replicated, idempotency_key, output)
         text = f"deleted {counted(deleted, 'key')} (revision {revision})"
         show({"deleted": deleted, "revision": revision}, output, text)
@@ -217,10 +225,13 @@ def _delete_range(
     return deleted, page.revision
 
 
-@click.command("list")
-@click.argument("prefix", callback=raw_bytes, default="")
-@click.option("--start", callback=raw_bytes, metavar="KEY", help="List keys from KEY on, instead of PREFIX.")
-@click.option("--end", callback=raw_bytes, metavar="KEY", help="List keys before KEY, instead of PREFIX.")
+@click.command("list", cls=PrefixCommand)
+@click.argument("prefix", callback=raw_bytes, required=False)
+@prefix_option("List the keys that begin with PREFIX. Default: all keys.")
+@click.option(
+    "--start", callback=raw_bytes, metavar="KEY", help="List keys from KEY on, instead of --prefix."
+)
+@click.option("--end", callback=raw_bytes, metavar="KEY", help="List keys before KEY, instead of --prefix.")
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List up to N keys.")
 @click.option("--keys-only", is_flag=True, help="Don't show the values.")
 @click.option("--reverse", is_flag=True, help="Start with the last key.")
@@ -248,7 +259,7 @@ def list_keys(
     key: the key, a tab and the value, with special characters escaped. --output json is exact.
     """
     if prefix and (start is not None or end is not None):
-        raise click.UsageError("Use either PREFIX, or --start and --end.")
+        raise click.UsageError("Use either --prefix, or --start and --end.")
     _check_freshness(freshness)
     keys: dict[str, Any] = (
         {"prefix": prefix} if start is None and end is None else {"start": start, "end": end}

@@ -9,12 +9,14 @@ import click
 from raftkv import Client
 from raftkv.cli.options import moment_option, raw_bytes, read_options
 from raftkv.cli.output import printable, show_rows
+from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.progress import bar
 from raftkv.client.encoding import field, key_bytes
 
 
-@click.command("du")
-@click.argument("prefix", callback=raw_bytes, default="")
+@click.command("du", cls=PrefixCommand)
+@click.argument("prefix", callback=raw_bytes, required=False)
+@prefix_option("Count the keys that begin with PREFIX. Default: all keys.")
 @click.option("--depth", type=click.IntRange(min=1), default=1, metavar="N", help="Levels below PREFIX.")
 @click.option("--delimiter", callback=raw_bytes, default="/", help="The text between two levels.")
 @moment_option("--at", "at", what="Count the keys as they were at this moment")

@@ -11,6 +11,7 @@ import click
 from raftkv import Client, Event
 from raftkv.cli.options import PATIENCE_S, limit_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
+from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.signals import until_stopped
 from raftkv.client.encoding import key_bytes
 from raftkv.errors import RevisionCompacted
@@ -27,9 +28,10 @@ FOLLOWING: dict[str, Any] = {"patience": PATIENCE_S, "on_moved": _say_that_it_mo
 """The options of a stream that a command follows."""
 
 
-@click.command()
-@click.argument("prefix", callback=raw_bytes, default="")
-@click.option("--key", callback=raw_bytes, metavar="KEY", help="Watch a single key, instead of PREFIX.")
+@click.command(cls=PrefixCommand)
+@click.argument("prefix", callback=raw_bytes, required=False)
+@prefix_option("Watch the keys that begin with PREFIX. Default: all keys.")
+@click.option("--key", callback=raw_bytes, metavar="KEY", help="Watch a single key, instead of --prefix.")
 @click.option(
     "--from",
     "first",
@@ -56,7 +58,7 @@ def watch(
     lost or repeated if the node fails. Ctrl-C stops it.
     """
     if key is not None and prefix:
-        raise click.UsageError("Use either PREFIX or --key.")
+        raise click.UsageError("Use either --prefix or --key.")
     changes = client.watch(
         key, prefix=prefix if key is None else None, from_revision=first, previous=prev, **FOLLOWING
     )
