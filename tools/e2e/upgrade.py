@@ -36,7 +36,7 @@ from tools.bench.common.old_build import build_revision
 from tools.e2e.rolling_restart import restart
 
 # Until there is a release: the formats of this commit are those of 0.1.
-OLDEST_REVISION = "d9ab8177"
+OLDEST_REVISION = "51c9a21c"
 PREFIX = "upgrade/"
 ACKS_PER_STEP = 50  # of every writer
 STEP_DEADLINE_S = 60.0
