@@ -119,8 +119,20 @@ set_target() {
   [ -n "$node" ] && target=$(field last_applied "$node") && [ -n "$target" ]
 }
 
+# The README's quick start, as it is pasted, with this test's ports.
+quick_start() {
+  sed -n '/^docker compose up/,/^```/p' README.md | sed -e '$d' -e 's/^docker compose /compose /' \
+    -e "s/:800\[1-3\]/:[$RAFTKV_PORT_N1-$RAFTKV_PORT_N3]/" \
+    -e "s/:8001/:$RAFTKV_PORT_N1/; s/:8002/:$RAFTKV_PORT_N2/; s/:8003/:$RAFTKV_PORT_N3/"
+}
+
 say "building and starting three containers ($project)"
-compose up -d --build >"$work/up" 2>&1 || { cat "$work/up"; fail "compose up failed"; }
+compose build >"$work/up" 2>&1 || { cat "$work/up"; fail "compose build failed"; }
+export -f compose
+timeout "$((2 * start_deadline_s))" bash -e <(quick_start) >"$work/up" 2>&1 && [ "$(tail -n 1 "$work/up")" = "still here" ] ||
+  { cat "$work/up"; fail "the README's quick start failed"; }
+say "the README's quick start works"
+docker start "$(container n1)" >/dev/null
 for node in $nodes; do
   wait_until "$start_deadline_s" "$node has a leader" agrees_on_leader "$node"
   wait_until "$start_deadline_s" "$node is healthy" is_healthy "$node"

@@ -93,8 +93,8 @@ def local(
 ) -> None:
     """Run a cluster on this machine until Ctrl-C.
 
-    Node n1 has its data in DIR/n1 and its log in DIR/n1.log. With several groups, these are in DIR/g1, DIR/g2
-    and so on.
+    Node n1 has its data in DIR/n1 and its log in DIR/n1.log. Once the cluster is ready, the node's process ID
+    is in DIR/n1.pid. With --groups, these files are in DIR/g1, DIR/g2 and so on.
 
     A node that dies is reported, and not started again: kill one and look at `raftkv status --watch`. If this
     command itself is killed by kill -9, the nodes keep running.
@@ -120,6 +120,7 @@ def local(
             # size of the cluster.
             for child in children:
                 child.data_dir.mkdir(parents=True, exist_ok=True)
+                _pid_file(child).unlink(missing_ok=True)
             for child in children:
                 child.start(output=subprocess.PIPE if logs else None)
                 readers += [_forward_log(child)] if logs else []
@@ -128,7 +129,8 @@ def local(
                 join({group[0].group: [child.url for child in group] for group in groups}, stopping)
             if not stopping.is_set():
                 _introduce(groups, leaders, data_dir, logs, access)
-                _report_deaths(children, stopping)
+                with _pid_files(children):
+                    _report_deaths(children, stopping)
         except OSError as error:
             raise Failure(f"cannot start the nodes: {error}") from error
         finally:
@@ -295,6 +297,22 @@ def _program() -> str:
     return shlex.quote(str(installed))
 
 
+def _pid_file(child: NodeProcess) -> Path:
+    return child.log_path.with_suffix(".pid")
+
+
+@contextmanager
+def _pid_files(children: Sequence[NodeProcess]) -> Iterator[None]:
+    """Keep the process ID of each node in a file. Scripts can wait for these files, and kill a node."""
+    try:
+        for child in children:
+            _pid_file(child).write_text(f"{child.pid}\n")
+        yield
+    finally:
+        for child in children:
+            _pid_file(child).unlink(missing_ok=True)
+
+
 def _report_deaths(children: Sequence[NodeProcess], stopping: threading.Event) -> None:
     """Report each node that dies, until ``stopping`` is set. Raises ``Failure`` once all nodes are dead."""
     reported = set[str]()
@@ -304,6 +322,9 @@ def _report_deaths(children: Sequence[NodeProcess], stopping: threading.Event) -
             status = child.exit_status
             if status is not None and child.title not in reported:
                 reported.add(child.title)
+
+                # The system may give the ID to another process.
+                _pid_file(child).unlink(missing_ok=True)
                 command = f"cd {shlex.quote(str(Path.cwd()))} && {shlex.join(child.command)}"
                 click.secho(
                     f"{_death(child, status)}\nTo restart it, run this in another terminal:\n  {command}",

@@ -1,4 +1,4 @@
-"""Run the examples of the README and of the getting-started guide as written, with other ports."""
+"""Run the examples of the getting-started guide as written, with other ports."""
 
 from __future__ import annotations
 
@@ -52,17 +52,6 @@ async def follow(page: str, cluster: Cluster) -> list[str]:
     )
     program = re.sub(r"ttl=\d+", f"ttl={DEADLINE_S}", program)
     return [*outputs, await output_of(sys.executable, "-c", program)]
-
-
-async def test_the_readme(tmp_path: Path) -> None:
-    async with running(tmp_path, options=PATIENT) as cluster:
-        put, get, second_put, second_get, printed = await follow("README.md", cluster)
-        assert cluster.nodes[0].process.returncode is not None
-    assert json.loads(put) == {"key": "hello", "revision": 1, "version": 1, "created": True}
-    assert get == "world"
-    assert json.loads(second_put)["version"] == 2
-    assert second_get == "still here"
-    assert re.fullmatch(r"world \d+\n", printed)
 
 
 async def test_getting_started(tmp_path: Path) -> None:
