@@ -123,6 +123,7 @@ nav:
           - raftkv.verify: reference/python/verify.md
       - Guarantees: reference/guarantees.md
       - Limits: reference/limits.md
+      - Backups in detail: reference/backups.md
       - Metrics: reference/metrics.md
       - Benchmarks: reference/benchmarks.md
       - Glossary: reference/glossary.md

@@ -22,9 +22,11 @@ def patient_commands(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("RAFTKV_TIMEOUT", str(DEADLINE_S))
 
 
-def commands(page: str, heading: str) -> list[str]:
-    """The commands in the section ``heading`` of ``page``, with continued lines joined."""
+def commands(page: str, heading: str, subheading: str | None = None) -> list[str]:
+    """The commands in a section of ``page``, or in one of its subsections, with continued lines joined."""
     text = section(read(f"docs/operations/{page}"), heading)
+    if subheading:
+        text = text.split(f"\n### {subheading}\n")[1].partition("\n### ")[0]
     lines = "".join(blocks(text, "sh")).replace("\\\n", " ").splitlines()
     return [line.strip() for line in lines if line.strip()]
 
@@ -54,14 +56,15 @@ def serve_as_written(node: Node, directory: Path, given: list[str]) -> None:
 
 
 @pytest.mark.deep
-async def test_backup_and_restore(tmp_path: Path) -> None:
-    save, make = commands("backups.md", "Back up"), commands("backups.md", "Restore")
+async def test_backup_and_restore(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    save, make = commands("backups.md", "Back up"), commands("backups.md", "Restore", "On your own machines")
     serve = [command for command in make if command.startswith("raftkv serve")]
     assert [len(save), len(make), len(serve)] == [2, 6, 3], "a command was added or removed: look here"
     (tmp_path / "old").mkdir()
     async with running(tmp_path / "old") as old:
         for number in range(30):
             await old.put(old.nodes[0], f"key/{number:02}", f"value {number}")
+        monkeypatch.setenv("RAFTKV_ENDPOINTS", ",".join(node.url for node in old.nodes))
         for command in save:
             await run(tmp_path, arguments(command, old.nodes, old.nodes))
         held = await old.items(old.nodes[0], "")
