@@ -289,7 +289,7 @@ def free_ports(count: int) -> list[int]:
         file.seek(0)
         claims = [(int(pid), int(port)) for pid, port in map(str.split, file)]
         own = [claim for claim in claims if claim[0] == os.getpid()][-_MAX_CLAIMS:]
-        others = [claim for claim in claims if claim[0] != os.getpid() and _lives(claim[0])]
+        others = [claim for claim in claims if claim[0] != os.getpid() and _is_alive(claim[0])]
         taken = {port for _, port in (*own, *others)}
         ports = _choose(count, taken)
         file.truncate(0)
@@ -311,7 +311,7 @@ def _choose(count: int, taken: set[int]) -> list[int]:
     raise RuntimeError("no free ports between 20000 and 32000")
 
 
-def _lives(pid: int) -> bool:
+def _is_alive(pid: int) -> bool:
     try:
         os.kill(pid, 0)
     except ProcessLookupError:

@@ -67,7 +67,7 @@ from raftkv.errors import (
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
 
 # Routes with these tags concern only this node's cluster, not the other groups of its store.
-_OF_THE_CLUSTER = ("nodes", "members")
+_CLUSTER_TAGS = ("nodes", "members")
 
 # A larger response is sent at once, because the byte budget doesn't count it until then.
 _DEFERRED_BYTES = 4 << 10
@@ -324,7 +324,7 @@ class Dispatcher:
                 # Even a write that needs no body waits for it: ``_cancelled`` relies on that.
                 await request.body(request.limits.max_value_bytes, "the body")
             sharding = self._database.sharding
-            if sharding.shards is None and route.group.tag not in _OF_THE_CLUSTER:
+            if sharding.shards is None and route.group.tag not in _CLUSTER_TAGS:
                 await self._rule_out_missed_join(request, route)
             if sharding.shards is None or sharding.shards.is_member:
                 try:
@@ -335,7 +335,7 @@ class Dispatcher:
                 # The exception keeps what the handler has read, so the request waits outside of that block.
                 await request.wait_for_memory(size_bytes)
                 return await self._forwarding.handle(request, route)
-            if not (route.group.tag in _OF_THE_CLUSTER or route.confirms_groups):
+            if not (route.group.tag in _CLUSTER_TAGS or route.confirms_groups):
                 sharding.require_member()
             return await route.handler(request)
         finally:

@@ -43,9 +43,9 @@ T = TypeVar("T")
 WRITE_EVERY_S = 1.0
 _MIN_WAIT_S = 0.1  # A timer that ends early must not cause two writes in one turn.
 # Once the waiting changes exceed this size, they are written at once.
-_EARLY_BYTES = 4 << 20
+_EARLY_WRITE_BYTES = 4 << 20
 # Once the waiting changes add this much memory, new writes wait, unless the disk is stalled.
-_BEHIND_BYTES = 8 << 20
+_BACKPRESSURE_BYTES = 8 << 20
 # Writes only wait if this node has accepted 1/64 of that memory: a change is far larger than a short key.
 _OWN_SHARE = 64
 _STALLED_S = 10.0
@@ -139,7 +139,7 @@ class Archive:
         machine = self._machine
         self._notes.append(Changed(changes, machine.timeline.now_ms, machine.time_ms, machine.user))
         self._waiting_bytes += sum([len(key) + len(old or b"") + _CHANGE_BYTES for _, key, old, _ in changes])
-        if self._waiting_bytes > _EARLY_BYTES:
+        if self._waiting_bytes > _EARLY_WRITE_BYTES:
             self._is_due.set()
         # NB: deleted rows take no more memory than before. One deletion may exceed the limit on all members.
         self._stored_bytes = max(self._stored_bytes, memory_bytes := self._memory_bytes)
@@ -158,7 +158,7 @@ class Archive:
         history. Holding back this node's clients is of no use if the load comes through another node.
         """
         return (
-            _BEHIND_BYTES < self._added_bytes < _OWN_SHARE * self.accepted_bytes
+            _BACKPRESSURE_BYTES < self._added_bytes < _OWN_SHARE * self.accepted_bytes
             and asyncio.get_running_loop().time() < self._flushed_s + _STALLED_S
         )
 

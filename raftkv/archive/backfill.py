@@ -20,7 +20,7 @@ from raftkv.errors import RevisionCompacted
 
 logger = get_logger(__name__)
 
-_LOOK_S = 0.25
+_POLL_S = 0.25
 _RETRY_S = 2.0
 
 Ask = Callable[[NodeId, bytes], Awaitable[bytes]]
@@ -74,7 +74,7 @@ def _lacks_purge(archive: Archive, purged: int) -> bool:
 async def backfill(archive: Archive, others: Callable[[], Sequence[NodeId]], ask: Ask) -> None:
     """Fetches missing changes until cancelled. ``others`` returns the other members."""
     while True:
-        pause_s = _LOOK_S
+        pause_s = _POLL_S
         with suppress(RevisionCompacted):
             while not archive.state.span.is_final:
                 if not await _fetch_page(archive, others(), ask):

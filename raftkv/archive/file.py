@@ -156,7 +156,7 @@ class ArchiveFile:
     def _sql(self) -> apsw.Connection:
         if self._connection is None:
             self._connection = sqlite.connect(self.path, syncs=self._syncs)
-            if self._one("SELECT count(*) FROM sqlite_schema"):
+            if self._first_value("SELECT count(*) FROM sqlite_schema"):
                 self.state = self._stored_state()
             elif self.state.span.until:
                 raise DamagedArchive("it has become empty")
@@ -166,7 +166,7 @@ class ArchiveFile:
         return self._connection
 
     def _stored_state(self) -> State:
-        state = msgspec.json.decode(self._one("SELECT json FROM state") or b"", type=State)
+        state = msgspec.json.decode(self._first_value("SELECT json FROM state") or b"", type=State)
         if state[:2] != self._empty[:2]:
             raise DamagedArchive("it is of another cluster or release")
         return state
@@ -191,18 +191,18 @@ class ArchiveFile:
             yield
             sql.execute("DELETE FROM state")
             sql.execute("INSERT INTO state VALUES (?)", (msgspec.json.encode(self.state),))
-        self.size_bytes = self._one("PRAGMA page_count") * sqlite.PAGE_BYTES
+        self.size_bytes = self._first_value("PRAGMA page_count") * sqlite.PAGE_BYTES
 
-    def _all(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
+    def _all_rows(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
         return self._sql.execute(query, values).fetchall()
 
-    def _each(self, query: str, *values: Any) -> closing[Any]:
+    def _each_row(self, query: str, *values: Any) -> closing[Any]:
         """Returns a context manager for the rows of a query, which are read one at a time."""
         return closing(self._sql.execute(query, values))
 
-    def _one(self, query: str, *values: Any) -> Any:
+    def _first_value(self, query: str, *values: Any) -> Any:
         """Returns the first value of the first row, or None if there are no rows."""
-        rows = self._all(query, *values)
+        rows = self._all_rows(query, *values)
         return rows[0][0] if rows else None
 
     # -- adding ----------------------------------------------------------------------------------------------
@@ -228,7 +228,7 @@ class ArchiveFile:
         Returns the notes that are still to be written.
         """
         # Any query opens the file, which reads ``state``.
-        self._one("SELECT 1")
+        self._first_value("SELECT 1")
         purged, start = self.state.purged, None
         for at, note in enumerate(notes):
             if isinstance(note, Purged):
@@ -276,7 +276,7 @@ class ArchiveFile:
                 lasts = "SELECT key, max(revision) FROM changes WHERE key >= ? AND key < ? AND revision <= ?"
                 found = {key: 0}
                 for keys in [(key, key + b"\0"), *([(prefix, _bound(prefix_end(prefix)))] if prefix else [])]:
-                    found.update(self._all(f"{lasts} GROUP BY key", *keys, revision))
+                    found.update(self._all_rows(f"{lasts} GROUP BY key", *keys, revision))
                 for each, last in found.items():
                     self._add_gap(Gap(each, last, is_purged=True))
                 self.state = self.state._replace(purged=max(revision, state.purged))
@@ -314,7 +314,7 @@ class ArchiveFile:
         # The last change up to ``after`` may have been removed.
         if after > span.after:
             first = "SELECT wall_ms FROM changes WHERE revision > ? ORDER BY revision LIMIT 1"
-            begins = after, self._one(first, after) or _LAST_POSITION
+            begins = after, self._first_value(first, after) or _LAST_POSITION
         query = (
             f"SELECT {_COLUMNS} FROM changes WHERE revision > ? AND (revision, position) < (?, ?) "
             "ORDER BY revision DESC, position DESC"
@@ -374,7 +374,7 @@ class ArchiveFile:
         """
         oldest = "SELECT revision, position, cluster_ms FROM changes ORDER BY revision, position LIMIT ?"
         query = f"SELECT revision, position FROM ({oldest}) WHERE cluster_ms >= ? LIMIT 1"
-        kept = self._all(query, _STEP_ROWS, before_cluster_ms) or [(_LAST_POSITION, 0)]
+        kept = self._all_rows(query, _STEP_ROWS, before_cluster_ms) or [(_LAST_POSITION, 0)]
         step = self._step(_SIZE, "(revision, position) < (?, ?)", kept[0], step_bytes)
         if step is not None:
             with self._changing():
@@ -404,7 +404,7 @@ class ArchiveFile:
             f"SELECT revision, position, wall_ms, cluster_ms, max(number), total FROM ({totals}) "
             "WHERE total - size < ?"
         )
-        (found,) = self._all(
+        (found,) = self._all_rows(
             query, *values, _STEP_ROWS if rows is None else rows, min(step_bytes, _STEP_BYTES)
         )
         return None if found[0] is None else _Step(*found)
@@ -453,14 +453,16 @@ class ArchiveFile:
         last, gaps = "max(revision), max(wall_ms)", []
         for keys in ranges:
             within = f"{changes} AND key >= ? AND key < ?"
-            ((revision, wall_ms),) = self._all(f"SELECT {last} {within}", *step, *keys)
+            ((revision, wall_ms),) = self._all_rows(f"SELECT {last} {within}", *step, *keys)
             if revision:
-                self._all(f"DELETE {within}", *step, *keys)
+                self._all_rows(f"DELETE {within}", *step, *keys)
                 gaps.append(RangeGap(*keys, revision, wall_ms, is_leased=False))
         names = f"group_concat(DISTINCT hex(substr(key, 1, {KEPT_KEY_BYTES})))"
-        ((revision, wall_ms, leased),) = self._all(f"SELECT {last}, {names} {changes} AND is_leased", *step)
+        ((revision, wall_ms, leased),) = self._all_rows(
+            f"SELECT {last}, {names} {changes} AND is_leased", *step
+        )
         if revision:
-            self._all(f"DELETE {changes} AND is_leased", *step)
+            self._all_rows(f"DELETE {changes} AND is_leased", *step)
             for key in map(bytes.fromhex, leased.split(",")):
                 gaps.append(RangeGap(*key_range(key), revision, wall_ms, is_leased=True))
         self.state = self.state.with_gaps(gaps)
@@ -468,7 +470,7 @@ class ArchiveFile:
     def busiest(self) -> dict[bytes, int]:
         """Returns the number of changes of each of the busiest keys that have over ``KEPT_VERSIONS``."""
         query = "SELECT key, count(*) AS n FROM changes GROUP BY key HAVING n > ? ORDER BY n DESC LIMIT ?"
-        return dict(self._all(query, KEPT_VERSIONS, _BUSY_KEYS))
+        return dict(self._all_rows(query, KEPT_VERSIONS, _BUSY_KEYS))
 
     def thin(self, most: Iterable[tuple[bytes, int]], step_bytes: float) -> dict[bytes, int]:
         """Removes the oldest changes of keys, and returns how many of each key it has removed.
@@ -490,16 +492,16 @@ class ArchiveFile:
     # -- reading ---------------------------------------------------------------------------------------------
 
     def _records(self, query: str, *values: object) -> Iterator[Record]:
-        with self._each(query, *values) as rows:
+        with self._each_row(query, *values) as rows:
             yield from map(_checked, rows)
 
     def _gaps(self, condition: str, revision: int) -> list[tuple[Any, ...]]:
         query = f"SELECT key, revision, is_purged FROM gaps WHERE {_ANY_KEY} AND ({condition})"
-        return self._all(query, LAST_KEY, revision)
+        return self._all_rows(query, LAST_KEY, revision)
 
     def _record(self, key: bytes, revision: int) -> Record:
         """Reads a change that an index has named, and that therefore must exist."""
-        for columns in self._all(
+        for columns in self._all_rows(
             f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ?", key, revision
         ):
             return _checked(columns)
@@ -515,7 +517,7 @@ class ArchiveFile:
             # Pages in SQLite's cache would hide the damage until the next start.
             self._sql.release_memory()
             self._stored_state()
-            self._all(f"SELECT count(*) FROM gaps WHERE {_ANY_KEY}", LAST_KEY)
+            self._all_rows(f"SELECT count(*) FROM gaps WHERE {_ANY_KEY}", LAST_KEY)
         is_indexed = " AND ".join(
             f"EXISTS (SELECT 1 FROM changes INDEXED BY {index} WHERE {match} AND rowid = c.rowid)"
             for index, match in _INDEXES.items()
@@ -524,7 +526,7 @@ class ArchiveFile:
             f"SELECT rowid, {is_indexed}, {_COLUMNS} FROM changes AS c WHERE rowid < ? ORDER BY rowid DESC"
         )
         size_bytes = 0
-        with self._each(query, before or _LAST_POSITION) as rows:
+        with self._each_row(query, before or _LAST_POSITION) as rows:
             for count, row in enumerate(rows, 1):
                 size_bytes += _size_of([_checked(row[2:], is_indexed=row[1])])
                 if count >= _STEP_ROWS or size_bytes >= _PAGE_BYTES:
@@ -534,7 +536,7 @@ class ArchiveFile:
     def revision_at(self, wall_ms: int) -> int | None:
         """Returns the revision of the last change up to that time, or None if it is before the span."""
         query = "SELECT revision FROM changes WHERE wall_ms <= ? ORDER BY wall_ms DESC, revision DESC LIMIT 1"
-        found, span = self._one(query, wall_ms) or 0, self.state.span
+        found, span = self._first_value(query, wall_ms) or 0, self.state.span
         found = max([found, *(each.revision for each in self.state.range_gaps if each.wall_ms <= wall_ms)])
         return max(found, span.after) if found > span.after or wall_ms >= span.after_wall_ms else None
 
@@ -542,9 +544,9 @@ class ArchiveFile:
         """Whether no change is missing between ``revision`` and the next change in the file."""
         if self.state.founded < self.state.span.after >= revision:
             return False
-        if self._one("SELECT 1 FROM changes WHERE revision = ? LIMIT 1", revision + 1):
+        if self._first_value("SELECT 1 FROM changes WHERE revision = ? LIMIT 1", revision + 1):
             return True
-        has_gap = self._one(
+        has_gap = self._first_value(
             f"SELECT 1 FROM gaps WHERE {_ANY_KEY} AND revision > ? LIMIT 1", LAST_KEY, revision
         )
         return not has_gap and all(each.revision <= revision for each in self.state.range_gaps)
@@ -558,7 +560,7 @@ class ArchiveFile:
 
     def gap_of(self, key: bytes) -> Gap | None:
         """Returns the key's own gap, merged with the range gaps that contain the key."""
-        found = self._all("SELECT revision, is_purged FROM gaps WHERE key = ?", key)
+        found = self._all_rows("SELECT revision, is_purged FROM gaps WHERE key = ?", key)
         found += [(each.revision, False) for each in self.state.range_gaps if each.has(key)]
         return Gap(key, max(found)[0], any(is_purged for _, is_purged in found)) if found else None
 
@@ -567,12 +569,12 @@ class ArchiveFile:
         bounds, order = (start, _bound(end), revision), "DESC" if reverse else "ASC"
         within = "key >= ? AND key < ? AND revision > ?"
         firsts = f"SELECT key, min(revision) FROM changes INDEXED BY by_key WHERE {within} GROUP BY key"
-        changed = self._all(f"{firsts} ORDER BY key {order} LIMIT ?", *bounds, limit)
+        changed = self._all_rows(f"{firsts} ORDER BY key {order} LIMIT ?", *bounds, limit)
         records = _within_a_page(self._record(*first) for first in changed)
         gaps = (
             f"SELECT key FROM gaps WHERE key >= ? AND key < ? AND revision > ? ORDER BY key {order} LIMIT ?"
         )
-        gone = [key for (key,) in self._all(gaps, *bounds, limit)]
+        gone = [key for (key,) in self._all_rows(gaps, *bounds, limit)]
         ends = [records[-1].key] if len(records) == limit or _size_of(records) >= _PAGE_BYTES else []
         ends += gone[limit - 1 :]
         rest = None if not ends else max(ends) if reverse else min(ends) + b"\0"
@@ -591,7 +593,7 @@ class ArchiveFile:
             "WHERE key >= ? AND key < ? AND revision > ? GROUP BY key ORDER BY key LIMIT ?"
         )
         one = f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ? AND is_deletion"
-        changed = self._all(lasts, start, _bound(end), self.state.span.after, limit)
+        changed = self._all_rows(lasts, start, _bound(end), self.state.span.after, limit)
         records = _within_a_page(record for last in changed for record in self._records(one, *last))
         rest = changed[-1][0] + b"\0" if len(changed) == limit else None
         if _size_of(records) >= _PAGE_BYTES:
@@ -619,14 +621,14 @@ class ArchiveFile:
             "SELECT key, revision, is_purged FROM gaps WHERE key >= ? AND key < ? AND revision > ? "
             "ORDER BY revision DESC LIMIT 1"
         )
-        gaps = [Gap(*each) for each in self._all(query, *bounds)]
+        gaps = [Gap(*each) for each in self._all_rows(query, *bounds)]
         gaps += [
             Gap(max(start, each.start), each.revision, False) for each in self.state.gaps_within(*bounds)
         ]
         if gaps:
             return max(gaps, key=lambda each: each.revision)
         query = "SELECT revision FROM changes WHERE revision > ? ORDER BY revision LIMIT 1 OFFSET ?"
-        until = self._one(query, after, _STEP_ROWS) or self.state.span.until
+        until = self._first_value(query, after, _STEP_ROWS) or self.state.span.until
         following = "FROM changes WHERE key = c.key AND revision > c.revision ORDER BY revision LIMIT 1"
         query = (
             f"SELECT {_COLUMNS}, (SELECT old {following}), (SELECT checksum {following}) "
@@ -637,7 +639,7 @@ class ArchiveFile:
         )
         found: list[tuple[Record, bytes | None]] = []
         size_bytes = previous_bytes = 0
-        with self._each(query, *bounds, until) as rows:
+        with self._each_row(query, *bounds, until) as rows:
             for *columns, new, checksum in rows:
                 record = _checked(columns)
                 if not start <= record.key < bounds[1]:

@@ -34,7 +34,7 @@ def with_gaps(gaps: Sequence[RangeGap], more: Iterable[RangeGap]) -> tuple[Range
     """Returns gaps that cover all the given gaps, ordered by start. Gaps of one kind don't overlap."""
     ordered = sorted((*gaps, *more))
     prefixes = _disjoint([each for each in ordered if not each.is_leased])
-    leased = _fewer(_disjoint([each for each in ordered if each.is_leased]))
+    leased = _join_crowded(_disjoint([each for each in ordered if each.is_leased]))
     return tuple(sorted((*prefixes, *leased)))
 
 
@@ -55,7 +55,7 @@ def _disjoint(ordered: Sequence[RangeGap]) -> list[RangeGap]:
     return found
 
 
-def _fewer(gaps: list[RangeGap]) -> list[RangeGap]:
+def _join_crowded(gaps: list[RangeGap]) -> list[RangeGap]:
     """Join gaps where many have a long prefix in common, as sessions do. A few locks among settings keep
     their own gaps, so that these don't include the settings.
     """

@@ -24,7 +24,7 @@ from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFiles
 
 # JSON readers that only have floats round integers from this value on.
-_EXACT_BELOW = 1 << 53
+_EXACT_FLOAT_LIMIT = 1 << 53
 
 
 def restore(
@@ -109,7 +109,7 @@ def first_revision(known: int, bump_revision: int | None) -> int:
     revision = unused_revision(known, time.time()) if bump_revision is None else known + bump_revision
     if revision > MAX_REVISION:
         raise BackupError(f"revision {known} can't be raised by {revision - known}")
-    if known < _EXACT_BELOW <= revision:
+    if known < _EXACT_FLOAT_LIMIT <= revision:
         raise BackupError(
             f"revision {known} can't be raised to {revision}: JavaScript rounds numbers from 2^53 on"
         )

@@ -25,7 +25,7 @@ class GroupReader:
         """Try ``urls`` first, and then ``client``'s endpoints, in case advertised URLs are unreachable."""
         self._client = client.with_endpoints(Endpoints(client.endpoints).starting_with(urls).all)
         self._cluster_id = cluster_id
-        self._strangers: list[str] = []
+        self._foreign_nodes: list[str] = []
 
     def table(self) -> ShardTable:
         return self._ask(lambda client: client.shards.table())
@@ -60,17 +60,17 @@ class GroupReader:
             try:
                 answer = call(self._client)
             except Unreachable as error:
-                error.detail += f". {self._stranger_note()}" if self._strangers else ""
+                error.detail += f". {self._foreign_nodes_note()}" if self._foreign_nodes else ""
                 raise
             if answer.cluster_id == self._cluster_id:
                 return answer
             if isinstance(answer, SnapshotDownload):
                 answer.close()
-            self._strangers.append(answer.endpoint)
+            self._foreign_nodes.append(answer.endpoint)
             if not (rest := [each for each in self._client.endpoints if each != answer.endpoint]):
-                raise Unreachable(self._stranger_note())
+                raise Unreachable(self._foreign_nodes_note())
             with self._client as former:
                 self._client = former.with_endpoints(rest)
 
-    def _stranger_note(self) -> str:
-        return f"{', '.join(self._strangers)}: not a node of cluster {self._cluster_id}"
+    def _foreign_nodes_note(self) -> str:
+        return f"{', '.join(self._foreign_nodes)}: not a node of cluster {self._cluster_id}"

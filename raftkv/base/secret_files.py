@@ -24,7 +24,7 @@ logger = get_logger(__name__)
 
 T = TypeVar("T")
 
-_LOOK_S = 0.5
+_POLL_S = 0.5
 
 
 class SecretFiles(ABC, Generic[T]):
@@ -61,7 +61,7 @@ class SecretFiles(ABC, Generic[T]):
         while True:
             await self.look()
             with suppress(TimeoutError):
-                async with asyncio.timeout(_LOOK_S):
+                async with asyncio.timeout(_POLL_S):
                     await self._asked.wait()
 
     async def look(self) -> None:

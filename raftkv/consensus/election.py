@@ -154,9 +154,9 @@ class RaftElection:
             and not is_stalled
             and not core.is_repairing
         ):
-            self._stand(transfer=True)
+            self._become_candidate(transfer=True)
 
-    def _stand(self, *, transfer: bool = False) -> None:
+    def _become_candidate(self, *, transfer: bool = False) -> None:
         """Become a candidate in the next term. NB: even its own vote counts only when it is durable."""
         core = self._core
         core.current_term = Term(core.current_term + 1)
@@ -165,7 +165,7 @@ class RaftElection:
         for peer in core.peers:
             core.promise(peer, self._request_vote(transfer=transfer))
 
-    def _lead(self) -> None:
+    def _become_leader(self) -> None:
         """Become the leader of the current term."""
         core = self._core
         self._led_term = core.current_term
@@ -287,7 +287,7 @@ class RaftElection:
         core = self._core
         assert isinstance(core.role, PreCandidate)
         if self._result(core.role.votes) is VoteResult.WON:
-            self._stand()
+            self._become_candidate()
 
     def _result(self, votes: dict[NodeId, bool]) -> VoteResult:
         return joint_result([count_votes(half, votes) for half in self._core.membership.halves])
@@ -402,7 +402,7 @@ class RaftElection:
         assert isinstance(core.role, Candidate)
         result = self._result(core.role.votes)
         if result is VoteResult.WON:
-            self._lead()
+            self._become_leader()
         elif result is VoteResult.LOST:
             self.follow(core.current_term, None)
         return result is VoteResult.WON

@@ -22,7 +22,7 @@ from collections import deque
 from raftkv.consensus.types import Timing
 
 # A disk counts as slow for this many disk timeouts after its last overdue write.
-_SLOW_FOR = 10
+_SLOW_FOR_TIMEOUTS = 10
 
 
 class Fitness:
@@ -48,7 +48,7 @@ class Fitness:
 
     def write_was_slow(self, now_ms: float) -> None:
         """Record that a write took longer than the disk timeout."""
-        self._slow_until_ms = now_ms + _SLOW_FOR * self._disk_timeout_ms
+        self._slow_until_ms = now_ms + _SLOW_FOR_TIMEOUTS * self._disk_timeout_ms
 
     def is_stalled(self, now_ms: float) -> bool:
         return bool(self.pending_writes) and now_ms - self.pending_writes[0] >= self._disk_timeout_ms

@@ -52,7 +52,7 @@ class Replication:
             if self._may_send(leader, progress):
                 self._send_entries(peer, progress)
             if progress.commit_sent < progress.commit_wanted:
-                self._tell_commit(leader, peer, progress)
+                self._send_commit_index(leader, peer, progress)
 
     def _may_send(self, leader: Leader, progress: Progress) -> bool:
         """Whether to send entries to a follower now. New entries keep to its ``Pace``, unless its own clients
@@ -98,7 +98,7 @@ class Replication:
         if progress.mode is Mode.REPLICATE:
             progress.commit_sent = core.commit_index
 
-    def _tell_commit(self, leader: Leader, peer: NodeId, progress: Progress) -> None:
+    def _send_commit_index(self, leader: Leader, peer: NodeId, progress: Progress) -> None:
         """Send a follower the commit index, limited to the part of its log that is known to match ours."""
         commit = min(self._core.commit_index, progress.match_index)
         if commit > progress.commit_sent:
@@ -142,7 +142,7 @@ class Replication:
 
                 # The follower's reply may still be on its way. If so, it is notified when the reply arrives.
                 progress.commit_wanted = max(progress.commit_wanted, sent)
-                self._tell_commit(leader, peer, progress)
+                self._send_commit_index(leader, peer, progress)
 
     def retry(self, peer: NodeId, progress: Progress) -> None:
         """Probe a follower that doesn't confirm entries or a snapshot. Called at each heartbeat."""

@@ -18,7 +18,7 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.transfer import Transfers
 
 # This many maximum election timeouts pass between attempts, because writes wait during each attempt.
-_RETRY = 10
+_RETRY_TIMEOUTS = 10
 
 
 class Resignation:
@@ -49,7 +49,7 @@ class Resignation:
             return True
         leader.resigning = True
         if not is_stalled:
-            leader.resignation_due_ms = now_ms + _RETRY * timing.election_timeout_max_ms
+            leader.resignation_due_ms = now_ms + _RETRY_TIMEOUTS * timing.election_timeout_max_ms
         return not self._transfers.begin_to_fitter(leader) and is_stalled
 
     def _others_can_go_on(self, leader: Leader) -> bool:

@@ -20,7 +20,7 @@ from raftkv.consensus.roles import Leader, Transfer
 from raftkv.consensus.types import Index, NodeId
 
 # After a failed transfer, this many election timeouts pass before the next transfer to the same member.
-_PAUSE = 10
+_PAUSE_TIMEOUTS = 10
 
 
 class Transfers:
@@ -44,17 +44,17 @@ class Transfers:
         if under_way is not None and target in (None, under_way.target):
             return ""
         if target is None:
-            target = self._fittest(leader)
+            target = self._best_target(leader)
             if target is None:
                 return "no other member is reachable and up to date"
-        elif reason := self._objection(leader, target):
+        elif reason := self._reason_to_reject(leader, target):
             return reason
         self._start(leader, target)
         return ""
 
     def begin_to_fitter(self, leader: Leader) -> bool:
         """Transfer leadership to a member that is fitter than this one. Returns False if there is none."""
-        target = self._fittest(leader, fitter=True)
+        target = self._best_target(leader, fitter=True)
         if target is not None:
             self._start(leader, target)
         return target is not None
@@ -63,7 +63,7 @@ class Transfers:
         core = self._core
         leader.transfer = Transfer(target, core.now_ms + core.timing.election_timeout_min_ms)
 
-    def _objection(self, leader: Leader, target: NodeId) -> str:
+    def _reason_to_reject(self, leader: Leader, target: NodeId) -> str:
         """Return why a transfer to ``target`` would fail, or "" if it may succeed."""
         core = self._core
         if target not in core.membership.voters:
@@ -93,7 +93,7 @@ class Transfers:
         missing = log.slice(Index(match + 1), self._core.limits.max_inflight_bytes)
         return not missing or missing[-1].index == log.last_index
 
-    def _fittest(self, leader: Leader, *, fitter: bool = False) -> NodeId | None:
+    def _best_target(self, leader: Leader, *, fitter: bool = False) -> NodeId | None:
         """Return the best target for a transfer: a reachable, fit voter with the most complete log. If no
         voter is fit, any reachable voter will do, unless the target must be ``fitter`` than this node.
         """
@@ -105,7 +105,7 @@ class Transfers:
         def fitness(peer: NodeId) -> tuple[bool, bool, bool, int, float]:
             progress = leader.progress[peer]
             return (
-                not self._objection(leader, peer),
+                not self._reason_to_reject(leader, peer),
                 not progress.is_slow,
                 progress.mode is Mode.REPLICATE,
                 progress.match_index,
@@ -130,7 +130,7 @@ class Transfers:
         if transfer is not None and core.now_ms >= transfer.deadline_ms:
             leader.transfer = None
             if transfer.target in leader.progress:
-                pause_ms = _PAUSE * core.timing.election_timeout_min_ms
+                pause_ms = _PAUSE_TIMEOUTS * core.timing.election_timeout_min_ms
                 leader.progress[transfer.target].no_transfer_before_ms = core.now_ms + pause_ms
 
     def peer_lost(self, leader: Leader, peer: NodeId) -> None:

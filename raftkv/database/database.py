@@ -79,7 +79,7 @@ _WRITING_SHARE = 0.25
 _MOVES_SHARE = 0.9
 
 # Data is on disk three times: in the log, and twice in the next snapshot, which includes the history.
-_COPIES = 3
+_COPIES_ON_DISK = 3
 
 # Reports of free disk space may be one interval old, so each interval spends only a quarter of it.
 _DISK_SAFETY_FACTOR = 4
@@ -488,7 +488,7 @@ class WriteSpace:
     There is no limit before the first ``renew``.
     """
 
-    __slots__ = ("_given_bytes", "_left_bytes", "_paused_looks", "looks", "may_grow")
+    __slots__ = ("_given_bytes", "_left_bytes", "_paused_intervals", "looks", "may_grow")
 
     def __init__(self) -> None:
         self._given_bytes = self._left_bytes = float("inf")
@@ -496,7 +496,7 @@ class WriteSpace:
         self.may_grow = True
         # This counts the calls of ``renew``.
         self.looks = 0
-        self._paused_looks = 0
+        self._paused_intervals = 0
 
     def renew(self, free_bytes: float, nodes: int, unwritten_bytes: int, *, is_freeing: bool) -> None:
         """Sets the allowance for the next interval.
@@ -505,10 +505,10 @@ class WriteSpace:
         is shared by ``nodes`` nodes. ``unwritten_bytes`` were admitted by this node, and aren't known to be
         written. ``is_freeing`` says whether space is being freed.
         """
-        share_bytes = free_bytes / (_COPIES * _DISK_SAFETY_FACTOR * max(1, nodes))
+        share_bytes = free_bytes / (_COPIES_ON_DISK * _DISK_SAFETY_FACTOR * max(1, nodes))
         self._given_bytes = self._left_bytes = max(0.0, share_bytes - unwritten_bytes)
-        if self._paused_looks:
-            self._paused_looks -= 1
+        if self._paused_intervals:
+            self._paused_intervals -= 1
             self._given_bytes = self._left_bytes = 0.0
         self.may_grow = is_freeing or free_bytes > 0
         self.looks += 1
@@ -522,6 +522,6 @@ class WriteSpace:
         # A write that is larger than the whole allowance goes alone, and the next intervals get nothing.
         if 0 < self._left_bytes == self._given_bytes:
             self._left_bytes = 0.0
-            self._paused_looks = _DISK_SAFETY_FACTOR - 1
+            self._paused_intervals = _DISK_SAFETY_FACTOR - 1
             return True
         return False

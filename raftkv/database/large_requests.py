@@ -28,7 +28,7 @@ ARCHIVE_READ_BYTES = 2 << 20
 _S_PER_BYTE = 0.004 / (1 << 20)
 _SLICE_S = 0.001
 _BATCH = 32
-_PASSES = 6
+_LOOP_PASSES = 6
 
 T = TypeVar("T")
 
@@ -44,7 +44,7 @@ async def let_others_run() -> None:
     """
     now = asyncio.get_running_loop().time
     until_s = now() + 2 * _SLICE_S
-    for _ in range(_PASSES):
+    for _ in range(_LOOP_PASSES):
         await asyncio.sleep(0)
         # The node is busy, and the computation must make progress, too.
         if now() > until_s:

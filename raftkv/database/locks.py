@@ -455,7 +455,7 @@ class _Waiter:
         while True:
             # A change of permissions wakes the waiter, so that this check runs again.
             self._check()
-            own, before = self._look()
+            own, before = self._entry_and_blockers()
             if not before and not waited:
                 # The write that created the entry, or the read that found it, has confirmed it.
                 return own
@@ -463,7 +463,7 @@ class _Waiter:
                 try:
                     await self._confirm(timeout_ms)
                     self._check()
-                    return self._look()[0]
+                    return self._entry_and_blockers()[0]
                 except RaftkvError as error:
                     if isinstance(error, NoSuchLease | ShuttingDown) or loop.time() >= end_s:
                         raise
@@ -477,7 +477,7 @@ class _Waiter:
                 alive_due_s = loop.time() + self._alive_s
                 await self._keep_alive(min(timeout_ms, self._alive_s * 1000))
 
-    def _look(self) -> tuple[LockEntry, list[LockEntry]]:
+    def _entry_and_blockers(self) -> tuple[LockEntry, list[LockEntry]]:
         """Returns the waiter's entry and the nearest entries that it waits for, as this node has them."""
         entries = self._entries()
         if (own := entries.at(self._key)) is not None:

@@ -102,7 +102,7 @@ class PendingMembershipChanges:
         routed = (self._node.leader, self._node.current_term)
         for request in list(self._requests):
             if now_ms >= request.deadline_ms:
-                self._end(request, self._too_late(request))
+                self._end(request, self._timeout_error(request))
                 continue
             if request.asked not in (None, routed):
                 # Ask again: the new leader knows whether a change that the old leader began is lost or
@@ -126,7 +126,7 @@ class PendingMembershipChanges:
                 if answer.reply.context in request.unanswered:
                     request.unanswered.discard(answer.reply.context)
                     if request.accepted is None and request.done_at is None:
-                        self._judge(request, answer.reply, answer.term)
+                        self._handle_reply(request, answer.reply, answer.term)
 
     def applied(self, entry: Entry) -> None:
         """Complete the changes that are decided by ``entry``, a CONFIG entry that was just applied."""
@@ -166,7 +166,7 @@ class PendingMembershipChanges:
             request.asked = routed
         request.ask_due_ms = self._now_ms + self._resend_ms
 
-    def _judge(self, request: _Request, reply: ChangeMembersReply, term: Term) -> None:
+    def _handle_reply(self, request: _Request, reply: ChangeMembersReply, term: Term) -> None:
         match reply.status:
             case ChangeStatus.ACCEPTED:
                 request.accepted, request.was_accepted = (reply.index, term), True
@@ -177,7 +177,7 @@ class PendingMembershipChanges:
             case ChangeStatus.REJECTED:
                 self._end(request, ChangeRefused(reply.reason, leader=self._node.leader))
 
-    def _too_late(self, request: _Request) -> RaftkvError:
+    def _timeout_error(self, request: _Request) -> RaftkvError:
         leader, outcome = self._node.leader, request.outcome
         if leader is None:
             detail = "Cluster unavailable: no quorum"

@@ -68,7 +68,7 @@ class TransferRequests:
         """Called at the end of each turn: send new requests to the leader, and return the due answers."""
         if not self._requests:
             return []
-        return self._answered([(each, self._judge(each, now_ms)) for each in self._requests])
+        return self._answered([(each, self._result_of(each, now_ms)) for each in self._requests])
 
     def rejected(self, rejections: Iterable[TransferRejected]) -> list[Answer]:
         """Return the answers to the requests that the leader has rejected."""
@@ -91,17 +91,17 @@ class TransferRequests:
         self.due_ms = min((each.deadline_ms for each in self._requests), default=inf)
         return [(request.ticket, answer) for request, answer in judged if answer is not None]
 
-    def _judge(self, request: _Request, now_ms: float) -> tuple[NodeId, Term] | RaftkvError | None:
+    def _result_of(self, request: _Request, now_ms: float) -> tuple[NodeId, Term] | RaftkvError | None:
         node = self._node
         leader, term = node.leader, node.current_term
         if leader is not None and _is_fulfilled(request, leader):
             return leader, term
         if now_ms >= request.deadline_ms:
-            return self._too_late(request)
+            return self._timeout_error(request)
         if leader is None:
             return None
         if request.asked is not None:
-            return self._too_late(request) if self._has_failed(request, request.asked) else None
+            return self._timeout_error(request) if self._has_failed(request, request.asked) else None
         if reason := node.transfer(request.target, request.context):
             return _rejection(request, reason)
         request.asked, request.instead_of = (leader, term), request.instead_of or leader
@@ -117,7 +117,7 @@ class TransferRequests:
         tries_another = request.target is not None and node.transfer_target != request.target
         return node.leader == node.node_id and (node.transfer_target is None or tries_another)
 
-    def _too_late(self, request: _Request) -> RaftkvError:
+    def _timeout_error(self, request: _Request) -> RaftkvError:
         leader = self._node.leader
         if leader is None and request.asked is None:
             return NoQuorum("Leadership transfer failed: no leader is known", retry_after_ms=1000)

@@ -48,7 +48,7 @@ class Budget(NamedTuple):
         """Divide ``memory_bytes`` into its parts. 0 means that there is no limit."""
         if not memory_bytes:
             return Budget()
-        free_bytes = _less(memory_bytes, _PROGRAM_BYTES)
+        free_bytes = _minus_reserve(memory_bytes, _PROGRAM_BYTES)
         return Budget(free_bytes // 4, free_bytes // 24, free_bytes // 6, free_bytes // 24)
 
 
@@ -69,14 +69,14 @@ def limits(root: Path = Path("/")) -> Iterator[tuple[int, str]]:
     for name, kind, reserved_bytes in _PROCESS_LIMITS:
         soft, _ = resource.getrlimit(kind)
         if soft != resource.RLIM_INFINITY:
-            yield _less(soft, reserved_bytes), name
+            yield _minus_reserve(soft, reserved_bytes), name
     for path in _cgroup_files(root):
         # Without a limit, the file is missing or contains "max".
         with suppress(OSError, ValueError):
             yield int(path.read_bytes()), "cgroup"
 
 
-def _less(size_bytes: int, reserved_bytes: int) -> int:
+def _minus_reserve(size_bytes: int, reserved_bytes: int) -> int:
     """Subtract a reserve, but leave at least a quarter, so that a node with very little memory is of some
     use.
     """

@@ -80,7 +80,7 @@ class Observer:
                 event = "Leader lost" if term == old_term else "An election has begun"
                 logger.info(event, previous_leader=old_leader, term=term)
 
-    def _look_at_leader(self, now_s: float, paused_s: float) -> None:
+    def _check_leader(self, now_s: float, paused_s: float) -> None:
         """Warn once if this member has long had no leader. Its own pauses do not count."""
         node = self._node
         if node.leader is not None or node.node_id not in node.membership.members:
@@ -96,7 +96,7 @@ class Observer:
                 voters=list(node.membership.voters),
             )
 
-    def _look_at_fitness(self) -> None:
+    def _check_fitness(self) -> None:
         unfit = self._node.unfit
         if unfit == self._unfit:
             return
@@ -113,8 +113,8 @@ class Observer:
         busy.
         """
         self._histograms.loop_late.observe(late_ms / 1000)
-        self._look_at_fitness()
-        self._look_at_leader(now_s, late_ms / 1000)
+        self._check_fitness()
+        self._check_leader(now_s, late_ms / 1000)
         if late_ms > max(self._unsafe_lag_ms, self._lag_warned_ms):
             self._lag_warned_ms = late_ms * 2
             logger.warning(

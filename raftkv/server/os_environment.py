@@ -36,7 +36,7 @@ from raftkv.transport.wire.reports import Hello
 logger = get_logger(__name__)
 
 # At shutdown, connections get this long to end by themselves.
-_GOODBYE_S = 1.0
+_SHUTDOWN_TIMEOUT_S = 1.0
 
 # However little memory there is, the buffers hold this many requests of the largest size.
 _MIN_BUFFERED_REQUESTS = 4
@@ -146,7 +146,7 @@ class RestFrontEnd:
 
     async def shutdown(self) -> None:
         await self._monitoring.close()
-        await self._api.close(_GOODBYE_S)
+        await self._api.close(_SHUTDOWN_TIMEOUT_S)
         if self._audit is not None:
             await self._audit.close()
 
@@ -184,7 +184,7 @@ _MIN_FORWARDED = 64
 _HANDSHAKES = 2 * MAX_HANDSHAKES
 
 # The default is at most this many connections, because each connection takes memory, too.
-_MOST_CONNECTIONS = 30_000
+_MAX_DEFAULT_CONNECTIONS = 30_000
 
 
 def raise_limit() -> None:
@@ -203,7 +203,7 @@ def max_connections(wanted: int, *, has_tls: bool = False) -> int:
     room = _unreserved(has_tls=has_tls)
 
     # The default leaves a quarter for connections to other groups (``max_forwarded``).
-    return min(wanted, room) if wanted else min(_MOST_CONNECTIONS, room * 3 // 4)
+    return min(wanted, room) if wanted else min(_MAX_DEFAULT_CONNECTIONS, room * 3 // 4)
 
 
 def max_forwarded(wanted: int, *, has_tls: bool = False) -> int:

@@ -15,11 +15,11 @@ from raftkv.storage.segment import EXIT_UNUSABLE
 
 _NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
-_SHARE = 32
+_MAX_DISK_SHARE = 32
 # The limit on the size of the whole reserve.
 _MAX_BYTES = 32 << 20
 _PIECES = 8
-_LEAST_PIECE_BYTES = 8192
+_MIN_PIECE_BYTES = 8192
 # A start may write this much besides the log.
 _START_BYTES = 64 << 10
 
@@ -37,8 +37,8 @@ class Reserve:
         """Create missing files, unless the disk is short of space."""
         with suppress(OSError):
             space = self._files.space(self._directory)
-            wanted_bytes = min(_MAX_BYTES, space.total_bytes // _SHARE)
-            piece_bytes = max(_LEAST_PIECE_BYTES, wanted_bytes // _PIECES)
+            wanted_bytes = min(_MAX_BYTES, space.total_bytes // _MAX_DISK_SHARE)
+            piece_bytes = max(_MIN_PIECE_BYTES, wanted_bytes // _PIECES)
             held = self._names()
             if space.free_bytes > 2 * wanted_bytes:
                 for number in range(wanted_bytes // piece_bytes):

@@ -40,7 +40,7 @@ _SMALL_BYTES = 16 << 10
 _ZEROED_BYTES = 128 << 10
 # The page cache is dropped in steps of this size.
 _CACHED_BYTES = 1 << 20
-_Then = Callable[[], None]
+_Callback = Callable[[], None]
 
 
 @dataclass(slots=True)
@@ -68,7 +68,7 @@ class Disk:
     def __init__(
         self,
         wal: Wal,
-        post: Callable[[_Then], object],
+        post: Callable[[_Callback], object],
         on_failure: Callable[[BaseException], None],
         *,
         max_group_bytes: int = MAX_GROUP_BYTES,
@@ -99,18 +99,18 @@ class Disk:
         self._slow_fsync_ms = slow_fsync_ms
         self._on_slow_fsync = on_slow_fsync
         # SimpleQueue is written in C: it wakes a waiting thread in under a microsecond.
-        self._queue: SimpleQueue[tuple[Write | Index, _Then] | None] = SimpleQueue()
+        self._queue: SimpleQueue[tuple[Write | Index, _Callback] | None] = SimpleQueue()
         self._closed = False
         self._statistics = DiskStatistics()
         self._thread = threading.Thread(target=self._run, name="raftkv-disk", daemon=True)
         self._thread.start()
 
-    def write(self, write: Write, then: _Then) -> None:
+    def write(self, write: Write, then: _Callback) -> None:
         """See ``ports.Storage``. After ``close`` or a failure, the write is dropped and never completes."""
         if not (self._statistics.failed or self._closed):
             self._queue.put((write, then))
 
-    def drop_before(self, index: Index, then: _Then) -> None:
+    def drop_before(self, index: Index, then: _Callback) -> None:
         """Remove old segments after everything queued before is durable; see ``Wal.drop_before``."""
         if not (self._statistics.failed or self._closed):
             self._removable = max(self._removable, index)
@@ -161,14 +161,14 @@ class Disk:
         has_room = self._release_reserve() or self._wal.remove_before(self._removable) > 0
         return has_room or not self._closing.wait(_FULL_RETRY_S)
 
-    def _take(self) -> tuple[list[Write], list[_Then], Index | None, bool]:
+    def _take(self) -> tuple[list[Write], list[_Callback], Index | None, bool]:
         """Waits for the first item, and takes all queued writes up to the size limit or the first removal.
 
         Returns the writes, the callbacks, the index of that removal or None, and whether the disk is still
         open.
         """
         writes: list[Write] = []
-        thens: list[_Then] = []
+        thens: list[_Callback] = []
         size_bytes = 0
         queue = self._queue
         item = queue.get()
@@ -203,13 +203,13 @@ class Disk:
         if seconds * 1000 > self._slow_fsync_ms:
             self._on_slow_fsync(seconds * 1000)
 
-    def _try_post(self, call: _Then) -> None:
+    def _try_post(self, call: _Callback) -> None:
         # The caller's event loop may already be closed.
         with suppress(RuntimeError):
             self._post(call)
 
 
-def _all_of(thens: list[_Then]) -> _Then:
+def _all_of(thens: list[_Callback]) -> _Callback:
     if len(thens) == 1:
         return thens[0]
 
@@ -333,7 +333,7 @@ class OsLock:
         self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         try:
             fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            self._sign()
+            self._write_pid()
         except BlockingIOError:
             owner = os.pread(self._fd, 32, 0).decode(errors="replace").strip()
             self.release()
@@ -342,7 +342,7 @@ class OsLock:
             self.release()
             raise
 
-    def _sign(self) -> None:
+    def _write_pid(self) -> None:
         """Write the pid into the file. On a full disk, the lock is held without the pid."""
         try:
             os.ftruncate(self._fd, 0)

@@ -40,7 +40,7 @@ from raftkv.storage.record import (
 )
 from raftkv.storage.segment import HEADER_BYTES, SegmentHeader, damaged, newer
 
-_CUT = (Problem.NO_COMMIT, Problem.HEADER_CUT, Problem.PAYLOAD_CUT)
+_TRUNCATIONS = (Problem.NO_COMMIT, Problem.HEADER_CUT, Problem.PAYLOAD_CUT)
 
 
 class Batch(NamedTuple):
@@ -75,7 +75,7 @@ class SegmentScan:
     def ends_in_data(self) -> bool:
         """Whether the file ends within a batch or right after one, instead of with unused space."""
         if self.torn:
-            return self.torn.problem in _CUT
+            return self.torn.problem in _TRUNCATIONS
         return len(self.data) - self.valid_bytes < ALIGNMENT_BYTES
 
     def batches(self) -> Iterator[Batch]:
@@ -136,7 +136,7 @@ class SegmentScan:
             if commit.batch == batch:
                 own = record, commit
             # The COMMIT of an earlier batch is part of a value: a client has stored a copy of this segment.
-        if bad.problem in _CUT:
+        if bad.problem in _TRUNCATIONS:
             return True
         if bad.problem is Problem.HEADER_DAMAGED:
             return self._is_lost(bad.offset, start)

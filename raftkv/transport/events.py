@@ -21,7 +21,7 @@ OnArchiveQuestion = Callable[[bytes], Awaitable[bytes | None]]
 """Like ``OnQuestion``, for a member that lacks history (``archive/backfill.py``)."""
 
 
-async def _not_now(question: bytes) -> None:
+async def _no_answer(question: bytes) -> None:
     return None
 
 
@@ -64,7 +64,7 @@ class PeerEvents:
     on_peer_lost: Callable[[NodeId], None]
     on_offer: OnOffer = lambda sender, offer: None
     on_question: OnQuestion = lambda question: None
-    on_archive_question: OnArchiveQuestion = _not_now
+    on_archive_question: OnArchiveQuestion = _no_answer
     on_bulk_up: Callable[[NodeId], None] = lambda peer: None
     on_link_change: Callable[[NodeId, str, bool], None] = lambda node, direction, up: None
     acknowledged: Callable[[NodeId], int] = lambda node: 0

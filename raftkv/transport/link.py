@@ -183,11 +183,11 @@ class OutgoingLink:
                     timeout=aiohttp.ClientWSTimeout(ws_close=limits.close_timeout_ms / 1000),
                 )
                 self._note_progress()
-                return socket, await self._greet(socket)
+                return socket, await self._exchange_hellos(socket)
         finally:
             self._attempt = None
 
-    async def _greet(self, socket: aiohttp.ClientWebSocketResponse) -> Hello:
+    async def _exchange_hellos(self, socket: aiohttp.ClientWebSocketResponse) -> Hello:
         """Exchanges hellos, and returns the peer's. Closes and raises ``LinkRejected`` or ``WireError``."""
         why = _BROKEN
         try:
@@ -268,7 +268,7 @@ class OutgoingLink:
                 autoclose=False,
                 max_msg_size=limits.max_frame_bytes + 1,
             )
-            await self._greet(socket)
+            await self._exchange_hellos(socket)
         bound_retransmission(socket, limits)
         handle = socket.get_extra_info("socket")
         if handle is not None:

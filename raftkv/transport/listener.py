@@ -107,7 +107,7 @@ class Listener:
         self._handshakes += 1
         try:
             await socket.prepare(request)
-            hello = await self._greet(request, socket)
+            hello = await self._exchange_hellos(request, socket)
         finally:
             self._handshakes -= 1
         if hello is not None:
@@ -115,7 +115,7 @@ class Listener:
             await (self._serve_bulk(link) if is_bulk else self._serve(link))
         return socket
 
-    async def _greet(self, request: web.Request, socket: web.WebSocketResponse) -> Hello | None:
+    async def _exchange_hellos(self, request: web.Request, socket: web.WebSocketResponse) -> Hello | None:
         """Answers the connecting node's hello and returns it, or None if the node was rejected or is gone."""
         try:
             # NB: not receive(timeout=...), which restarts at every ping: an unknown node could stay for ever.

@@ -41,7 +41,7 @@ def _no_keys(self: IdempotencyTable) -> list[tuple[str, StoredResult]]:
 
 
 def _leases_left_out() -> Patch:
-    original = snapshot_module._beyond_rows
+    original = snapshot_module._other_state
 
     def beyond_rows(machine: Any, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
         without = copy(machine)
@@ -49,17 +49,17 @@ def _leases_left_out() -> Patch:
         without.leases.next_id = machine.leases.next_id
         return original(without, history)
 
-    return snapshot_module, "_beyond_rows", beyond_rows
+    return snapshot_module, "_other_state", beyond_rows
 
 
 def _history_left_out() -> Patch:
     """As if all of it had been compacted."""
-    original = snapshot_module._beyond_rows
+    original = snapshot_module._other_state
 
     def beyond_rows(machine: Any, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
         return original(machine, History(machine.store.revision, history.checksum))
 
-    return snapshot_module, "_beyond_rows", beyond_rows
+    return snapshot_module, "_other_state", beyond_rows
 
 
 def _new_checksum(compacted: int, checksum: int) -> History:

@@ -43,7 +43,7 @@ def the_first_log_wins() -> tuple[Patch, ...]:
 
 def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
     """By the one that the candidate knew when it stood, not by the one that it has learned of."""
-    original_stand, original_result = RaftElection._stand, RaftElection._result
+    original_stand, original_result = RaftElection._become_candidate, RaftElection._result
 
     def stand(self: RaftElection, *, transfer: bool = False) -> None:
         self.stood_in = self._core.membership  # type: ignore[attr-defined]
@@ -54,7 +54,7 @@ def votes_counted_by_the_old_membership() -> tuple[Patch, ...]:
             return joint_result(count_votes(half, given) for half in self.stood_in.halves)  # type: ignore[attr-defined]
         return original_result(self, given)
 
-    return ((RaftElection, "_stand", stand), (RaftElection, "_result", result))
+    return ((RaftElection, "_become_candidate", stand), (RaftElection, "_result", result))
 
 
 def marks_of_another_log_counted() -> tuple[Patch, ...]:

@@ -32,13 +32,13 @@ def _nothing(*_: object) -> None:
 
 
 def _unreachable_target_accepted() -> Patch:
-    original = Transfers._objection
+    original = Transfers._reason_to_reject
 
     def objection(self: Transfers, leader: Leader, target: NodeId) -> str:
         reason = original(self, leader, target)
         return "" if reason.endswith("not reachable") else reason
 
-    return Transfers, "_objection", objection
+    return Transfers, "_reason_to_reject", objection
 
 
 def _forwarded_dropped() -> Patch:

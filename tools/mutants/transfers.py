@@ -78,9 +78,9 @@ def told_too_early() -> Patch:
 
 def every_request_a_transfer() -> Patch:
     """Any candidate says that it belongs to a transfer."""
-    original = RaftElection._stand
+    original = RaftElection._become_candidate
 
     def stand(self: RaftElection, *, transfer: bool = False) -> None:
         original(self, transfer=True)
 
-    return RaftElection, "_stand", stand
+    return RaftElection, "_become_candidate", stand

@@ -151,12 +151,12 @@ def min_revision_ignored() -> Iterator[None]:
 @contextmanager
 def locks_without_queue() -> Iterator[None]:
     """Every client believes to be the first in the queue for a lock."""
-    look = locks._Waiter._look
+    look = locks._Waiter._entry_and_blockers
 
     def look_at_own(self: locks._Waiter) -> tuple[LockEntry, LockEntry | None]:
         return look(self)[0], None
 
-    with mock.patch.object(locks._Waiter, "_look", look_at_own):
+    with mock.patch.object(locks._Waiter, "_entry_and_blockers", look_at_own):
         yield
 
 

@@ -66,18 +66,18 @@ class _NodeCollector(Collector):
         yield InfoMetricFamily(
             PREFIX + "node", "This node.", {"node": service.node_id, "version": __version__}
         )
-        yield from _of_histograms(service.histograms)
+        yield from _histogram_metrics(service.histograms)
         status, store, quota_bytes = service.status(), self._database.statistics(), self._database.quota_bytes
-        yield from _of_status(status)
-        yield from _of_store(store, quota_bytes)
-        yield from _of_etcd(service.histograms, status, store, quota_bytes)
-        yield from _of_grpc(service.histograms)
-        yield from _of_queues(self._queues)
+        yield from _status_metrics(status)
+        yield from _store_metrics(store, quota_bytes)
+        yield from _etcd_metrics(service.histograms, status, store, quota_bytes)
+        yield from _grpc_metrics(service.histograms)
+        yield from _queue_metrics(self._queues)
         if self._shards is not None:
-            yield from _of_shards(self._shards)
+            yield from _shard_metrics(self._shards)
 
 
-def _of_histograms(histograms: NodeHistograms) -> Iterator[Metric]:
+def _histogram_metrics(histograms: NodeHistograms) -> Iterator[Metric]:
     requests = HistogramMetricFamily(
         PREFIX + "request_seconds",
         "Duration of requests, including the time they waited. Streams aren't included.",
@@ -112,7 +112,7 @@ def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
     return list(zip([*map(str, histogram.bounds), "+Inf"], accumulate(histogram.counts), strict=True))
 
 
-def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _status_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     roles = {role: role == status["role"] for role in ROLES}
     yield _gauge("role", "1 for the current role of this node.", roles, by="role")
     yield _gauge("has_leader", "1 if this node knows a leader.", status["leader"] is not None)
@@ -170,7 +170,7 @@ def _of_status(status: Mapping[str, Any]) -> Iterator[Metric]:
     )
 
 
-def _of_store(store: Statistics, quota_bytes: float) -> Iterator[Metric]:
+def _store_metrics(store: Statistics, quota_bytes: float) -> Iterator[Metric]:
     yield _gauge("revision", "Current revision of the store.", store.revision)
     yield _gauge("keys", "Number of keys.", store.keys)
     yield _gauge("store_bytes", "Size of keys and values, as the quota counts them.", store.size_bytes)
@@ -179,7 +179,7 @@ def _of_store(store: Statistics, quota_bytes: float) -> Iterator[Metric]:
     yield _gauge("watchers", "Watches on this node.", store.watchers)
 
 
-def _of_etcd(
+def _etcd_metrics(
     histograms: NodeHistograms, status: Mapping[str, Any], store: Statistics, quota_bytes: float
 ) -> Iterator[Metric]:
     """Yield the metrics that etcd's standard alert rules use, if they mean the same here (decision 71)."""
@@ -201,7 +201,7 @@ def _of_etcd(
     )
 
 
-def _of_grpc(histograms: NodeHistograms) -> Iterator[Metric]:
+def _grpc_metrics(histograms: NodeHistograms) -> Iterator[Metric]:
     """Yield the metrics of gRPC calls. As in etcd, calls of the JSON gateway count, too."""
     labels = ("grpc_service", "grpc_method", "grpc_type", "grpc_code")
     handled = CounterMetricFamily("grpc_server_handled", "Finished calls of etcd's API.", labels=labels)
@@ -215,7 +215,7 @@ def _of_grpc(histograms: NodeHistograms) -> Iterator[Metric]:
     yield durations
 
 
-def _of_shards(loads: Sequence[Load]) -> Iterator[Metric]:
+def _shard_metrics(loads: Sequence[Load]) -> Iterator[Metric]:
     """Yield the metrics of the shards that have requests or keys on this node."""
     by_shard = {str(shard): load for shard, load in enumerate(loads) if any(load)}
     requests = {shard: load.requests for shard, load in by_shard.items()}
@@ -228,7 +228,7 @@ def _of_shards(loads: Sequence[Load]) -> Iterator[Metric]:
     yield _gauge("shard_bytes", "Size of keys and values, by shard.", sizes, by="shard")
 
 
-def _of_queues(queues: Mapping[str, QueueLoad]) -> Iterator[Metric]:
+def _queue_metrics(queues: Mapping[str, QueueLoad]) -> Iterator[Metric]:
     jobs = GaugeMetricFamily(PREFIX + "queue_jobs", "Jobs, by queue and state.", labels=("queue", "state"))
     for name, load in queues.items():
         for state in ("waiting", "delayed", "running", "dead"):

@@ -37,8 +37,8 @@ _MAX_WAITING_BYTES = 32 << 20
 # A record lists at most this many operations.
 _MAX_OPERATIONS = 1_000
 # Clients without credentials must not be able to fill the disk.
-_MAX_STRANGERS_PER_S = 100  # records
-_MAX_STRANGE_CHARS = 200  # per path
+_MAX_ANONYMOUS_RECORDS_PER_S = 100  # records
+_MAX_ANONYMOUS_PATH_CHARS = 200  # per path
 
 
 @dataclass(slots=True)
@@ -71,7 +71,7 @@ class AuditLog:
         self._lost = 0
 
         # This counts the records without valid credentials in the second that began at ``_since_s``.
-        self._strangers = 0
+        self._anonymous_records = 0
         self._since_s = 0.0
         self._writing: asyncio.Task[None] | None = None
         self._closing = asyncio.Event()
@@ -89,8 +89,8 @@ class AuditLog:
             return
         record.is_written = True
         if record.database is None:
-            record.path = record.path[:_MAX_STRANGE_CHARS]
-            if not self._admits_stranger():
+            record.path = record.path[:_MAX_ANONYMOUS_PATH_CHARS]
+            if not self._admits_anonymous():
                 self._lost += 1
                 return
         session = None if record.database is None else record.database.session
@@ -113,12 +113,12 @@ class AuditLog:
             fields["more_operations"] = sum(1 for _ in needs)
         self._add(msgspec.json.encode(fields) + b"\n")
 
-    def _admits_stranger(self) -> bool:
+    def _admits_anonymous(self) -> bool:
         now_s = time.monotonic()
         if now_s - self._since_s >= 1:
-            self._strangers, self._since_s = 0, now_s
-        self._strangers += 1
-        return self._strangers <= _MAX_STRANGERS_PER_S
+            self._anonymous_records, self._since_s = 0, now_s
+        self._anonymous_records += 1
+        return self._anonymous_records <= _MAX_ANONYMOUS_RECORDS_PER_S
 
     def _add(self, line: bytes) -> None:
         if self._waiting_bytes + len(line) > _MAX_WAITING_BYTES:

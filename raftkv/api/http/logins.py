@@ -43,7 +43,7 @@ _MAX_NODE_TOKENS = 16
 _MAX_KNOWN = 10_000
 
 # This prefix marks the cached tokens that only etcd's API accepts. No header can contain it.
-_OF_ETCD = "\n"
+_ETCD_ONLY_PREFIX = "\n"
 
 
 class Logins:
@@ -67,9 +67,9 @@ class Logins:
 
         Raises ``Unauthenticated``.
         """
-        return self._of_name(common_name(transport.get_extra_info("peercert")))
+        return self._database_of_name(common_name(transport.get_extra_info("peercert")))
 
-    def _of_name(self, name: str) -> UserDatabase | None:
+    def _database_of_name(self, name: str) -> UserDatabase | None:
         """Return the database of the user that a verified certificate names, or None if ``name`` is empty."""
         return self._find_or_check(f"\0{name}", self._authentication.by_certificate, name) if name else None
 
@@ -129,14 +129,14 @@ class Logins:
         given = http.headers.getall(HEADER, ())
         if CERTIFIED in http.headers and not self.is_forwarded_by_node(http):
             raise Unauthenticated(f"only nodes may send {CERTIFIED}, with requests that they forward")
-        name = http.headers.get(CERTIFIED) if FORWARDED in http.headers else _certified(http.transport)
+        name = http.headers.get(CERTIFIED) if FORWARDED in http.headers else _certificate_name(http.transport)
 
         # In a call between groups, the token may be valid only in the sender's group.
         is_call = SENDER in http.headers and FORWARDED not in http.headers
         if name == NODE_URI and (is_call or not given):
             return self._find_or_check("\0\0", self._authentication.by_node)
         if not given:
-            found = self._of_name(unquote(name or ""))
+            found = self._database_of_name(unquote(name or ""))
             if found is None:
                 raise Unauthenticated(
                     "this cluster requires credentials: send a token, or a user and a password"
@@ -192,7 +192,7 @@ class Logins:
             await self._database.accounts.catch_up(deadline)
             if not logins.use(token):
                 raise Unauthenticated("the token is unknown, or has expired")
-        found = self._known.get(name := _OF_ETCD + token)
+        found = self._known.get(name := _ETCD_ONLY_PREFIX + token)
         if found is None:
             session = (
                 logins.session(token)
@@ -221,7 +221,7 @@ def user_headers(connection: Connection, authorization: str | None) -> dict[str,
     headers = {FORWARDED: connection.client}
     if authorization:
         headers[HEADER] = authorization
-    if (name := _certified(connection.transport)) is not None:
+    if (name := _certificate_name(connection.transport)) is not None:
         headers[CERTIFIED] = name
     return headers
 
@@ -231,7 +231,7 @@ def _connection_of(http: web.BaseRequest) -> Connection | None:
     return None if http.transport is None else cast(Connection, http.transport.get_protocol())
 
 
-def _certified(transport: Any) -> str | None:
+def _certificate_name(transport: Any) -> str | None:
     """Return the percent-encoded name in the client's certificate, or None without a certificate.
 
     The name of a node's certificate is ``NODE_URI``.

@@ -38,12 +38,12 @@ def read_condition(request: Request, variant: str) -> Condition | None:
     ``variant`` follows the revision in the response's entity tag. ``If-None-Match`` only matches tags of this
     variant, because a cache with another variant doesn't have this response.
     """
-    return _only_one(_of_headers(request, variant))
+    return _only_one(_header_conditions(request, variant))
 
 
 def write_condition(request: Request) -> Condition | None:
     """Return the condition of a write, or None. The entity tags of all variants of the key match."""
-    found = _of_headers(request, None)
+    found = _header_conditions(request, None)
     if (in_query := condition_of(request[IF_REVISION], if_absent=request[IF_ABSENT])) is not None:
         found.append(in_query)
     return _only_one(found)
@@ -64,7 +64,7 @@ def _only_one(conditions: list[Condition]) -> Condition | None:
     return conditions[0] if conditions else None
 
 
-def _of_headers(request: Request, variant: str | None) -> list[Condition]:
+def _header_conditions(request: Request, variant: str | None) -> list[Condition]:
     found = []
     if (tags := request[IF_MATCH]) is not None:
         if tags.strip() == "*":

@@ -85,7 +85,7 @@ _UNCHANGED = integer(
     component="EntryRevision",
 )
 _RELEASE = (_HOLDER_LEASE, _FENCING_TOKEN, _UNCHANGED, *WRITE)
-_ONLY: Parameter[bytes | None] = Parameter(
+_NAME_FILTER: Parameter[bytes | None] = Parameter(
     "name",
     "List only this one",
     LOCK_NAME.schema,
@@ -203,7 +203,7 @@ _RELEASED = structured("1, or 0 if it wasn't held", Deleted)
 # -- locks ---------------------------------------------------------------------------------------------------
 
 
-@routes.add("GET /v1/locks", _ONLY, *READ, returns=structured("The locks", Locks))
+@routes.add("GET /v1/locks", _NAME_FILTER, *READ, returns=structured("The locks", Locks))
 async def list_locks(request: Request) -> web.Response:
     """List the locks that are held, each with its holder and its waiters in order.
 
@@ -251,7 +251,7 @@ async def release_lock(request: Request) -> web.Response:
 # -- elections -----------------------------------------------------------------------------------------------
 
 
-@election_routes.add("GET /v1/elections", _ONLY, *READ, returns=structured("The elections", Elections))
+@election_routes.add("GET /v1/elections", _NAME_FILTER, *READ, returns=structured("The elections", Elections))
 async def list_elections(request: Request) -> web.Response:
     """List the elections, each with its leader and the other candidates in order."""
     return request.respond(Elections(*await _list_locks(request, ELECTION, "elections")))
@@ -369,7 +369,7 @@ async def _list_locks(request: Request, kind: bytes, plural: str) -> tuple[list[
     def decode(part: dict[str, Any]) -> _Listed:
         return list(map(_lock_in, part[plural])), part["more"]
 
-    if (only := request[_ONLY]) is None:
+    if (only := request[_NAME_FILTER]) is None:
         return *_first_locks(await read_parts(request, read, decode)), database.revision
     lock = LockId(kind, only)
     database.sharding.require_range(lock.prefix, lock.end)

@@ -51,7 +51,7 @@ from raftkv.kv.store.fair_share import FairShares
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import client_key
 
-_NAMES = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
+_NAME_PARAMETERS = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 
 # Routes with these tags change or show what the home cluster manages.
 OF_THE_HOME_CLUSTER = frozenset({"accounts", "groups"})
@@ -62,7 +62,7 @@ _PASSING_BYTES = 1 << 20
 # This node tries for this long to remove a failed request's entry from a lock that is moving.
 _LEAVE_S = 60.0
 # The headers that handlers read, in addition to those that their route declares.
-_SENT = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
+_FORWARDED_HEADERS = ("Accept", "Content-Encoding", "Content-MD5", "Content-Range", "X-Requested-With")
 _NOT_RETURNED = frozenset(
     {"connection", "keep-alive", "content-length", "transfer-encoding", "date", "server"}
     | {HEADER.lower(), MEMBERS.lower(), SENDER.lower()}
@@ -109,16 +109,16 @@ class Forwarding:
             if table is None:
                 raise NoQuorum("this node doesn't know the home cluster yet", retry_after_ms=1000)
             answer = await self._send(table.home, await _forwarded(request), request.answer_by)
-            return await self._returned(request, answer)
+            return await self._relay_answer(request, answer)
         try:
-            return await self._here(request, route)
+            return await self._handle_here(request, route)
         except ShardMoved as error:
             if request.is_forwarded or self._others is None:
                 raise
             moved = error
         following = self._follow(request, route, moved)
         found = await (following if request.wait_until is None else request.while_connected(following))
-        return await self._returned(request, found) if isinstance(found, Answer) else found
+        return await self._relay_answer(request, found) if isinstance(found, Answer) else found
 
     async def ask(
         self,
@@ -173,7 +173,7 @@ class Forwarding:
             return shards.shard_of_lease(request[LEASE_ID]) is None
         return route.group.tag in OF_THE_HOME_CLUSTER
 
-    def _here(self, request: Request, route: Route) -> Awaitable[web.StreamResponse]:
+    def _handle_here(self, request: Request, route: Route) -> Awaitable[web.StreamResponse]:
         """Call the route's handler in this group.
 
         Raises ``ShardMoved`` at once if the path names a shard that isn't served here. Other handlers raise
@@ -182,7 +182,7 @@ class Forwarding:
         if self._sharding.shards is not None and request.signature.in_path:
             first = request.signature.in_path[0]
             # A read of the history isn't forwarded, because this node asks all groups.
-            if first in _NAMES and request.history_moment() is None:
+            if first in _NAME_PARAMETERS and request.history_moment() is None:
                 self._sharding.require(shard_of(client_key(request[first])))
             elif first is LEASE_ID:
                 self._sharding.require_lease(request[LEASE_ID])
@@ -201,7 +201,7 @@ class Forwarding:
                 request.resume(moved)
                 if moved.shard is not None:
                     sent = await _forwarded(request)
-                    with nullcontext() if request.wait_until is None else self._lasting(request):
+                    with nullcontext() if request.wait_until is None else self._counted_as_waiting(request):
                         answer = await self._ask_owner(sent, moved.shard, request.answer_by, with_own=False)
                     if answer is not None and isinstance(answer.error, ShardMoved):
                         entry = answer.error if _has_entry(answer.error) else entry
@@ -217,7 +217,7 @@ class Forwarding:
                     raise moved
                 try:
                     request.resume(moved)
-                    response = await self._here(request, route)
+                    response = await self._handle_here(request, route)
                 except ShardMoved as error:
                     moved = error
                 else:
@@ -307,7 +307,7 @@ class Forwarding:
     # -- the response --------------------------------------------------------------------------------------
 
     @contextmanager
-    def _lasting(self, request: Request) -> Iterator[None]:
+    def _counted_as_waiting(self, request: Request) -> Iterator[None]:
         """Count ``request`` as waiting in another group while the block runs.
 
         A read also counts as a watch of its user. Raises ``UserLimit`` and ``Overloaded``.
@@ -331,13 +331,13 @@ class Forwarding:
             finally:
                 self._waiting.discard(connection)
 
-    async def _returned(self, request: Request, answer: Answer) -> web.StreamResponse:
+    async def _relay_answer(self, request: Request, answer: Answer) -> web.StreamResponse:
         """Return ``answer`` to the client. A large one is passed on piece by piece."""
         method, length = request.http.method, answer.headers.get("content-length")
         is_small = length is not None and int(length) <= SMALL_BYTES
         if is_small or method == "HEAD" or answer.status == HTTPStatus.NOT_MODIFIED or answer.error:
             return await _complete(request, answer)
-        with closing(answer), self._lasting(request) if length is None else nullcontext():
+        with closing(answer), self._counted_as_waiting(request) if length is None else nullcontext():
             # A read that doesn't wait can be sent again after ``MustWait``.
             if length is not None and method == "GET" and request.wait_until is None:
                 request.reserve(min(int(length), _PASSING_BYTES))
@@ -347,7 +347,7 @@ class Forwarding:
 async def _forwarded(request: Request, body: bytes | None = None) -> Forwarded:
     """Return ``request`` as it is sent to another group. ``body`` replaces the request's own body."""
     http, signature = request.http, request.signature
-    names = (*_SENT, *(parameter.name for parameter in signature.in_headers))
+    names = (*_FORWARDED_HEADERS, *(parameter.name for parameter in signature.in_headers))
     headers = {name: ", ".join(http.headers.getall(name)) for name in names if name in http.headers}
     if "Content-Type" in http.headers:
         headers["Content-Type"] = http.headers["Content-Type"]

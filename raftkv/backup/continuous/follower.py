@@ -204,7 +204,7 @@ class Follower:
                     table, remote.urls = newer, newer.group(newer.home).urls
                     self._follow_groups(table, chains)
                 if was_copied:
-                    with self._survived("the backup can't be checked"):
+                    with self._warning_on_failure("the backup can't be checked"):
                         self._keeper.check_newest()
                         if self._is_copied():
                             break
@@ -258,7 +258,7 @@ class Follower:
             while not is_last and not self._is_complete.is_set():
                 is_last, began_s, is_busy = group.is_removed, time.monotonic(), False
                 name = f"the backup of group {group.name}" if len(self._groups) > 1 else "the backup"
-                with self._survived(f"{name} failed", group):
+                with self._warning_on_failure(f"{name} failed", group):
                     copier = group.copier = group.copier or Copier(
                         self._bucket, chain, group.remote, every_s=self._every_s, warn=warn
                     )
@@ -275,18 +275,18 @@ class Follower:
     def _keep(self) -> None:
         while not self._is_stopping.wait(ROUND_S):
             is_unmarked = False
-            with self._survived("the backup can't be checked"):
+            with self._warning_on_failure("the backup can't be checked"):
                 is_unmarked = self._bucket.owner() != self._home_id
                 self._keeper.check(at_once=is_unmarked)
                 if is_unmarked:
                     self._claim()
-            with self._survived("old objects weren't merged or deleted"):
+            with self._warning_on_failure("old objects weren't merged or deleted"):
                 self._keeper.tidy()
-            with self._survived("the backup can't be checked"):
+            with self._warning_on_failure("the backup can't be checked"):
                 self._keeper.read_back()
 
     @contextmanager
-    def _survived(self, subject: str, group: _Group | None = None) -> Iterator[None]:
+    def _warning_on_failure(self, subject: str, group: _Group | None = None) -> Iterator[None]:
         try:
             yield
         except Diverged:

@@ -154,7 +154,7 @@ class _Replay:
                 own.insert(0, Period(begin_ms, added_ms - 1))
             if cluster_id not in at_end and chain.newest is not None:
                 own.append(Period(chain.newest.until_ms + 1, end_ms))
-            found = _common(found, own)
+            found = _common_periods(found, own)
         return found
 
     def _members(self, moment_ms: int | None) -> set[str]:
@@ -234,7 +234,7 @@ class _Replay:
                         error.earlier_ms = _last_moment(home.chain, moment_ms, home.listed_at[cluster_id])
                     raise
             found = [home, *(parts[each] for each in names if each != self._home_id)]
-            if not (ahead := _ahead(found)):
+            if not (ahead := _clusters_ahead(found)):
                 return found
             for cluster_id, index in ahead.items():
                 limits[cluster_id] = index - 1
@@ -333,7 +333,7 @@ class _Replay:
                     ) from error
 
 
-def _common(some: Sequence[Period], others: Sequence[Period]) -> list[Period]:
+def _common_periods(some: Sequence[Period], others: Sequence[Period]) -> list[Period]:
     """Return the periods that are in both lists. Periods that touch are joined."""
     found: list[Period] = []
     for first_ms, last_ms in sorted((max(a[0], b[0]), min(a[1], b[1])) for a in some for b in others):
@@ -358,7 +358,7 @@ def _note_groups(part: _Part, machine: KvMachine, index: int) -> None:
             part.listed_at.setdefault(group.cluster_id, index)
 
 
-def _ahead(parts: Sequence[_Part]) -> dict[str, int]:
+def _clusters_ahead(parts: Sequence[_Part]) -> dict[str, int]:
     """Find the clusters that are so far ahead in a move that no part has the shard.
 
     Returns, by cluster id, the index of the entry before which the replay must stop.

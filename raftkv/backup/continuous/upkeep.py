@@ -74,7 +74,7 @@ def merge(bucket: Bucket, chain: Chain, now_ms: int) -> list[Unusable]:
     Returns the errors of the objects that can't be read, and removes these objects from ``chain``.
     """
     problems = []
-    for lot in list(_lots(chain.segments, now_ms)):
+    for lot in list(_merge_groups(chain.segments, now_ms)):
         try:
             _merge(bucket, chain, lot)
         except Unusable as error:
@@ -89,7 +89,7 @@ def merge(bucket: Bucket, chain: Chain, now_ms: int) -> list[Unusable]:
     return problems
 
 
-def _lots(segments: Sequence[Segment], now_ms: int) -> Iterator[list[Segment]]:
+def _merge_groups(segments: Sequence[Segment], now_ms: int) -> Iterator[list[Segment]]:
     """Yield the lists of segments that are each merged into one segment."""
     for period, within in groupby(segments, lambda each: each.until_ms // MERGED_MS):
         if period >= now_ms // MERGED_MS - 1:

@@ -31,7 +31,7 @@ CA_DAYS = 3650
 DAYS = 365
 
 # Certificates are valid from this long ago, because clocks differ.
-_EARLIER = timedelta(hours=1)
+_BACKDATING = timedelta(hours=1)
 
 # X.520 limits a common name to this many characters.
 _MAX_NAME = 64
@@ -123,7 +123,7 @@ def _builder(
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(now - _EARLIER)
+        .not_valid_before(now - _BACKDATING)
         .not_valid_after(now + timedelta(days=days))
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .add_extension(

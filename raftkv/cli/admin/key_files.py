@@ -74,11 +74,11 @@ def _read(data: bytes) -> list[Entry]:
         if text.lstrip().startswith("["):
             for number, fields in enumerate(json.loads(text), 1):
                 place = f"entry {number}"
-                entries.append(_checked(_of_consul(fields)))
+                entries.append(_checked(_consul_entry(fields)))
         else:
             for number, line in enumerate(text.split("\n"), 1):
                 place = f"line {number}"
-                entries += [_checked(_of_raftkv(json.loads(line)))] if line.strip() else []
+                entries += [_checked(_raftkv_entry(json.loads(line)))] if line.strip() else []
     except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
         reason = f"the field {error} is missing" if isinstance(error, KeyError) else error
         raise Failure(f"nothing was imported: {place} is not from an export: {reason}") from None
@@ -90,12 +90,12 @@ def _read(data: bytes) -> list[Entry]:
     return entries
 
 
-def _of_consul(fields: Any) -> Entry:
+def _consul_entry(fields: Any) -> Entry:
     key, value = _text(fields, "key"), b64decode(fields["value"] or "", validate=True)
     return Entry(key, value, flags=int(fields.get("flags", 0)))
 
 
-def _of_raftkv(fields: Any) -> Entry:
+def _raftkv_entry(fields: Any) -> Entry:
     key, value = (
         b64decode(fields[f"{name}_base64"], validate=True)
         if f"{name}_base64" in fields

@@ -44,9 +44,9 @@ TIMED_OUT = 124
 _LAST_CHANCE_S = 1.0
 
 _WATCHDOG = (sys.executable, "-I", "-S", watchdog.__file__)
-_STOPPING = (signal.SIGINT, signal.SIGTERM)
-_OTHERS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
-_FROM_TERMINAL = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
+_STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+_OTHER_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
+_TERMINAL_SIGNALS = (signal.SIGINT, signal.SIGQUIT, signal.SIGWINCH)
 
 
 class Watchdog:
@@ -240,7 +240,7 @@ class Child:
     def stop(self) -> None:
         """Send SIGTERM, and begin the grace period. Does nothing if the grace period has begun."""
         if not self.is_stopping:
-            self._tell(signal.SIGTERM, self._grace_s)
+            self._signal_with_grace(signal.SIGTERM, self._grace_s)
 
     def _has_ended(self) -> bool:
         if self._is_gone:
@@ -260,7 +260,7 @@ class Child:
         now_s = time.monotonic()
         if now_s >= self._interrupt_at_s and not self.is_stopping:
             self.was_interrupted = True
-            self._tell(signal.SIGTERM, _LAST_CHANCE_S)
+            self._signal_with_grace(signal.SIGTERM, _LAST_CHANCE_S)
         elif now_s >= self._limit_at_s and not self.is_stopping:
             self.timed_out = True
             self.stop()
@@ -275,7 +275,7 @@ class Child:
             self._group.signal_all(signal.SIGTERM)
             self._group.signal_all(signal.SIGCONT)
 
-    def _tell(self, number: int, grace_s: float) -> None:
+    def _signal_with_grace(self, number: int, grace_s: float) -> None:
         self._kill_within(grace_s)
         self._send(number)
 
@@ -293,7 +293,7 @@ class Child:
 
         SIGTERM and SIGINT also begin the grace period. Other signals may only ask for a reload or a report.
         """
-        if number not in _STOPPING:
+        if number not in _STOP_SIGNALS:
             self._send(number)
             if number in (signal.SIGHUP, signal.SIGQUIT) and self._on_stop is not None:
                 # Between two jobs, these signals end this process, so they also end it after this job.
@@ -306,7 +306,7 @@ class Child:
                 self._interrupt_at_s = time.monotonic() + self._grace_s
                 return
         self.was_interrupted |= self.code is None
-        self._tell(number, self._grace_s)
+        self._signal_with_grace(number, self._grace_s)
 
     def suspend(self, number: int, frame: FrameType | None = None) -> None:
         """Suspend the command together with this process, as for Ctrl-Z. ``fg`` and ``bg`` continue both."""
@@ -318,7 +318,7 @@ class Child:
 
     def _send(self, number: int) -> None:
         # A terminal sends Ctrl-C to a whole group. Shells rely on that: they wait for their current command.
-        if number in _FROM_TERMINAL and is_in_foreground():
+        if number in _TERMINAL_SIGNALS and is_in_foreground():
             self._group.signal_all(number)
         else:
             self._group.signal_first(number)
@@ -387,7 +387,9 @@ def _signals_kept() -> Iterator[tuple[list[int], list[int]]]:
     are ignored, for example because of ``nohup``, remain ignored, also by the command.
     """
     kept: list[int] = []
-    handlers = {number: signal.getsignal(number) for number in (*_STOPPING, *_OTHERS, signal.SIGTSTP)}
+    handlers = {
+        number: signal.getsignal(number) for number in (*_STOP_SIGNALS, *_OTHER_SIGNALS, signal.SIGTSTP)
+    }
     former = {number: handler for number, handler in handlers.items() if handler != signal.SIG_IGN}
     for number in former:
         signal.signal(number, lambda number, frame: kept.append(number))

@@ -29,7 +29,7 @@ from raftkv.client.recipes.life_cycle import backoff_s
 _MAX_VARIABLE_BYTES = 128 << 10
 
 # A restart waits at most this many settle times. Otherwise, a key that keeps changing would prevent it.
-_MOST_SETTLES = 10
+_MAX_SETTLE_TIMES = 10
 
 
 @click.command("exec", cls=ParentCommand)
@@ -146,7 +146,7 @@ class _Variables:
             if folder.maybe_update():
                 self._settles_at_s = time.monotonic() + self._settle_s
                 self._overdue_at_s = min(
-                    self._overdue_at_s, time.monotonic() + _MOST_SETTLES * self._settle_s
+                    self._overdue_at_s, time.monotonic() + _MAX_SETTLE_TIMES * self._settle_s
                 )
         if time.monotonic() >= min(self._settles_at_s, self._overdue_at_s):
             self._settles_at_s = self._overdue_at_s = inf

@@ -191,11 +191,11 @@ class _Sidecar:
 
     def __init__(self) -> None:
         # Unlike an event, this queue is safe in a signal handler.
-        self._news: SimpleQueue[None] = SimpleQueue()
+        self._wakeups: SimpleQueue[None] = SimpleQueue()
         self._is_stopping = False
 
     def wake(self) -> None:
-        self._news.put(None)
+        self._wakeups.put(None)
 
     def stop(self) -> None:
         self._is_stopping = True
@@ -210,7 +210,7 @@ class _Sidecar:
                 watched = listing.lease
                 in_background(watched.wait_lost).add_done_callback(lambda _: self.wake())
             with suppress(Empty):
-                self._news.get(timeout=listing.next_try_in_s)
+                self._wakeups.get(timeout=listing.next_try_in_s)
 
 
 class _Listing:

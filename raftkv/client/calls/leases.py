@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 # A lease is renewed this many times per TTL.
 _RENEWALS = 3
-_LEAST_PAUSE_S = 0.05
+_MIN_PAUSE_S = 0.05
 
 
 class LeaseCalls(Protocol):
@@ -206,7 +206,7 @@ class AsyncKeptLease(Background):
 
                 # Rejected credentials get a longer pause, because replacing a token takes a while.
                 is_rejected = isinstance(error, Unauthenticated)
-                due = time.monotonic() + max(_LEAST_PAUSE_S, self.ttl_s / 10 if is_rejected else 0.0)
+                due = time.monotonic() + max(_MIN_PAUSE_S, self.ttl_s / 10 if is_rejected else 0.0)
             except RuntimeError as error:
                 # The client was closed.
                 self._lose(f"the lease can't be renewed: {error}")

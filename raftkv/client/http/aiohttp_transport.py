@@ -43,7 +43,7 @@ _CLOSING_S, _POLL_S = 0.25, 0.001
 _Sessions = dict[bool, aiohttp.ClientSession]
 
 # After a fork, inherited transports are kept alive here, because only the parent process may close them.
-_of_parent: list[object] = []
+_inherited_transports: list[object] = []
 
 
 class AiohttpTransport:
@@ -100,7 +100,7 @@ class AiohttpTransport:
 
     def after_fork(self) -> None:
         disconnect(each.fileno() for each in self._sockets)
-        _of_parent.append(self)
+        _inherited_transports.append(self)
 
     async def _open(self, *, reuses: bool) -> aiohttp.ClientSession:
         if not self._sessions:

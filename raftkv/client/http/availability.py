@@ -31,18 +31,18 @@ class Availability:
     """Tracks the connection state, logs its changes, and tells the listeners. Threads may share it."""
 
     def __init__(self) -> None:
-        self.state = self._told = ConnectionState.UNKNOWN
+        self.state = self._notified = ConnectionState.UNKNOWN
         self.answers = 0
         self.listeners: list[Callable[[ConnectionState], object]] = []
         self._reason = ""
         # These two flags are about the client's credentials.
         self._was_accepted = self._is_rejected = False
         # No thread ever waits for this lock, so a listener may use the client.
-        self._telling = threading.Lock()
+        self._notifying = threading.Lock()
         notify_after_fork(self)
 
     def after_fork(self) -> None:
-        self._telling = threading.Lock()
+        self._notifying = threading.Lock()
 
     def answered(self) -> None:
         self.answers += 1
@@ -83,16 +83,16 @@ class Availability:
             self._change(ConnectionState.DISCONNECTED)
 
     def _change(self, state: ConnectionState) -> None:
-        self.state, telling = state, self._telling
-        while self._told != self.state and telling.acquire(blocking=False):
+        self.state, notifying = state, self._notifying
+        while self._notified != self.state and notifying.acquire(blocking=False):
             try:
-                former, self._told = self._told, self.state
-                if former != self._told:
-                    self._tell(former, self._told)
+                former, self._notified = self._notified, self.state
+                if former != self._notified:
+                    self._notify(former, self._notified)
             finally:
-                telling.release()
+                notifying.release()
 
-    def _tell(self, former: ConnectionState, state: ConnectionState) -> None:
+    def _notify(self, former: ConnectionState, state: ConnectionState) -> None:
         if state == ConnectionState.DISCONNECTED:
             logger.warning("The cluster is unavailable: %s", self._reason)
         elif former == ConnectionState.DISCONNECTED:

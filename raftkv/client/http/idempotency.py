@@ -51,12 +51,12 @@ class WriteKeys:
         """Returns a context manager with the key for one write. The key must not be sent after the block."""
         with self._lock:
             # If one write hangs and thousands have overtaken it, continue under a new client id.
-            if self._next - self._low >= MAX_SPAN:
+            if self._next - self._lowest_unsettled >= MAX_SPAN:
                 self._begin()
             client, number = self._client, self._next
             self._next += 1
             self._open[number] = None
-            return _OpenKey(numbered_key(client, number, self._low), self, client, number)
+            return _OpenKey(numbered_key(client, number, self._lowest_unsettled), self, client, number)
 
     def settle(self, client: str, number: int) -> None:
         """Records that a write will never be sent again."""
@@ -65,7 +65,7 @@ class WriteKeys:
                 del self._open[number]
 
     @property
-    def _low(self) -> int:
+    def _lowest_unsettled(self) -> int:
         """The lowest number that isn't settled yet."""
         return next(iter(self._open), self._next)
 

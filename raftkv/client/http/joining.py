@@ -46,11 +46,11 @@ _UNKNOWN_ROUTE, _UNSUPPORTED_S = (404, 405), 60.0
 
 # If a node hands back all calls, they are large, of several groups, or refused. The next calls probably are,
 # too, so the lane joins no calls for this long.
-_HANDED_BACK_S = 1.0
+_JOIN_PAUSE_S = 1.0
 
 # Each timeout has lanes of its own, and each reading of the table of shards makes new groups. So unused lanes
 # are dropped when there are this many.
-_KEPT_LANES = 8
+_MAX_LANES = 8
 _NO_REPLY_IN_TIME = "no response in time"
 
 Send = Callable[[Attempt], Awaitable[Reply | RaftkvError]]
@@ -195,7 +195,7 @@ class Joiner:
         group = self._caller.discovery.endpoints_for(request)
         name = group, request.is_write, joined_calls.shared_query(request), round(timeout_s, 2)
         if (lane := self._lanes.get(name)) is None:
-            if len(self._lanes) >= _KEPT_LANES:
+            if len(self._lanes) >= _MAX_LANES:
                 self._lanes = {key: each for key, each in self._lanes.copy().items() if each.is_in_use(now)}
             lane = self._lanes.setdefault(name, Lane(self._width))
         if (party := lane.party) and party.task is not None and not self._runtime.owns(party.task):
@@ -236,7 +236,7 @@ class Joiner:
         return answer
 
     def _start(self, party: _Party) -> None:
-        work = self._travel(party)
+        work = self._send_shared(party)
         try:
             # A process that is ending, or has too many threads, can't start another one.
             with suppress(RuntimeError):
@@ -257,7 +257,7 @@ class Joiner:
         if not party.sent:
             party.lane.release(party)
 
-    async def _travel(self, party: _Party) -> None:
+    async def _send_shared(self, party: _Party) -> None:
         lane, time = party.lane, self._runtime.time
         await party.changed.until(
             lambda: party.is_closed or time() >= lane.busy_until, max(0.0, lane.busy_until - time())
@@ -303,5 +303,5 @@ class Joiner:
         answers = joined_calls.split(response, requests)
         if all(each is ALONE for each in answers):
             is_unsupported = response.status in _UNKNOWN_ROUTE
-            lane.paused_until = now + (_UNSUPPORTED_S if is_unsupported else _HANDED_BACK_S)
+            lane.paused_until = now + (_UNSUPPORTED_S if is_unsupported else _JOIN_PAUSE_S)
         return answers

@@ -63,13 +63,13 @@ _LAST_WRITE_S = 0.25
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4)
 
 # If nothing listens at any endpoint for this many rounds, the endpoints count as wrong.
-_WRONG_ROUNDS = 4
+_MAX_REFUSED_ROUNDS = 4
 
 # After these statuses, another node may succeed, or the same node later.
-_ELSEWHERE = frozenset({REFUSED, 408, 429, 502, 503, 504})
+_RETRYABLE_STATUSES = frozenset({REFUSED, 408, 429, 502, 503, 504})
 
 # These errors have such a status, but every node would return them.
-_EVERYWHERE = (TooManyKeys, TooManyLeases, TooManyLogins, NoSuccessor)
+_CLUSTER_WIDE_ERRORS = (TooManyKeys, TooManyLeases, TooManyLogins, NoSuccessor)
 _UNAVAILABLE = (Unreachable, NoQuorum, TimedOut, ShuttingDown, WrongCluster)
 
 # A call must fail for this long before the cluster counts as unavailable. Most elections are shorter.
@@ -290,9 +290,9 @@ class Call(Generic[T]):
             if self._foreign.issuperset(self._endpoints.all):
                 error.outcome = Outcome.UNKNOWN if self._may_be_applied else error.outcome
                 raise self._unknown or error
-        may_help = error.status in _ELSEWHERE and not isinstance(error, _EVERYWHERE)
+        may_help = error.status in _RETRYABLE_STATUSES and not isinstance(error, _CLUSTER_WIDE_ERRORS)
         if not may_help and not isinstance(error, Unreachable):
-            if self._may_be_applied and _is_of_one_attempt(error):
+            if self._may_be_applied and _is_attempt_specific(error):
                 error.outcome = Outcome.UNKNOWN
             raise error
         if not isinstance(error, Unreachable if self._answered is None else Unreachable | WrongCluster):
@@ -328,7 +328,7 @@ class Call(Generic[T]):
         )
         is_unapplied_write = request.method != "GET" and self._unknown is None
         needed_s = min(_LAST_WRITE_S, self._timeout_s / 10) if is_unapplied_write else 0.0
-        is_hopeless = self._tried >= _WRONG_ROUNDS * len(endpoints) and endpoints.are_wrong
+        is_hopeless = self._tried >= _MAX_REFUSED_ROUNDS * len(endpoints) and endpoints.are_wrong
         if next_at + needed_s < self._deadline and (request.waits_for_start or not is_hopeless):
             self._next_at = next_at
 
@@ -353,7 +353,7 @@ def _is_unavailable(error: RaftkvError) -> bool:
     return isinstance(error, _UNAVAILABLE) or error.code == BadAnswer.code
 
 
-def _is_of_one_attempt(error: RaftkvError) -> bool:
+def _is_attempt_specific(error: RaftkvError) -> bool:
     """Whether the error isn't recorded for the idempotency key, so another attempt may have succeeded."""
     return error.status in (401, 403, 500, 507) or isinstance(error, CrossShard | TooManyKeys | TooManyLogins)
 

@@ -26,7 +26,7 @@ from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import RaftkvError, Unauthenticated
 
 # A restored cluster has always compacted this event id, so the client reads everything again.
-_BEFORE_ALL = "0"
+_COMPACTED_EVENT_ID = "0"
 
 # After this long without any data, heartbeats included, the stream moves to another node.
 _STALL_S = 30.0
@@ -104,7 +104,7 @@ async def follow(
     async def begin(attempt: Attempt) -> _Opened | RaftkvError:
         request, asked_for, after = attempt.request, caller.cluster.id, last_id
         if cluster and cluster != asked_for and has_ids and (start or after is not None):
-            after = _BEFORE_ALL
+            after = _COMPACTED_EVENT_ID
         if after is None:
             request = request._replace(query=(*request.query, *start))
         else:

@@ -16,7 +16,7 @@ from raftkv.errors import NoQuorum, RaftkvError
 
 # The members' clocks may be set, and this host's monotonic clock stands still while it is suspended.
 REFRESH_S = 10.0
-_WARNED_S = 60.0
+_SKEW_WARNING_S = 60.0
 
 
 class ClusterClock:
@@ -58,7 +58,7 @@ class ClusterClock:
             raise NoQuorum("the node doesn't know the time yet: it hasn't heard from a majority. Try again")
         self._offset_s = wall_ms / 1000 - self._runtime.time()
         ahead_s = time.time() - wall_ms / 1000
-        if abs(ahead_s) > _WARNED_S and not self._has_warned:
+        if abs(ahead_s) > _SKEW_WARNING_S and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "This host's clock is %.0f s %s the cluster's, whose time is used instead",

@@ -52,7 +52,7 @@ from raftkv.kv.store.ring import shard_of, spread
 
 MAX_PARTITIONS = 1024
 _PAUSE_S = 0.2
-_TIME_TO_FINISH = 1 / 3  # of the TTL
+_TTL_SHARE_TO_FINISH = 1 / 3  # of the TTL
 _NEVER = float("inf")
 
 
@@ -308,7 +308,7 @@ class AsyncPartitions(Background):
     def _safe_until(self) -> float:
         """When this worker must begin to finish, unless the lease is renewed before."""
         kept = self._kept
-        return -_NEVER if kept is None else kept.valid_until - kept.ttl_s * _TIME_TO_FINISH
+        return -_NEVER if kept is None else kept.valid_until - kept.ttl_s * _TTL_SHARE_TO_FINISH
 
     async def _reached(self, revision: int, deadline: float = _NEVER) -> None:
         """Waits until the view has reached ``revision``, but at most until the deadline.

@@ -209,7 +209,7 @@ class AsyncQueue:
         given = (part for job_id, value in jobs for part in (job_id.encode(), value))
         await self._bind(scoped("put"), chain([repr(float(delay_s)).encode()], given), timeout)
         added = 0
-        for some in _portions(jobs):
+        for some in _batches(jobs):
             try:
                 await self._read_clock(timeout)
                 await self._add(some, delay_s, isinstance(values, Mapping), scoped("put", added), timeout)
@@ -702,7 +702,7 @@ async def _run(
             logger.warning("%r is done, but may be delivered again: %s", job, failure)
 
 
-def _portions(jobs: Iterable[tuple[str, bytes]]) -> Iterator[list[tuple[str, bytes]]]:
+def _batches(jobs: Iterable[tuple[str, bytes]]) -> Iterator[list[tuple[str, bytes]]]:
     """Splits the jobs into lists that each fit into one transaction."""
     some: list[tuple[str, bytes]] = []
     size_bytes = 0

@@ -74,7 +74,7 @@ class AsyncRegistration(Background):
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         await self._register()
-        self._task = self._runtime.spawn(self._stay())
+        self._task = self._runtime.spawn(self._stay_registered())
 
     async def stop(self) -> None:
         """Remove the instance. If no node responds, it is removed after its TTL."""
@@ -90,7 +90,7 @@ class AsyncRegistration(Background):
             await self._caller.call(registration(self.service, document))
         self._kept = kept
 
-    async def _stay(self) -> None:
+    async def _stay_registered(self) -> None:
         while self._kept is not None:
             await self._kept.wait_lost()
             while not self.listed:

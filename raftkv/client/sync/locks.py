@@ -16,7 +16,9 @@ H = TypeVar("H", bound=Held)
 K = TypeVar("K", bound=Held | AsyncKeptLease)
 
 
-async def _happens(runtime: Runtime, event: Coroutine[Any, Any, None], timeout: Duration | None) -> bool:
+async def _happens_within(
+    runtime: Runtime, event: Coroutine[Any, Any, None], timeout: Duration | None
+) -> bool:
     try:
         async with runtime.timeout(limit(timeout)):
             await event
@@ -42,7 +44,7 @@ class _Renewed(ContextWrapper[K]):
         """
         runner = self._runner
         return self._belongs_to_parent or runner.run(
-            _happens(runner.runtime, self._inner.wait_lost(), timeout)
+            _happens_within(runner.runtime, self._inner.wait_lost(), timeout)
         )
 
 

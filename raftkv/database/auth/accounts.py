@@ -72,7 +72,7 @@ _MAX_SPREAD_S = 2.0
 _USERS_AT_ONCE = 100
 
 # The interval for polling the peers' progress. Nodes report four times a second what they have applied.
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 # The user with the token of ``--root-token-file``. In etcd's API, root also has a password and is a role.
 ROOT = "root"
@@ -409,7 +409,7 @@ class Accounts:
         ):
             if loop.time() >= until_s:
                 return
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
 
 def _too_many(whose: str, count: int, most: int) -> TooCostly:

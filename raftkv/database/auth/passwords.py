@@ -29,12 +29,12 @@ _MAX_MEMORY_BYTES = 64 << 20
 _MAX_WAITING = 100
 
 # These two limits are for one client address.
-_MAX_WAITING_OF_ONE = 50
-_MAX_SHARING_OF_ONE = 1_000
+_MAX_WAITING_PER_ADDRESS = 50
+_MAX_SHARING_PER_ADDRESS = 1_000
 
 # A user may fail this often from one address within ``_WINDOW_S``.
 _MAX_FAILURES = 10
-_MAX_FAILURES_OF_ADDRESS = 100
+_MAX_FAILURES_PER_ADDRESS = 100
 _WINDOW_S = 60.0
 
 # Failures are remembered for this many pairs of address and user.
@@ -44,7 +44,7 @@ Source = tuple[str, str]
 """The address of a client, and the user's name that it gives."""
 
 # This name stands for all users of an address. No real user can have it.
-_ANY = "\0"
+_ANY_USER = "\0"
 
 
 def hashed(password: str) -> str:
@@ -61,7 +61,7 @@ def matches(password: str, stored: str) -> bool:
     """
     if stored.startswith("$"):
         return _matches_bcrypt(password, stored)
-    _, n, r, p, salt, expected = (stored or _NOBODYS).split("$")
+    _, n, r, p, salt, expected = (stored or _DUMMY_HASH).split("$")
     made = _scrypt(password, b64decode(salt), int(n), int(r), int(p))
     return compare_digest(made, b64decode(expected)) and bool(stored)
 
@@ -92,7 +92,7 @@ def _text(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-_NOBODYS = "$".join(["scrypt", str(_N), str(_R), str(_P), _text(bytes(16)), _text(bytes(32))])
+_DUMMY_HASH = "$".join(["scrypt", str(_N), str(_R), str(_P), _text(bytes(16)), _text(bytes(32))])
 
 
 class PasswordChecks:
@@ -102,7 +102,7 @@ class PasswordChecks:
         self._one_at_a_time = asyncio.Lock()
         # These are the checks in progress, by user, password and stored hash.
         self._checks: dict[tuple[str, str, str], asyncio.Task[bool]] = {}
-        # These count the checks in progress by source, and also under ``_ANY`` for each address.
+        # These count the checks in progress by source, and also under ``_ANY_USER`` for each address.
         self._waiting = Counter[Source]()
         # These count the logins that share the check of another login, by address.
         self._sharing = Counter[str]()
@@ -121,8 +121,8 @@ class PasswordChecks:
         waiting, (address, _) = self._waiting, source
         if (
             waiting[source] >= _MAX_FAILURES
-            or waiting[address, _ANY] >= _MAX_WAITING_OF_ONE
-            or self._sharing[address] >= _MAX_SHARING_OF_ONE
+            or waiting[address, _ANY_USER] >= _MAX_WAITING_PER_ADDRESS
+            or self._sharing[address] >= _MAX_SHARING_PER_ADDRESS
         ):
             raise _too_many()
 
@@ -140,7 +140,7 @@ class PasswordChecks:
             # A right password might have been accepted without a check, so this counts as a guess.
             self._note_failures(source)
             raise _too_many()
-        self._waiting.update([source, (address, _ANY)])
+        self._waiting.update([source, (address, _ANY_USER)])
 
         # NB: a client that cancels its request doesn't stop the thread, so its attempt must still count.
         checking = self._checks[login] = asyncio.create_task(self._check(source, password, stored))
@@ -165,16 +165,16 @@ class PasswordChecks:
                 self._note_failures(source)
         finally:
             _count_down(self._waiting, source)
-            _count_down(self._waiting, (source[0], _ANY))
+            _count_down(self._waiting, (source[0], _ANY_USER))
         return is_right
 
     def _note_failures(self, source: Source) -> None:
         self._note_failure(source)
-        self._note_failure((source[0], _ANY))
+        self._note_failure((source[0], _ANY_USER))
 
     def _check_failures(self, source: Source) -> None:
         now_s = asyncio.get_running_loop().time()
-        for each, most in ((source, _MAX_FAILURES), ((source[0], _ANY), _MAX_FAILURES_OF_ADDRESS)):
+        for each, most in ((source, _MAX_FAILURES), ((source[0], _ANY_USER), _MAX_FAILURES_PER_ADDRESS)):
             failures, until_s = self._failures.get(each, (0, 0.0))
             if failures >= most and now_s < until_s:
                 raise TooManyLogins(

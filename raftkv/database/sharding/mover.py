@@ -64,10 +64,10 @@ _NEAR_QUOTA = "{} would be too near its quota: delete keys there, or raise its q
 _NO_DISK_SPACE = "the disks of {} are nearly full: delete keys there, or enlarge them"
 
 # The mover checks the table for a change at this interval.
-_LOOK_S = 0.05
+_POLL_S = 0.05
 
 # After this many checks without a change, the mover asks the other groups anyway.
-_LOOKS = 20
+_MAX_IDLE_POLLS = 20
 
 
 @dataclass(slots=True)
@@ -115,8 +115,8 @@ class Mover:
                         pass
                 except RaftkvError as error:
                     self._warn("Shards not moved, retrying", error.detail)
-            for _ in range(_LOOKS):
-                await asyncio.sleep(_LOOK_S)
+            for _ in range(_MAX_IDLE_POLLS):
+                await asyncio.sleep(_POLL_S)
                 if may_move() and (now := self._read_table()) is not None and now.version != table_version:
                     break
 

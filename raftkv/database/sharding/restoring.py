@@ -201,7 +201,7 @@ class Confirmation:
         home = found[old.home].state.cluster_id
         new = [name for name, each in found.items() if old.name_of(each.state.cluster_id) != name]
         for name, each in found.items():
-            if why := self._objection(old, name, each, home):
+            if why := self._reason_to_reject(old, name, each, home):
                 raise ChangeRefused(f"nothing was changed: the cluster at {','.join(each.urls)} {why}")
         if new and not self._replace:
             if live := [name for name in found if name not in new]:
@@ -217,7 +217,7 @@ class Confirmation:
                 )
         return new
 
-    def _objection(self, old: Table, name: str, found: Found, home: str) -> str:
+    def _reason_to_reject(self, old: Table, name: str, found: Found, home: str) -> str:
         """Returns why a cluster can't be the group ``name``, or "" if it can. ``home`` is this
         cluster's id.
         """

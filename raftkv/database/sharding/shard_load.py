@@ -18,8 +18,8 @@ from raftkv.kv.store.row import FIRST_KEY
 from raftkv.kv.store.store import Store
 
 # Counting this many rows takes about a millisecond.
-_PIECE = 1_000
-_KEPT_S = 60.0
+_SLICE_ROWS = 1_000
+_RECOUNT_S = 60.0
 
 # A request waits at most this long for a count, such as the first count of a large store.
 _WAIT_S = 1.0
@@ -64,7 +64,7 @@ class ShardLoad:
         after: bytes | None = FIRST_KEY
         while after is not None:
             start, after = after, None
-            for key, row in islice(self._store.rows(start, None), _PIECE):
+            for key, row in islice(self._store.rows(start, None), _SLICE_ROWS):
                 shard = shard_of_row(key)
                 if shard is not None:
                     keys[shard] += 1
@@ -72,4 +72,4 @@ class ShardLoad:
                 after = key + b"\0"
             await let_others_run()
         self._sizes = list(zip(keys, sizes, strict=True))
-        self._count_again_at = asyncio.get_running_loop().time() + _KEPT_S
+        self._count_again_at = asyncio.get_running_loop().time() + _RECOUNT_S

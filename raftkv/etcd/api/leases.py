@@ -22,7 +22,7 @@ _MIN_TTL_S = 2
 _REFERENCE_BYTES = 8
 
 # One stream renews at most this many leases at once.
-_AT_ONCE = 200
+_RENEWALS_AT_ONCE = 200
 
 
 @method("etcdserverpb.Lease.LeaseGrant", "lease/grant")
@@ -51,7 +51,7 @@ async def keep_alive(call: EtcdCall) -> None:
             ttl_s = 0
         return {"header": call.header(), "ID": lease, "TTL": ttl_s}
 
-    while leases := [each.ID for each in await call.receive_some(_AT_ONCE)]:
+    while leases := [each.ID for each in await call.receive_some(_RENEWALS_AT_ONCE)]:
         call.query = "&".join(f"ID={lease}" for lease in leases)
         renewals: dict[int, asyncio.Task[Fields]] = {}
         try:
@@ -84,7 +84,9 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
         # The TTL is rounded down, and some time has always passed.
         "TTL": max(0, found.remaining_ms - 1) // 1000,
         "grantedTTL": _seconds(found.ttl_ms),
-        "keys": Repeated(slices(keys, len), _of_clients) if call.is_in_pieces and keys else _of_clients(keys),
+        "keys": Repeated(slices(keys, len), _client_keys)
+        if call.is_in_pieces and keys
+        else _client_keys(keys),
     }
 
 
@@ -97,7 +99,7 @@ async def list_leases(call: EtcdCall, request: Message) -> Fields:
     return {"header": call.header(), "leases": await TimeSlice().collect({"ID": each} for each in ids)}
 
 
-def _of_clients(keys: list[bytes]) -> list[bytes]:
+def _client_keys(keys: list[bytes]) -> list[bytes]:
     return list(map(client_key, keys))
 
 

@@ -36,7 +36,7 @@ logger = get_logger(__name__)
 # Importing these modules declares their methods.
 SERVICES = (keys, watch, leases, members, maintenance, auth, locks, health)
 
-_MAX_STRANGERS, _MAX_STRANGE_BYTES = 100, 16 << 10
+_MAX_ANONYMOUS_CALLS, _MAX_ANONYMOUS_BYTES = 100, 16 << 10
 # The fields of requests that the audit log shows. Never values or passwords.
 _AUDITED = frozenset(
     {"name", "user", "role", "permType", "ID", "targetID", "peerURLs", "action", "alarm", "revision"}
@@ -76,7 +76,7 @@ class EtcdServer:
         # The calls that wait are counted separately for reads and writes, indexed by ``is_read``.
         self._waiting_counts = FairShares(), FairShares()
         # These are the calls without credentials that wait for their client.
-        self._strangers: dict[EtcdCall, None] = {}
+        self._anonymous_calls: dict[EtcdCall, None] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def start(self, call: EtcdCall) -> None:
@@ -126,7 +126,7 @@ class EtcdServer:
             self._traffic.timed("POST", method.grpc_path, call.began_s)
         elif call in self._waiting:
             self._forget_waiting(call)
-        self._strangers.pop(call, None)
+        self._anonymous_calls.pop(call, None)
         if not is_recorded:
             call.record(status)
         if status is not None and status.detail in _AUTH_ERRORS and method.grpc_path.startswith(_RECIPES):
@@ -179,7 +179,7 @@ class EtcdServer:
 
     async def _receive(self, call: EtcdCall) -> Message:
         if call.method.is_open:
-            self._admit_stranger(call)
+            self._admit_anonymous(call)
         try:
             async with asyncio.timeout(self._limits.max_stall_ms / 1000):
                 request = await call.receive()
@@ -187,22 +187,22 @@ class EtcdServer:
             request = None
         if request is None:
             raise Status(Code.INVALID_ARGUMENT, "raftkv: the request did not arrive completely")
-        self._strangers.pop(call, None)
+        self._anonymous_calls.pop(call, None)
         if not call.method.is_open and call.is_outdated:
             await self._find_user(call)
         return request
 
-    def _admit_stranger(self, call: EtcdCall) -> None:
+    def _admit_anonymous(self, call: EtcdCall) -> None:
         """Limits the calls without credentials, which must not use up the byte budget.
 
         The oldest call makes room for a new one, so that logins stay possible.
         """
-        self._strangers[call] = None
-        call.max_message_bytes = min(call.max_message_bytes, _MAX_STRANGE_BYTES)
-        call.max_waiting_bytes = 4 * _MAX_STRANGE_BYTES
-        if len(self._strangers) > _MAX_STRANGERS:
-            oldest = next(iter(self._strangers))
-            del self._strangers[oldest]
+        self._anonymous_calls[call] = None
+        call.max_message_bytes = min(call.max_message_bytes, _MAX_ANONYMOUS_BYTES)
+        call.max_waiting_bytes = 4 * _MAX_ANONYMOUS_BYTES
+        if len(self._anonymous_calls) > _MAX_ANONYMOUS_CALLS:
+            oldest = next(iter(self._anonymous_calls))
+            del self._anonymous_calls[oldest]
             oldest.abort(TooManyRequests("too many calls without credentials"))
 
     def _check_size(self, call: EtcdCall, request: Message) -> None:
@@ -243,7 +243,7 @@ class EtcdServer:
             if call.method.handler is not watch.watch:
                 raise
             call.record(status_of(error))
-            self._admit_stranger(call)
+            self._admit_anonymous(call)
             await watch.reject(call, status_of(error))
             return False
         return True

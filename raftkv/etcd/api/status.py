@@ -26,7 +26,7 @@ class Code(IntEnum):
     UNAUTHENTICATED = 16
 
 
-_HTTP = {1: 408, 3: 400, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503, 16: 401}
+_HTTP_STATUS_BY_CODE = {1: 408, 3: 400, 5: 404, 7: 403, 8: 429, 9: 400, 11: 400, 12: 501, 14: 503, 16: 401}
 
 
 class Status(RaftkvError):
@@ -37,7 +37,7 @@ class Status(RaftkvError):
     def __init__(self, number: Code, text: str, outcome: Outcome = Outcome.NOT_APPLIED) -> None:
         super().__init__(text.encode("utf-8", "backslashreplace").decode(), outcome=outcome)
         self.number = number
-        self.status, self.code = _HTTP.get(number, 500), f"etcd_{number.name.lower()}"
+        self.status, self.code = _HTTP_STATUS_BY_CODE.get(number, 500), f"etcd_{number.name.lower()}"
 
     @property
     def code_name(self) -> str:
@@ -74,7 +74,7 @@ STOPPED = "etcdserver: server stopped"
 _TIMED_OUT = Code.UNAVAILABLE, "request timed out"
 _NO_SPACE = Code.RESOURCE_EXHAUSTED, "mvcc: database space exceeded"
 _TOO_MANY = Code.RESOURCE_EXHAUSTED, "too many requests"
-_OF_ETCD: dict[type[RaftkvError], tuple[Code, str]] = {
+_ETCD_ERRORS: dict[type[RaftkvError], tuple[Code, str]] = {
     errors.KeyNotFound: (Code.INVALID_ARGUMENT, "key not found"),
     errors.FutureRevision: (Code.OUT_OF_RANGE, "mvcc: required revision is a future revision"),
     errors.RevisionCompacted: (Code.OUT_OF_RANGE, "mvcc: required revision has been compacted"),
@@ -90,7 +90,7 @@ _OF_ETCD: dict[type[RaftkvError], tuple[Code, str]] = {
     errors.TooManyRequests: _TOO_MANY,
     errors.UserLimit: _TOO_MANY,
 }
-_BY_HTTP = {
+_CODE_BY_HTTP_STATUS = {
     400: Code.INVALID_ARGUMENT,
     403: Code.PERMISSION_DENIED,
     413: Code.INVALID_ARGUMENT,
@@ -104,7 +104,7 @@ def status_of(error: RaftkvError) -> Status:
     """Returns etcd's error for the same case, or an error with raftkv's own text if etcd has none."""
     if isinstance(error, Status):
         return error
-    if known := _OF_ETCD.get(type(error)):
+    if known := _ETCD_ERRORS.get(type(error)):
         return Status(known[0], f"etcdserver: {known[1]}", error.outcome)
-    number = None if isinstance(error, errors.CrossShard) else _BY_HTTP.get(error.status)
+    number = None if isinstance(error, errors.CrossShard) else _CODE_BY_HTTP_STATUS.get(error.status)
     return Status(number or Code.FAILED_PRECONDITION, f"raftkv: {error.detail}", error.outcome)

@@ -24,7 +24,7 @@ KEYS = b"key"
 _REVISION = Struct(">QcQ")
 _DIGEST_BYTES = 32
 _COMPACTED = (b"finishedCompactRev", b"scheduledCompactRev")
-_OTHERS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
+_OTHER_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
 _KeyValue, _Lease = named("mvccpb.KeyValue"), named("mvccpb.StoredLease")
 
 
@@ -112,7 +112,7 @@ def writer(
         for lease, ttl_s in leases[negative:] + leases[:negative]:
             yield pack(">q", lease), _Lease(ID=lease, TTL=ttl_s).SerializeToString()
 
-    buckets: dict[bytes, Any] = dict.fromkeys(_OTHERS, list)
+    buckets: dict[bytes, Any] = dict.fromkeys(_OTHER_BUCKETS, list)
     return bolt.Writer(
         buckets | {KEYS: lambda: entries(versions()), b"lease": stored_leases, b"meta": meta.copy}
     )

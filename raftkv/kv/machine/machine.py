@@ -116,7 +116,7 @@ class KvMachine(State):
         self.wall_ms = 0
         self.recorder: Recorder | None = None
         # The buckets of the store that a snapshot has replaced. They are freed a few at a time.
-        self._former: list[Bucket] = []
+        self._buckets_to_free: list[Bucket] = []
         # A running import, or else the shards, decide which commands may be executed.
         self._gate: Shards | Import | None = None
         # The work limit of the current batch, and the work that was done for it so far.
@@ -136,8 +136,8 @@ class KvMachine(State):
         except ValueError:
             return None
         batch, self._limit, self.wall_ms = logged.id, logged.work_limit, logged.wall_ms
-        if self._former:
-            del self._former[-_FREED_BUCKETS:]
+        if self._buckets_to_free:
+            del self._buckets_to_free[-_FREED_BUCKETS:]
         # Reset these here, because a snapshot may have interrupted the last batch.
         self._worked, self.user = 0, NO_USER
         is_new = self._admit(batch)
@@ -155,11 +155,11 @@ class KvMachine(State):
 
     def restorer(self) -> Restore[KvMachine]:
         # Free the previous store now. Otherwise there could be three stores in memory.
-        self._former = []
+        self._buckets_to_free = []
         return Restore(self._become)
 
     def _become(self, other: State) -> KvMachine:
-        self._former = self.store.become(other.store).pieces()
+        self._buckets_to_free = self.store.become(other.store).pieces()
         self.leases, self.sessions, self.level = other.leases, other.sessions, other.level
         self.idempotency_keys, self.numbered_keys, self.time_ms = (
             other.idempotency_keys,

@@ -98,7 +98,7 @@ class Export(Iterator[bytes]):
         # The revision and the number of keys of the exported store.
         self.revision, self.keys = self._snapshot.revision, self._snapshot.keys
         sessions, etcd = machine.sessions.rows(), machine.etcd.values()
-        more, rest = _beyond_rows(machine, machine.store.history)
+        more, rest = _other_state(machine, machine.store.history)
         head = list(Head(VERSION if etcd else PLAIN_VERSION, self.revision, self.keys, len(sessions), **more))
         head += machine.timeline.values()
         self._first = chain([head, etcd] if etcd else [head], sessions, rest)
@@ -127,7 +127,7 @@ class Export(Iterator[bytes]):
         self._store.release(self._snapshot)
 
 
-def _beyond_rows(machine: State, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
+def _other_state(machine: State, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """Returns the head's fields and the chunks for all state except the sessions and the keys."""
     leases, idempotency_keys, blocks = (
         machine.leases.rows(),
@@ -213,7 +213,7 @@ class Restore(Generic[Machine]):
         # If this chunk is invalid, ``_take_nothing`` stays in place and rejects all further chunks.
         take, self._take = self._take, _take_nothing
         take(chunk)
-        self._take = self._taker(next((kind for kind, left in self._left.items() if left), "keys"))
+        self._take = self._chunk_handler(next((kind for kind, left in self._left.items() if left), "keys"))
 
     def finish(self) -> Machine:
         """Install the state and return the result. This is quick. No chunk can be fed afterwards."""
@@ -230,7 +230,7 @@ class Restore(Generic[Machine]):
         self._last.clear()
         return self._install(self._machine)
 
-    def _taker(self, kind: str) -> Callable[[bytes], None]:
+    def _chunk_handler(self, kind: str) -> Callable[[bytes], None]:
         return {
             _ETCD: self._take_etcd,
             "sessions": self._take_session,

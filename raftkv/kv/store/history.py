@@ -39,7 +39,7 @@ _FREED_CHANGES = _FREED_BYTES // _FREED_CHANGE_BYTES
 _MAX_LAST_COMPACTED = 10_000
 _TUPLE_BYTES = 80
 # Fewer changes than this may have large values, and are cheaper to add one by one.
-_MANY = 8
+_MIN_BULK_CHANGES = 8
 # A read goes back through this many changes of a key. Then it scans all later changes instead.
 _MAX_STEPS = 16
 
@@ -140,7 +140,7 @@ class History:
 
     def extend_puts(self, changes: Sequence[Change]) -> None:
         """A faster ``extend`` for changes that delete no key, which are nearly all changes on a busy node."""
-        if len(changes) >= _MANY:
+        if len(changes) >= _MIN_BULK_CHANGES:
             parts = [part for _, key, _, new in changes for part in (key, new) if part is not None]
             room = self._room - sum(map(len, parts)) - len(changes) * _TUPLE_BYTES
             # Without room, one of the changes begins a new block, which ``extend`` handles.

@@ -26,15 +26,15 @@ from raftkv.kv.store.store import Store
 __all__ = ["Change", "Compacted", "Hub", "Pulled", "Watcher"]
 
 # A check examines at most this many changes one by one, which takes about a millisecond.
-_LOOKED_AT = 2_000
+_MAX_EXAMINED = 2_000
 # A check compares changes with the lengths of prefixes at most this often, which takes some milliseconds.
-_COMPARED = 20_000
+_MAX_COMPARISONS = 20_000
 # A pull scans about this many changes.
-_SCANNED = 2_000
+_SCANNED_PER_PULL = 2_000
 # A pull returns this size of keys and rows, plus the rest of the last revision.
 _PULLED_BYTES = 64 << 10
 # This many watchers are woken at a time.
-_WOKEN = 32
+_WOKEN_AT_ONCE = 32
 
 
 class Pulled(NamedTuple):
@@ -57,14 +57,14 @@ class _LargeRevision:
 
     def search(self, start: bytes, end: bytes | None) -> Iterator[list[Change]]:
         """Yields the changes within a range of keys. Each step looks at the changes of one part."""
-        for at in range(0, len(self.changes), _SCANNED):
+        for at in range(0, len(self.changes), _SCANNED_PER_PULL):
             if at not in self.bounds:
-                keys = [change[1] for change in self.changes[at : at + _SCANNED]]
+                keys = [change[1] for change in self.changes[at : at + _SCANNED_PER_PULL]]
                 self.bounds[at] = min(keys), max(keys)
                 yield []
             low, high = self.bounds[at]
             if high >= start and (end is None or low < end):
-                part = self.changes[at : at + _SCANNED]
+                part = self.changes[at : at + _SCANNED_PER_PULL]
                 yield [each for each in part if each[1] >= start and (end is None or each[1] < end)]
 
 
@@ -143,11 +143,11 @@ class Watcher:
                 if change[0] > until:
                     self._at = max(revision, until)
                     return Pulled(changes, more=True)
-                if scanned >= _SCANNED or size_bytes >= _PULLED_BYTES:
+                if scanned >= _SCANNED_PER_PULL or size_bytes >= _PULLED_BYTES:
                     self._at = revision
                     return Pulled(changes, more=True)
                 revision = change[0]
-            if revision == large or scanned == 2 * _SCANNED:
+            if revision == large or scanned == 2 * _SCANNED_PER_PULL:
                 steps = self._hub.large_revision(revision).search(self.start, self.end)
                 self._at, self._gathering = revision - 1, _Gathering(revision, steps, [])
                 return Pulled([each for each in changes if each[0] < revision], more=True)
@@ -325,7 +325,7 @@ class Hub:
             # It is no longer known which keys have changed.
             self._touch(self._watchers, after + 1, revision)
             return
-        most = min(_LOOKED_AT, max(1, _COMPARED // (1 + len(self._prefixes))))
+        most = min(_MAX_EXAMINED, max(1, _MAX_COMPARISONS // (1 + len(self._prefixes))))
         seen = list(islice(changes, most + 1))
         # With too many changes, such as after installing a snapshot, all watchers are woken.
         if len(seen) > most:
@@ -385,7 +385,7 @@ class Hub:
             self._call_soon(self._wake_some)
 
     def _wake_some(self) -> None:
-        for _ in range(min(_WOKEN, len(self._queued))):
+        for _ in range(min(_WOKEN_AT_ONCE, len(self._queued))):
             watcher = self._queued.popleft()
             watcher.is_queued = False
             if watcher in self._watchers:

@@ -32,7 +32,7 @@ from raftkv.transport.socket import failure_of, new_session
 
 _CLUSTER_TIMEOUT_S = 5.0
 _BOOTSTRAP_TIMEOUT_S = 2.0
-_GOODBYE_S = 0.5
+_SHUTDOWN_TIMEOUT_S = 0.5
 _MAX_ANSWER_BYTES = 1 << 20
 _TLS_ADVICE = "If the cluster uses TLS, set --tls-cert, --tls-key and --tls-ca, and https:// in --join"
 
@@ -108,7 +108,7 @@ class _HttpDiscovery:
         ]
         clients, monitors = client_acceptor(servers[0], self._certificates), client_acceptor(servers[1], None)
         address = self._config.peer_listen
-        await port.open(address.host, address.port, shutdown_timeout_s=_GOODBYE_S)
+        await port.open(address.host, address.port, shutdown_timeout_s=_SHUTDOWN_TIMEOUT_S)
         try:
             await listen(clients, self._config.listen)
             if self._config.metrics_listen is not None:
@@ -119,7 +119,7 @@ class _HttpDiscovery:
             await monitors.close()
             for server in servers:
                 server.pre_shutdown()
-                await server.shutdown(_GOODBYE_S)
+                await server.shutdown(_SHUTDOWN_TIMEOUT_S)
             await port.close()
 
 

@@ -42,13 +42,13 @@ _MAX_MIN_FREE_BYTES = 1 << 30
 _MIN_FREE_SHARE = 20
 
 # Space is kept for this many large values in progress: each node always accepts one, and it is stored twice.
-_LARGE = 8
+_RESERVED_LARGE_VALUES = 8
 
 # A node is no longer short of space when it has this many times the needed space.
-_ENOUGH = 1.25
+_RECOVERY_FACTOR = 1.25
 
 # A snapshot is taken early if it frees 1/8 of the size of the newest snapshot.
-_WORTH_SHARE = 8
+_MIN_GAIN_SHARE = 8
 
 
 @dataclass(frozen=True, slots=True)
@@ -147,7 +147,10 @@ class DiskSpace:
     def _judge(self, space: Space) -> None:
         snapshots = self._snapshots
         least_bytes = min(_MAX_MIN_FREE_BYTES, space.total_bytes // _MIN_FREE_SHARE)
-        large_bytes = min(_LARGE * snapshots.largest_entry_bytes, space.total_bytes // _LARGE)
+        large_bytes = min(
+            _RESERVED_LARGE_VALUES * snapshots.largest_entry_bytes,
+            space.total_bytes // _RESERVED_LARGE_VALUES,
+        )
         min_free_bytes = self._reserved_bytes = (self._min_free_bytes or least_bytes) + large_bytes
         needed = min_free_bytes + max(0, self._next_snapshot_bytes - snapshots.written_bytes)
 
@@ -158,7 +161,7 @@ class DiskSpace:
         if not snapshots.is_taking:
             needed = max(min_free_bytes, needed - snapshots.older_bytes)
         is_short = self._disk.statistics().is_full or space.free_bytes < needed * (
-            _ENOUGH if self.is_short else 1
+            _RECOVERY_FACTOR if self.is_short else 1
         )
         if is_short != self.is_short:
             self.is_short = is_short
@@ -170,7 +173,7 @@ class DiskSpace:
             )
         now_s = asyncio.get_running_loop().time()
         # Deleted data is freed when the history is dropped and the next snapshot is taken.
-        if self._freed_bytes(self._store.size_bytes) >= self._worth_bytes:
+        if self._freed_bytes(self._store.size_bytes) >= self._min_gain_bytes:
             self._freeing_until_s = now_s + _FREEING_S
         free_bytes = 0 if is_short else max(1, space.free_bytes - needed)
         self._on_measured(OwnSpace(free_bytes, is_freeing=now_s < self._freeing_until_s))
@@ -180,16 +183,16 @@ class DiskSpace:
         return self._snapshots.newest.size_bytes + self._snapshots.grown_bytes - next_bytes
 
     @property
-    def _worth_bytes(self) -> int:
+    def _min_gain_bytes(self) -> int:
         """The space that a snapshot must free to be taken early."""
-        return max(self._snapshots.newest.size_bytes, self._reserved_bytes) // _WORTH_SHARE
+        return max(self._snapshots.newest.size_bytes, self._reserved_bytes) // _MIN_GAIN_SHARE
 
     async def _take_smaller(self) -> None:
         """Take a snapshot if that frees enough space."""
         next_bytes = self._next_snapshot_bytes
-        is_worth_it = self._freed_bytes(next_bytes) >= self._worth_bytes
+        is_worth_it = self._freed_bytes(next_bytes) >= self._min_gain_bytes
         now_s = asyncio.get_running_loop().time()
-        has_shrunk = next_bytes < self._too_large_bytes * (1 - 1 / _WORTH_SHARE)
+        has_shrunk = next_bytes < self._too_large_bytes * (1 - 1 / _MIN_GAIN_SHARE)
         if is_worth_it and self._snapshots.has_room and (has_shrunk or now_s >= self._retry_s):
             self._too_large_bytes, self._retry_s = next_bytes, now_s + _RETRY_S
             self._freeing_until_s = now_s + _FREEING_S

@@ -20,7 +20,7 @@ logger = get_logger(__name__)
 ARCHIVE_NAME = "archive.sqlite"
 
 # A smaller difference between clocks may be just the delay of the reports.
-_WARNED_MS = 10_000
+_SKEW_WARNING_MS = 10_000
 
 
 class HistoryMonitor:
@@ -94,7 +94,7 @@ class HistoryMonitor:
         if self._clock is not None:
             was_wrong = bool(self._clock.error_ms)
             self._clock.update()
-            if abs(self._clock.error_ms) > _WARNED_MS and not was_wrong:
+            if abs(self._clock.error_ms) > _SKEW_WARNING_MS and not was_wrong:
                 logger.warning(
                     "This node's clock differs from the others', whose time it uses for changes",
                     ahead_ms=round(self._clock.error_ms),

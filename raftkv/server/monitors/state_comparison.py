@@ -25,7 +25,7 @@ logger = get_logger(__name__)
 EXIT_DIVERGED = 76  # sysexits EX_PROTOCOL: this node's data differs from the cluster's
 
 # This many checksums are kept for each node.
-_KEPT = 64
+_KEPT_CHECKSUMS = 64
 
 Points = dict[int, int]
 """Checksums by revision, in the order of their arrival."""
@@ -141,5 +141,5 @@ class StateComparison:
                     points[revision] = checksum
                 case _:
                     pass
-        while len(points) > _KEPT:
+        while len(points) > _KEPT_CHECKSUMS:
             del points[next(iter(points))]

@@ -62,10 +62,10 @@ _CHECK_S = 10.0
 _NEXT_CHECK_S = 0.1
 
 # Wait this long beyond the deadline, because a node that can't complete a request says so at the deadline.
-_LATE_S = 0.1
+_DEADLINE_GRACE_S = 0.1
 
 # If less than this share of the timeout is left, no other node is tried.
-_LAST_SHARE = 0.1
+_MIN_SHARE_FOR_RETRY = 0.1
 
 # The limit on concurrent health checks. It isn't reached, because each node has at most one check.
 _MAX_CHECKS = 1024
@@ -146,7 +146,7 @@ class HttpGroups:
 
         # If a node has used up nearly all the time, don't try another: in what remains, a write could only
         # get an unknown outcome.
-        last_s = deadline - (deadline - _now() - request.wait_s(_now())) * _LAST_SHARE
+        last_s = deadline - (deadline - _now() - request.wait_s(_now())) * _MIN_SHARE_FOR_RETRY
         unknown: RaftkvError | None = None
         refusal: Answer | None = None
         while node := await self._first_alive(untried, deadline - request.wait_s(_now()), _NEXT_CHECK_S):
@@ -164,7 +164,7 @@ class HttpGroups:
             else:
                 if answer.error is not None and answer.error.outcome is Outcome.APPLIED:
                     return answer
-                if answer.error is None or not _is_of_node(answer.error):
+                if answer.error is None or not _is_node_specific(answer.error):
                     if unknown is not None and (answer.status >= 500 or answer.status in _NOT_FINAL):
                         raise unknown
                     return answer
@@ -209,7 +209,7 @@ class HttpGroups:
             times += f"&wait={_duration(wait_s)}"
         path = f"{request.path}{'&' if '?' in request.path else '?'}{times}"
         sent = request._replace(path=path)
-        head_s = max(0.0, left_s) + max(0.0, left_s - wait_s) * (request.steps - 1) + _LATE_S
+        head_s = max(0.0, left_s) + max(0.0, left_s - wait_s) * (request.steps - 1) + _DEADLINE_GRACE_S
         watching = None
         try:
             async with asyncio.timeout(None) as given_up:
@@ -322,7 +322,7 @@ class _HttpGroup:
         return msgpack.unpackb(await answer.read(deadline), strict_map_key=False)
 
 
-def _is_of_node(error: RaftkvError) -> bool:
+def _is_node_specific(error: RaftkvError) -> bool:
     """Whether the error is specific to the node, so that another node of the group may do better."""
     if isinstance(error, ShardMoved):
         return False

@@ -22,7 +22,7 @@ EXCERPT_BYTES, EXCERPT_ENTRIES = 4 << 20, 10_000
 _RETRY_AFTER_MS = 1000
 
 # Each backup may use this share of the event loop's time.
-_SHARE = 0.2
+_LOOP_SHARE = 0.2
 
 
 class MachineBackup(Iterator[bytes]):
@@ -35,7 +35,7 @@ class MachineBackup(Iterator[bytes]):
         self.revision = export.revision
         self.keys = export.keys
         self._export = export
-        self._pace = Throttle(_SHARE)
+        self._pace = Throttle(_LOOP_SHARE)
         self._pieces = _encoded(SnapshotEncoder(owner, meta), members, export)
 
     @property

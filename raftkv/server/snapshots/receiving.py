@@ -28,7 +28,7 @@ logger = get_logger(__name__)
 
 # Loading may use this share of the event loop's time, because a follower that is behind has little else to
 # do.
-_SHARE = 0.5
+_LOOP_SHARE = 0.5
 
 _BAD, _CONFLICT, _STOPPING, _DISK = 400, 409, 503, 507
 
@@ -71,7 +71,7 @@ class SnapshotReceiver:
             membership=membership,
             file=self._snapshots.create(meta, offer.extra),
             restoring=self._replica.restorer(),
-            pace=Throttle(_SHARE, self._core.clock),
+            pace=Throttle(_LOOP_SHARE, self._core.clock),
         )
         return self._current
 

@@ -44,7 +44,7 @@ KEPT = 2
 ENTRY_BYTES = 64
 
 # Taking a snapshot may use this share of the event loop's time.
-_SHARE = 0.2
+_LOOP_SHARE = 0.2
 
 # Chunks of this total size are passed to the thread at once, because waking it is expensive.
 _WRITE_BYTES = 512 << 10
@@ -256,7 +256,7 @@ class Snapshots:
         except (ShuttingDown, RuntimeError) as error:
             # RuntimeError means that too many backups are in progress.
             raise SnapshotFailed(str(error)) from None
-        pace = Throttle(_SHARE, self._core.clock)
+        pace = Throttle(_LOOP_SHARE, self._core.clock)
 
         # The snapshot includes the membership, because its log entry may be gone when the snapshot is read.
         file = self.create(meta, encode_membership(self._replica.node.membership_at(meta.index)))

@@ -141,7 +141,7 @@ class HistoryRun:
             for when in past:
                 preview = partial(self._preview, server, when)
                 if when.at_ms > known_ms and (not has_jumps or (is_alone and when in workload.presents)):
-                    await self._insist(server, preview)
+                    await self._retry_until_answered(server, preview)
                     self.world.probes["member knows the past"] += 1
                 else:
                     with suppress(RaftkvError):
@@ -172,7 +172,7 @@ class HistoryRun:
         if unknown := set(preview.unknown) - self.workload.purged:
             raise RaftkvError(f"it doesn't know {sorted(unknown)} at {preview.since.text}")
 
-    async def _insist(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
+    async def _retry_until_answered(self, server: SimServer, request: Callable[[], Awaitable[None]]) -> None:
         for left in reversed(range(_ATTEMPTS)):
             try:
                 await request()
@@ -198,7 +198,7 @@ class HistoryRun:
             if await self.clients.roll_back(second, Keys("key", key), before):
                 raise RaftkvError(f"it skips {key!r}")
 
-        await self._insist(second, undo)
+        await self._retry_until_answered(second, undo)
 
 
 def _sample(random: Random, items: list[Any]) -> list[Any]:

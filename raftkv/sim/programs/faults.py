@@ -26,16 +26,16 @@ from raftkv.sim.programs.sockets import Manner, Proxy, Sockets
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.world import Call, World
 
-_OF_PROCESSES = ("pause", "pause", "kill", "isolate")
-_OF_NODES = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_node", "outage")
+_PROCESS_FAULTS = ("pause", "pause", "kill", "isolate")
+_NODE_FAULTS = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_node", "outage")
 
 # These kinds of faults may strike on each kind of occasion.
 _KINDS = {
-    "time": (*_OF_PROCESSES, *_OF_NODES, "slow", "restart_all"),
+    "time": (*_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
     # A process takes a step when it makes a call or sleeps.
-    "step": (*_OF_PROCESSES, *_OF_PROCESSES, *_OF_NODES, "slow", "restart_all"),
+    "step": (*_PROCESS_FAULTS, *_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
     # This is a step of a process that holds a lock or is a leader.
-    "holding": _OF_PROCESSES,
+    "holding": _PROCESS_FAULTS,
     # The cluster commits an entry while a process waits for a write.
     "commit": ("kill_leader", "pause_leader", "outage", "isolate", "kill"),
     # A process sends a request to a service.

@@ -187,7 +187,7 @@ def _unix_s(loop: HostLoop) -> float:
     return run_of(loop).epoch_s + run_of(loop).read_clock(loop)
 
 
-def _of_now(real: Callable[..., Any]) -> Callable[..., Any]:
+def _defaulting_to_now(real: Callable[..., Any]) -> Callable[..., Any]:
     return lambda loop, seconds=None: real(_unix_s(loop) if seconds is None else seconds)
 
 
@@ -218,8 +218,8 @@ _SIMULATED: dict[Any, Callable[..., Any]] = {
     time.perf_counter_ns: lambda loop: round(run_of(loop).read_clock(loop) * 1e9),
     time.time: _unix_s,
     time.time_ns: lambda loop: round(_unix_s(loop) * 1e9),
-    time.gmtime: _of_now(time.gmtime),
-    time.localtime: _of_now(time.localtime),
+    time.gmtime: _defaulting_to_now(time.gmtime),
+    time.localtime: _defaulting_to_now(time.localtime),
     time.strftime: lambda loop, form, at=None, real=time.strftime: real(form, at or time.localtime()),
     time.sleep: _block,
     asyncio.sleep: _sleep,

@@ -25,9 +25,9 @@ logger = get_logger(__name__)
 MAX_HANDSHAKES = 128
 _DEADLINE_S = 10.0
 # At the limit, a client that has sent nothing for this long is dropped.
-_PATIENCE_S = 0.25
+_MAX_SILENCE_S = 0.25
 # Handshakes get this much time in each pass of the event loop.
-_SHARE_S = 0.002
+_TIME_PER_PASS_S = 0.002
 # When the node stops, it waits this long for handshakes.
 _FINISH_S = 1.0
 _PLAIN = {
@@ -72,7 +72,7 @@ class TlsListener:
         if len(self._handshakes) < MAX_HANDSHAKES:
             return True
         oldest, since_s = next(iter(self._silent.items()), (None, 0.0))
-        if oldest is None or asyncio.get_running_loop().time() - since_s < _PATIENCE_S:
+        if oldest is None or asyncio.get_running_loop().time() - since_s < _MAX_SILENCE_S:
             return False
         self._end(oldest)
         return True
@@ -93,7 +93,7 @@ class TlsListener:
             asyncio.get_running_loop().call_soon(self._continue)
 
     def _continue(self) -> None:
-        loop, until_s = asyncio.get_running_loop(), perf_counter() + _SHARE_S
+        loop, until_s = asyncio.get_running_loop(), perf_counter() + _TIME_PER_PASS_S
         while self._ready:
             connection = self._ready.popleft()
             connection.shake_hands()

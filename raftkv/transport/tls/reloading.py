@@ -16,7 +16,7 @@ from raftkv.transport.tls.verified import VerifiedConnections
 logger = get_logger(__name__)
 
 # A new certificate is only used once it is this old, because other machines' clocks may be behind.
-_CLOCKS_DIFFER_S = 5.0
+_CLOCK_SKEW_S = 5.0
 _WARNING_INTERVAL_S = 12 * 3600.0
 # Warnings begin this long before a certificate expires, or for a short one in its last fifth.
 _WARNING_S = 14 * 86_400.0
@@ -35,9 +35,7 @@ class Certificates(SecretFiles[Contexts]):
         return load(self._files, self._host, self._connections)
 
     def _must_wait(self, loaded: Contexts) -> bool:
-        return time.time() < min(
-            loaded.begins_s + _CLOCKS_DIFFER_S, self.current.expires_s - _CLOCKS_DIFFER_S
-        )
+        return time.time() < min(loaded.begins_s + _CLOCK_SKEW_S, self.current.expires_s - _CLOCK_SKEW_S)
 
     def _use(self, loaded: Contexts) -> None:
         self.current = loaded

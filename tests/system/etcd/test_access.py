@@ -158,7 +158,7 @@ def test_a_body_that_arrives_later_needs_credentials(
 
 
 def test_unfinished_logins_make_room(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.etcd.api.server._MAX_STRANGERS", 1)
+    monkeypatch.setattr("raftkv.etcd.api.server._MAX_ANONYMOUS_CALLS", 1)
     with begin(node, "/v3/auth/authenticate") as oldest, begin(node, "/v3/auth/authenticate"):
         assert oldest.reply().status == 429
 

@@ -32,7 +32,7 @@ WATCH = b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n"
 
 @pytest.fixture(autouse=True)
 def _quickly(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.01)
+    monkeypatch.setattr("raftkv.base.secret_files._POLL_S", 0.01)
 
 
 def with_tls(directory: Path, files: TlsFiles, size: int = 1, **more: Any) -> list[Config]:

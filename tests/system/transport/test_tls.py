@@ -122,7 +122,7 @@ async def test_both_logs_say_what_is_wrong(
 
 async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients that all connect at once must not delay heartbeats."""
-    monkeypatch.setattr("raftkv.transport.tls.listener._SHARE_S", 0.0)
+    monkeypatch.setattr("raftkv.transport.tls.listener._TIME_PER_PASS_S", 0.0)
     done: list[str] = []
 
     class Handshake:
@@ -228,8 +228,8 @@ async def test_a_certificate_is_loaded_once_it_is_valid(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The CA's clock is ahead. The failure is logged once."""
-    monkeypatch.setattr("raftkv.base.secret_files._LOOK_S", 0.02)
-    monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCKS_DIFFER_S", 0)
+    monkeypatch.setattr("raftkv.base.secret_files._POLL_S", 0.02)
+    monkeypatch.setattr("raftkv.transport.tls.reloading._CLOCK_SKEW_S", 0)
     authority = Minimal("ca")
     found = Certificates(install(tmp_path, [Minimal("node", authority)], [authority]), HOST)
     new = Minimal("node", authority, (2, 50 * DAY_S))

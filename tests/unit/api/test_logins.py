@@ -131,7 +131,7 @@ def test_passwords(
         return matches(password, hashed)
 
     monkeypatch.setattr(passwords, "matches", counted)
-    monkeypatch.setattr(passwords, "_NOBODYS", HASHED)
+    monkeypatch.setattr(passwords, "_DUMMY_HASH", HASHED)
     for _ in range(3):
         assert get(client, basic("reader", PASSWORD)) == 200
     assert len(checks) == 1, "a client pays once"

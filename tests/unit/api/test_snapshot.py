@@ -32,7 +32,7 @@ Lines = list[MutableMapping[str, Any]]
 @pytest.fixture(autouse=True)
 def _no_rest(monkeypatch: pytest.MonkeyPatch) -> None:
     """How long a backup takes is not what is looked at here."""
-    monkeypatch.setattr("raftkv.server.snapshots.backup._SHARE", 1.0)
+    monkeypatch.setattr("raftkv.server.snapshots.backup._LOOP_SHARE", 1.0)
 
 
 def asked(node: RestNode, query: str = "") -> AbstractContextManager[http.client.HTTPResponse]:

@@ -245,7 +245,7 @@ async def test_writes_wait_while_the_archive_is_behind(
     node: Archived, monkeypatch: pytest.MonkeyPatch, is_stalled: bool
 ) -> None:
     """Else a bulk load would cost all earlier history. But a disk that hangs stops no writes."""
-    monkeypatch.setattr(archive, "_BEHIND_BYTES", 10_000)
+    monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
     database = FakeService().database
     database.archive = node.archive
     await node.archive.flush()

@@ -203,7 +203,7 @@ async def test_scrubbing_finds_a_lost_write_to_an_index(tmp_path: Path) -> None:
     before = pages_of(node.file.path.read_bytes())
     node.run(Put(b"b", b"1"))
     await node.archive.flush()
-    roots = node.file._all("SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index'")
+    roots = node.file._all_rows("SELECT rootpage - 1 FROM sqlite_schema WHERE type = 'index'")
     pages = pages_of(node.file.path.read_bytes())
     for (at,) in roots:
         node.file.close()
@@ -234,7 +234,7 @@ async def test_a_crash_keeps_whole_commits(tmp_path: Path, is_committed: bool) -
         shutil.copytree(running, tmp_path / "crashed")
     else:
         with node.file._changing():
-            node.file._all("DELETE FROM changes")
+            node.file._all_rows("DELETE FROM changes")
             node.file._sql.cache_flush()
             shutil.copytree(running, tmp_path / "crashed")
         assert (tmp_path / "crashed" / "archive").read_bytes() != before

@@ -71,7 +71,7 @@ async def test_short_lived_keys_do_not_push_out_settings(node: Archived, prefix:
         "the newest changes stay"
     )
     assert len(node.file.state.range_gaps) <= 100
-    assert node.file._one("SELECT count(*) FROM gaps") == 0
+    assert node.file._first_value("SELECT count(*) FROM gaps") == 0
 
     node.time_ms += 8 * DAY_MS
     await node.archive.make_room()

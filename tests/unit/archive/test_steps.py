@@ -44,7 +44,7 @@ def test_a_statement_inserts_few_rows_and_bytes(
     archive._sql.exec_trace = trace
     write(archive, count, row_bytes)
     assert inserted == rows
-    assert archive._one("SELECT count(*) FROM changes") == count
+    assert archive._first_value("SELECT count(*) FROM changes") == count
 
 
 def test_new_pages_do_not_pass_through_the_journal(archive: ArchiveFile) -> None:
@@ -85,7 +85,7 @@ def test_a_step_removes_few_rows_and_bytes(
     assert archive.state.span.after == 4
     assert archive.thin([(b"k", 9), (b"k", 9)], NEVER) == {b"k": 4}
     assert archive.give_way([b"k"], NEVER)
-    assert archive._one("SELECT min(revision) FROM changes") == 13
+    assert archive._first_value("SELECT min(revision) FROM changes") == 13
 
 
 @pytest.mark.parametrize("turn", [0.25, 0.75])

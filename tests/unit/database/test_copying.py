@@ -291,7 +291,7 @@ async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> Non
 
 
 async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.kv.store.watch._LOOKED_AT", 0)  # as if each turn had thousands of changes
+    monkeypatch.setattr("raftkv.kv.store.watch._MAX_EXAMINED", 0)  # as if each turn had thousands of changes
     store = await begun()
     home = store.services[HOME]
     polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))

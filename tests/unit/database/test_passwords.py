@@ -37,7 +37,7 @@ async def test_correct_logins_at_the_same_time_succeed(
 
 async def test_logins_that_wait_are_limited(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(passwords, "matches", lambda password, hashed: True)
-    monkeypatch.setattr(passwords, "_MAX_SHARING_OF_ONE", 5)
+    monkeypatch.setattr(passwords, "_MAX_SHARING_PER_ADDRESS", 5)
     checks = passwords.PasswordChecks()
     for sources, accepted in (
         ([("1.2.3.4", "ada")] * 10, 6),

@@ -58,20 +58,20 @@ LIMITS = {
     "watches, for each node": f"{DEFAULTS['max_watches']:,}",
     "waiting requests for locks and elections, for each node": f"{locks.MAX_WAITING:,}",
     "client connections, for each node": (
-        f"{os_environment._MOST_CONNECTIONS:,}, "
+        f"{os_environment._MAX_DEFAULT_CONNECTIONS:,}, "
         f"or three quarters of the limit of open files less {os_environment.RESERVED} "
         f"(less {os_environment.RESERVED + os_environment._HANDSHAKES} with encryption)"
     ),
     "memory for requests and responses in progress, for each node": size(DEFAULTS["max_buffer_bytes"]),
     "failed logins from one address": (
         f"{passwords._MAX_FAILURES} a minute for each user, "
-        f"and {passwords._MAX_FAILURES_OF_ADDRESS} for all users together"
+        f"and {passwords._MAX_FAILURES_PER_ADDRESS} for all users together"
     ),
     "different logins that wait for their check": (
-        f"{passwords._MAX_WAITING}. From one address {passwords._MAX_WAITING_OF_ONE}, "
+        f"{passwords._MAX_WAITING}. From one address {passwords._MAX_WAITING_PER_ADDRESS}, "
         f"and {passwords._MAX_FAILURES} for the same user"
     ),
-    "logins from one address that share the check of another": f"{passwords._MAX_SHARING_OF_ONE:,}",
+    "logins from one address that share the check of another": f"{passwords._MAX_SHARING_PER_ADDRESS:,}",
 }
 
 

@@ -276,11 +276,11 @@ def test_the_former_store_is_freed_bit_by_bit() -> None:
     for chunk in chunks_of(KvMachine()):
         restore.feed(chunk)
     restore.finish()
-    before = len(machine._former)
+    before = len(machine._buckets_to_free)
     sizes = []
     for seq in range(1, before):
         apply(machine, [(BatchId("n1", 1, seq, seq), [])])
-        sizes.append(len(machine._former))
+        sizes.append(len(machine._buckets_to_free))
     assert sizes[0] < before
     assert sizes[-1] == 0
     assert all(one - other <= 8 for one, other in zip([before, *sizes], sizes, strict=False))

@@ -187,10 +187,10 @@ class HubAgainstList(RuleBasedStateMachine):
 @pytest.fixture(autouse=True)
 def _small_pieces(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that a few changes are cut into several."""
-    monkeypatch.setattr(watch, "_LOOKED_AT", 5)
-    monkeypatch.setattr(watch, "_SCANNED", 2)
+    monkeypatch.setattr(watch, "_MAX_EXAMINED", 5)
+    monkeypatch.setattr(watch, "_SCANNED_PER_PULL", 2)
     monkeypatch.setattr(watch, "_PULLED_BYTES", 60)
-    monkeypatch.setattr(watch, "_WOKEN", 2)
+    monkeypatch.setattr(watch, "_WOKEN_AT_ONCE", 2)
 
 
 HubAgainstList.TestCase.settings = examples(40, stateful_step_count=40)
@@ -290,7 +290,7 @@ def test_a_large_revision_is_gathered_in_steps_and_returned_whole() -> None:
         return found
 
     *steps, last = pulls(first)
-    assert (len(steps) >= len(keys) // watch._SCANNED, any(steps), last) == (True, False, keys[10:])
+    assert (len(steps) >= len(keys) // watch._SCANNED_PER_PULL, any(steps), last) == (True, False, keys[10:])
     assert pulls(other) == [[], []], "the first one has found out where the keys are"
     interrupted.pull()
     store.history.compact(store.revision)

@@ -83,12 +83,14 @@ async def test_it_has_its_share_of_the_loop_and_no_more(
         pieces = backup(node)
         ticks = count()
         with monkeypatch.context() as patch:
-            patch.setattr(pieces, "_pace", Throttle(backup_module._SHARE, clock=lambda: float(next(ticks))))
+            patch.setattr(
+                pieces, "_pace", Throttle(backup_module._LOOP_SHARE, clock=lambda: float(next(ticks)))
+            )
             patch.setattr("raftkv.server.snapshots.throttle.asyncio", SimpleNamespace(sleep=sleep))
             for _ in range(3):
                 next(pieces)
                 await pieces.rest()
-        assert rests == [pytest.approx(1 / backup_module._SHARE - 1)] * 3
+        assert rests == [pytest.approx(1 / backup_module._LOOP_SHARE - 1)] * 3
         pieces.close()
 
 

@@ -82,7 +82,7 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
         assert link._task is not None
         await until(link._task.done)
         assert mistakes == []
-        greet = OutgoingLink._greet
+        greet = OutgoingLink._exchange_hellos
 
         async def answered_too_late(self: OutgoingLink, *arguments: Any) -> Any:
             found = await greet(self, *arguments)
@@ -91,7 +91,7 @@ async def test_a_link_does_nothing_more_once_its_peer_is_none() -> None:
             return found
 
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(OutgoingLink, "_greet", answered_too_late)
+            patch.setattr(OutgoingLink, "_exchange_hellos", answered_too_late)
             one.set_peers(two)
             link = one.network._links[N2]
             assert link._task is not None

@@ -25,7 +25,7 @@ from raftkv.kv.store.row import key_text, lease_of, mod_revision_of
 
 PIECE_BYTES = 256 << 10
 # A piece visits at most this many rows or changes, which takes about a millisecond.
-_VISITED = 2_000
+_MAX_VISITED = 2_000
 # One sweep deletes rows up to this size. Freeing them takes a millisecond or two.
 _SWEPT_BYTES = 16 << 20
 # The size of a page of the rest. Each page sorts all idempotency keys, so there should be few pages.
@@ -80,7 +80,7 @@ def read_rows(state: State, shards: Collection[int], after: bytes) -> Piece:
     found: list[tuple[bytes, bytes | None]] = []
     size_bytes = 0
     for visited, (key, row) in enumerate(state.store.rows(after, None)):
-        if visited == _VISITED or size_bytes >= PIECE_BYTES:
+        if visited == _MAX_VISITED or size_bytes >= PIECE_BYTES:
             return _piece(state, found, key, is_last=False)
         if shard_of_row(key) in shards:
             found.append((key, row))
@@ -110,7 +110,7 @@ def read_changes(state: State, shards: Collection[int], since: Sequence[int]) ->
     for visited, (revision, key, _, _) in enumerate(state.store.history.since(complete, done)):
         if revision != complete + 1:
             complete, done = revision - 1, 0
-        if visited == _VISITED or size_bytes >= PIECE_BYTES:
+        if visited == _MAX_VISITED or size_bytes >= PIECE_BYTES:
             return _piece(state, changed.items(), (complete, done), is_last=False)
         done += 1
         if key not in changed and shard_of_row(key) in shards:
