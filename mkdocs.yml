@@ -85,7 +85,7 @@ nav:
       - Watches: guide/watch.md
       - History and undo: guide/history.md
       - Leases, locks and elections: guide/leases.md
-      - Semaphores, queues and schedules: guide/coordination.md
+      - Queues, schedules and other tools: guide/coordination.md
       - Stops, failures and outages: guide/life-cycle.md
       - Running commands: guide/commands.md
       - Dividing work: guide/partitions.md
@@ -124,6 +124,7 @@ nav:
       - Guarantees: reference/guarantees.md
       - Limits: reference/limits.md
       - Backups in detail: reference/backups.md
+      - Queues and schedules in detail: reference/coordination.md
       - Metrics: reference/metrics.md
       - Benchmarks: reference/benchmarks.md
       - Glossary: reference/glossary.md

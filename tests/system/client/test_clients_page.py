@@ -2,7 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
+import os
 import re
+import shlex
+import sys
+from asyncio.subprocess import PIPE
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -10,6 +16,8 @@ import pytest
 
 from raftkv import Client
 from raftkv.testing import LocalCluster
+from tests.support import pages
+from tests.support.waiting import DEADLINE_S
 
 DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "clients.md"
 ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002"
@@ -32,5 +40,26 @@ def test_the_examples_of_coordination_run(raftkv_client: Client, capsys: pytest.
     page = DOCUMENT.with_name("coordination.md").read_text()
     for example in re.findall(r"```python\n(.*?)```", page, re.DOTALL):
         exec(example, {"client": raftkv_client})
-    assert raftkv_client.get("sent/{mail}").text == "1"
+    assert raftkv_client.get("sent").text == "1"
     assert "passed round 3" in capsys.readouterr().out
+
+
+async def test_the_first_worker_prints_what_the_page_says(raftkv_endpoints: str) -> None:
+    queues = pages.section(pages.read("docs/guide/coordination.md"), "Queues")
+    program, commands, printed = (pages.blocks(queues, language)[0] for language in ("py", "sh", "text"))
+    environment = {**os.environ, "RAFTKV_ENDPOINTS": raftkv_endpoints}
+    start = partial(asyncio.create_subprocess_exec, sys.executable, env=environment, stdout=PIPE)
+    worker = await start("-u", "-c", program)
+    assert worker.stdout is not None
+    try:
+        async with asyncio.timeout(DEADLINE_S):
+            for command in commands.splitlines():
+                assert await (await start("-m", *shlex.split(command))).wait() == 0
+            for line in printed.splitlines(keepends=True):
+                assert (await worker.stdout.readline()).decode() == line
+            worker.terminate()
+            assert await worker.wait() == 0
+    finally:
+        if worker.returncode is None:
+            worker.kill()
+            await worker.wait()
