@@ -125,6 +125,8 @@ nav:
       - Limits: reference/limits.md
       - Backups in detail: reference/backups.md
       - Queues and schedules in detail: reference/coordination.md
+      - Leases and locks in detail: reference/leases.md
+      - Stops and signals in detail: reference/stops.md
       - Metrics: reference/metrics.md
       - Benchmarks: reference/benchmarks.md
       - Glossary: reference/glossary.md
