@@ -102,17 +102,17 @@ class NodeProcess:
 
     @property
     def title(self) -> str:
-        """Its name, with that of its group."""
+        """The node's name, with the name of its group."""
         return f"{self.group}/{self.name}" if self.group else self.name
 
     @property
     def url(self) -> str:
-        """Its URL for clients."""
+        """The node's URL for clients."""
         return f"{'http' if self.tls is None else 'https'}://{self.host}:{self.port}"
 
     @property
     def peer_address(self) -> str:
-        """Its address for the other nodes, as ``HOST:PORT``."""
+        """The node's address for its peers, as ``HOST:PORT``."""
         return f"{self.host}:{self.peer_port}"
 
     @property

@@ -77,7 +77,7 @@ routes = Routes("nodes")
 
 @routes.add("GET /openapi.json", returns=json_only("The document", {"type": "object"}), shows_state=True)
 async def get_description(request: Request) -> web.Response:
-    """This document."""
+    """Download this OpenAPI document."""
     return web.Response(headers={"Content-Type": "application/json"}, body=_encoded_document())
 
 

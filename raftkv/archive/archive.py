@@ -41,7 +41,8 @@ logger = get_logger(__name__)
 T = TypeVar("T")
 
 WRITE_EVERY_S = 1.0
-_MIN_WAIT_S = 0.1  # A timer that ends early must not cause two writes in one turn.
+# A timer that ends early must not cause two writes in one turn.
+_MIN_WAIT_S = 0.1
 # Once the waiting changes exceed this size, they are written at once.
 _EARLY_WRITE_BYTES = 4 << 20
 # Once the waiting changes add this much memory, new writes wait, unless the disk is stalled.
@@ -58,7 +59,8 @@ KEPT_SHARE = 0.9
 # One pass of the event loop handles this many changes of a large revision.
 _STEP_CHANGES = 2_000
 _ATTEMPTS = 5
-_SCRUB_PAUSE_S = 0.25  # after each MiB
+# The scrub pauses for this long after each MiB.
+_SCRUB_PAUSE_S = 0.25
 _FETCH_WAIT_S = 2.0
 
 
@@ -202,8 +204,10 @@ class Archive:
                     self._has_failed = False
                 return call()
             except (RaftkvError, OverflowError):
-                raise  # The request is at fault, such as with a number that is too large for SQLite.
-            except Exception as error:  # Damage may also show as an error of decoding, or of memory.
+                # The request is at fault, for example with a number that is too large for SQLite.
+                raise
+            except Exception as error:
+                # Damage may also show as a decoding error or a memory error.
                 if not self._has_failed:
                     path = str(self._file.path)
                     logger.warning(

@@ -101,7 +101,8 @@ async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> b
             logger.debug("Can't fetch history", peer=node, reason=str(error))
             have_all_answered = False
     if archive.timeline.purged != purged:
-        return True  # The answer may have keys of a prefix that was purged meanwhile. Ask again.
+        # The answer may have keys of a prefix that was purged meanwhile. Ask again.
+        return True
     goes_on = older is not None or have_all_answered
     if goes_on:
         await archive.add_older(older, span)

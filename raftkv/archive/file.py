@@ -149,7 +149,8 @@ class ArchiveFile:
         self.path, self._syncs = path, syncs
         self.state = self._empty = State(_VERSION, cluster_id)
         self.size_bytes = 0
-        self._gave_way_until = 0, 0  # No change up to this revision and position is left to give way.
+        # Up to this revision and position, all changes of keys that give way have been removed.
+        self._gave_way_until = 0, 0
         self._connection: apsw.Connection | None = None
 
     @property

@@ -15,7 +15,8 @@ from raftkv.kv.store.store import prefix_end
 RECIPE_PREFIXES = (b"barriers/{", b"partitions/{", b"queues/{", b"rate-limiters/{", b"schedules/{")
 # This sorts after any key.
 LAST_KEY = b"\xff" * (16 << 10)
-KEPT_KEY_BYTES = 128  # A longer key is remembered as a prefix of this length.
+# A longer key is remembered as a prefix of this length.
+KEPT_KEY_BYTES = 128
 _MAX_LEASED_GAPS = 100
 # This many gaps on each side tell whether a place is crowded.
 _NEIGHBOURS = 4

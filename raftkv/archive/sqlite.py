@@ -15,7 +15,8 @@ import apsw
 import apsw.sqlite_extra
 
 PAGE_BYTES = 4096
-_CHECKSUM_BYTES = 8  # at the end of each page
+# Each page ends with a checksum of this size.
+_CHECKSUM_BYTES = 8
 _VFS = "cksmvfs"
 
 # A rollback journal only gets the pages that a commit changes, so new pages are written once, and not twice

@@ -50,7 +50,8 @@ from raftkv.transport.wire.reports import Hello
 
 logger = get_logger(__name__)
 
-EXIT_BROKEN = 70  # sysexits EX_SOFTWARE: a broken invariant
+# A node exits with this code (EX_SOFTWARE of sysexits) if an invariant is broken.
+EXIT_BROKEN = 70
 
 # Watches get a progress event at this interval.
 _PROGRESS_EVENT_S = 15.0

@@ -18,7 +18,8 @@ from raftkv.sim.sharding.groups import SimStore
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 
-HISTORY_EVERY = 8  # seeds
+# By default, one in this many seeds with a single group is a run that checks the history.
+HISTORY_EVERY = 8
 
 Run = Simulation | SimStore | HistoryRun
 

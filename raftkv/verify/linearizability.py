@@ -157,7 +157,7 @@ def _check_key(key: bytes, search: _Search) -> Verdict:
 # are linearized. So the bits of ``window`` begin there, and there are only as many as operations are
 # concurrent. ``lost`` has the unknown writes as bits. ``chained`` is the number of operations from the chain
 # of revisions.
-_Done = tuple[int, int, int, int]  # first, window, lost, chained
+_Done = tuple[int, int, int, int]  # (first, window, lost, chained)
 _NOTHING: _Done = (0, 0, 0, 0)
 # A frame of the search's stack has the linearized operation, then the state, the ``_Done`` and the number of
 # adjacent unknown writes before it, and the alternatives that are left.

@@ -24,11 +24,13 @@ T = TypeVar("T")
 
 
 class Link(Document):
+    """The state of this node's connection to a peer."""
+
     connected: bool
 
 
 class Status(Struct):
-    """A node's state. It has more fields than these."""
+    """The state of a node. A response has more fields than those listed here."""
 
     node: str
     version: str
@@ -68,7 +70,7 @@ class Status(Struct):
 
 
 class MemberState(Document):
-    """A member, and what it has reported about itself. What it hasn't reported is `null`."""
+    """A member, and what it has reported about itself. A field that it hasn't reported is `null`."""
 
     node: str
     url: str | None
@@ -89,6 +91,8 @@ class MemberState(Document):
 
 
 class Cluster(Document):
+    """The members, the leader and the quorum, as the answering node sees them."""
+
     cluster_id: str
     node: str
     leader: str | None
@@ -103,10 +107,14 @@ class Cluster(Document):
 
 
 class Transfer(Document):
+    """A request to transfer leadership to the node `id`. Without `id`, the best follower is chosen."""
+
     id: str | None = None
 
 
 class Transferred(Document):
+    """The leader and its term after a leadership transfer."""
+
     leader: str
     term: Natural
 
@@ -135,8 +143,8 @@ def _status_and_urls(request: Request) -> tuple[dict[str, Any], dict[str, str]]:
 async def get_cluster(request: Request) -> Response:
     """Show all members as this node sees them.
 
-    The figures of the others are those that they reported `reported_ms_ago`, so their `lag` includes what was
-    written since. Members that aren't connected have no role, whatever they last reported.
+    The figures of another member are from its last report, which is `reported_ms_ago` old. So its `lag`
+    includes what was written since. A member that isn't connected has no role, whatever it last reported.
     """
     own, urls = _status_and_urls(request)
     if own.get("knows_members") is False:

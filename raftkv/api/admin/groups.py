@@ -29,20 +29,28 @@ _CHANGED = json_only("The table after the change", Shards)
 
 
 class NewGroup(Document):
+    """An empty cluster to add to the store: its name as a group, and the URLs of its nodes."""
+
     name: str
     urls: list[str]
 
 
 class Destination(Document):
+    """The name of the group to which a shard is to move."""
+
     to: str
 
 
 class Confirmation(Document):
+    """A request to let restored groups serve again."""
+
     replace: bool = False
     groups: dict[str, list[str]] = msgspec.field(default_factory=dict)
 
 
 class Confirmed(Shards):
+    """The table of shards after a restore was confirmed. The shards in `incomplete_shards` lack keys."""
+
     incomplete_shards: list[ShardNumber]
 
 
@@ -56,7 +64,7 @@ class Confirmed(Shards):
 async def add_group(request: Request) -> Response:
     """Add an empty cluster to the store.
 
-    It gets keys when you rebalance.
+    The new group gets keys when you rebalance.
     """
     body = await request.document(NewGroup)
     return _changed(await request.database.shard_admin.add(body.name, _urls(body.urls), request.deadline))
@@ -107,13 +115,13 @@ async def abort_move(request: Request) -> Response:
     confirms_groups=True,
 )
 async def confirm_groups(request: Request) -> Response:
-    """Have restored groups serve again.
+    """Let restored groups serve again.
 
-    Send it to the home cluster. `groups` has the URLs of the groups that are at new addresses, by name.
-    With `replace`, the restored groups take the places of the old ones, for good. Without it, all groups must
-    be restored ones, and they become a separate store.
+    Send this request to the home cluster. `groups` maps the name of each group that has new addresses to its
+    URLs. With `replace`, the restored groups permanently take the places of the old groups. Without
+    `replace`, all groups must have been restored, and they become a separate store.
 
-    `incomplete_shards` lack keys, as they were in another group when the backup was made.
+    The shards in `incomplete_shards` lack keys, because they were in another group when the backup was made.
     """
     admin, body = request.database.shard_admin, await request.document(Confirmation)
     addresses = {name: _urls(urls) for name, urls in body.groups.items()}

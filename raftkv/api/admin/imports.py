@@ -24,6 +24,8 @@ _OVERHEAD_BYTES = 1 << 10
 
 
 class Imported(Document):
+    """The result of one part of an import. If `more` is true, send the same part again."""
+
     revision: Natural
     more: bool
 
@@ -32,7 +34,7 @@ class Imported(Document):
     "POST /v1/import",
     TIMEOUT,
     body=Body({MSGPACK: {}}),
-    returns=structured("Applied. `more`: send it again", Imported),
+    returns=structured("The part was applied. If `more` is true, send it again", Imported),
     errors=(*WRITE_ERRORS, DiskFull, QuotaExceeded, TooCostly, TooLarge),
 )
 async def import_part(request: Request) -> Response:

@@ -27,6 +27,8 @@ _Address = Annotated[str, Meta(examples=["10.0.0.4:9001"])]
 
 
 class NewMember(Document):
+    """A node to add to the cluster, with its peer address."""
+
     id: NodeName
     address: _Address
     promote: bool = True
@@ -35,12 +37,16 @@ class NewMember(Document):
 
 
 class NewAddress(Document):
+    """The new peer address of a member."""
+
     address: _Address
 
 
 class Member(Document):
-    """A learner doesn't replace its predecessor while that has history which would be lost. `waiting` has
-    the reason if that ends by itself, and `blocked` if it doesn't.
+    """A member of the cluster, and how far its log has caught up.
+
+    A learner doesn't replace its predecessor while the predecessor has history that would be lost. The reason
+    is in `waiting` if the delay will end by itself, and in `blocked` if it won't.
     """
 
     id: str
@@ -57,7 +63,7 @@ class Member(Document):
 
 
 class Members(Document):
-    """The configuration in the log's entry `index`."""
+    """The members of the cluster, according to the log entry at `index`."""
 
     members: list[Member]
     leader: str | None

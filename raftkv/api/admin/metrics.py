@@ -42,7 +42,7 @@ ROLES = ("follower", "pre_candidate", "candidate", "leader")
     shows_state=True,
 )
 async def get_metrics(request: Request) -> Response:
-    """Metrics of this node."""
+    """Show this node's metrics."""
     # A process may have several nodes, so the library's global registry can't be used.
     registry = CollectorRegistry()
     ProcessCollector(registry=registry)

@@ -30,12 +30,14 @@ _EXCLUDE = strings("exclude", "A check to leave out. Unknown names are ignored")
 
 
 class Liveness(Document):
+    """The response of a node whose process is running."""
+
     status: Literal["ok"]
     node: str
 
 
 class Checks(Document):
-    """`quorum` is `null` if it wasn't checked."""
+    """The individual checks of readiness. `quorum` is `null` if it wasn't checked."""
 
     quorum: bool | None
     leader: str | None
@@ -43,6 +45,8 @@ class Checks(Document):
 
 
 class Readiness(Document):
+    """Whether a node can serve requests. `status` is `ready`, or the reason why it can't."""
+
     status: Annotated[
         str,
         described(enum=["ready", "stopping", "no quorum", "log stuck", "corrupt", "learner", "not in store"]),
@@ -53,7 +57,7 @@ class Readiness(Document):
 
 @routes.add(
     "GET /livez",
-    returns=json_only("It is", Liveness),
+    returns=json_only("The process is running", Liveness),
     ignores_query=True,
     is_open=True,
 )
@@ -67,7 +71,10 @@ async def get_liveness(request: Request) -> Response:
 
 
 @routes.add(
-    "GET /livez/serializable_read", returns=json_only("It is", Liveness), ignores_query=True, is_open=True
+    "GET /livez/serializable_read",
+    returns=json_only("The process is running", Liveness),
+    ignores_query=True,
+    is_open=True,
 )
 async def get_liveness_check(request: Request) -> Response:
     """Check whether the process is running, by etcd's name for this check."""
@@ -78,16 +85,16 @@ async def get_liveness_check(request: Request) -> Response:
     "GET /readyz",
     _VERBOSE,
     _EXCLUDE,
-    returns=(json_only("It can", Readiness), json_only("It can't", Readiness, 503)),
+    returns=(json_only("The node is ready", Readiness), json_only("The node isn't ready", Readiness, 503)),
     errors=(TooManyRequests, ShuttingDown),
     is_open=True,
 )
 async def get_readiness(request: Request) -> Response:
     """Check whether this node can serve requests.
 
-    It can't without a quorum, or while the log is stuck: the leader has committed none of its new entries for
-    five seconds. Nor if its group was removed or replaced. A restored group is ready, so that it can be
-    confirmed through a load balancer.
+    A node isn't ready without a quorum, if its group was removed or replaced, or while the log is stuck. The
+    log is stuck if the leader has committed none of its new entries for five seconds. A restored group is
+    ready, so that it can be confirmed through a load balancer.
     """
     return await _readiness(request, set(_USUAL_CHECKS).difference(request[_EXCLUDE]))
 
@@ -96,14 +103,14 @@ async def get_readiness(request: Request) -> Response:
     "GET /readyz/{check}",
     _CHECK,
     _VERBOSE,
-    returns=(json_only("It passes", Readiness), json_only("It fails", Readiness, 503)),
+    returns=(json_only("The check passed", Readiness), json_only("The check failed", Readiness, 503)),
     errors=(NotFound, TooManyRequests, ShuttingDown),
     is_open=True,
 )
 async def get_readiness_check(request: Request) -> Response:
     """Run one check of readiness.
 
-    Each of them fails while the node is stopping, and if its group was removed or replaced.
+    Every check fails while the node is stopping, and if its group was removed or replaced.
     """
     if request[_CHECK] not in _CHECKS:
         raise NotFound(f"there is no such check: use one of {', '.join(_CHECKS)}")

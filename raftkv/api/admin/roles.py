@@ -42,6 +42,8 @@ class NewPermission(Keys, kw_only=True):
 
 
 class NewRole(Document):
+    """The permissions that a role is to have."""
+
     permissions: Annotated[list[NewPermission], described(maxItems=MAX_ROLE_PERMISSIONS)]
 
 
@@ -56,11 +58,15 @@ class Permission(Document):
 
 
 class Role(AccountChange):
+    """A role and its permissions."""
+
     name: str
     permissions: list[Permission]
 
 
 class Roles(Document):
+    """The list of all roles."""
+
     roles: list[Role]
 
 
@@ -113,7 +119,7 @@ async def put_role(request: Request) -> Response:
     "DELETE /v1/roles/{name}",
     _ROLE_NAME,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", AccountDeleted),
+    returns=structured("`deleted` is 1, or 0 if the role didn't exist", AccountDeleted),
     errors=WRITE_ERRORS,
 )
 async def delete_role(request: Request) -> Response:

@@ -35,6 +35,10 @@ ShardNumber = Annotated[int, Meta(ge=0, lt=SHARDS)]
 
 
 class GroupState(Document):
+    """A group of the store. `shards` is the number of shards that it owns. If `leaves` is true, the group is
+    removed once it owns none.
+    """
+
     name: str
     id: str
     cluster_id: str
@@ -44,6 +48,13 @@ class GroupState(Document):
 
 
 class ShardState(Document):
+    """A shard and the group that owns it.
+
+    `moves_to` is the group that the shard is moving to now, and `wanted` is the group that it is to move to
+    next. `refusal` says why the last move was refused. `requests`, `keys` and `bytes` are only returned with
+    `load=true`.
+    """
+
     shard: ShardNumber
     group: str
     epoch: Natural
@@ -56,7 +67,10 @@ class ShardState(Document):
 
 
 class Shards(Document):
-    """The groups and the shards' owners. From `first_lease` on, a lease's id modulo 256 is its shard."""
+    """The groups of the store, and the owner of each shard.
+
+    If a lease's id is at least `first_lease`, its shard is the id modulo 256.
+    """
 
     store_id: str
     home: str

@@ -38,6 +38,8 @@ _AFTER = integer(
 
 
 class SnapshotTaken(Document):
+    """A snapshot that was written to the node's disk: the last log entry that it covers, and its size."""
+
     index: Natural
     term: Natural
     time_ms: Natural
@@ -53,7 +55,8 @@ class SnapshotTaken(Document):
 async def take_snapshot(request: Request) -> web.Response:
     """Write a snapshot to this node's disk.
 
-    Returns once it is durable. Large ones take long: the default `timeout` is the maximum.
+    The response is sent once the snapshot is durable. Large snapshots take long, so `timeout` defaults to its
+    maximum.
     """
     limits, deadline = request.limits, request.deadline
     if request[TIMEOUT] is None:
@@ -89,7 +92,7 @@ async def read_log(request: Request) -> web.Response:
 async def download_snapshot(request: Request) -> web.StreamResponse:
     """Download a backup.
 
-    Of a sharded store, it has only this node's group. `raftkv backup` saves all groups.
+    In a sharded store, the backup contains only this node's group. `raftkv backup` saves all groups.
     """
     # A request that waits for a quorum isn't counted as a backup: it would block its own retries.
     await request.refresh()

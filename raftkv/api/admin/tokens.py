@@ -24,13 +24,15 @@ _TOKEN_ID = account_name("id", "TokenId", "The token's id", TOKEN_ID, "is like s
 
 
 class NewToken(Document):
+    """A request for an access token for `user`. Without `ttl`, the token is valid until it is deleted."""
+
     user: AccountName
     ttl: Ttl | UnsetType = UNSET
     description: Annotated[str, Meta(max_length=_MAX_DESCRIPTION_CHARS)] = ""
 
 
 class Token(AccountChange):
-    """Times are in seconds since 1970."""
+    """An access token, without its secret. Times are in seconds since 1970."""
 
     id: str
     user: str
@@ -40,10 +42,14 @@ class Token(AccountChange):
 
 
 class TokenCreated(Token):
+    """A new access token. The secret in `token` is never shown again. Times are in seconds since 1970."""
+
     token: str
 
 
 class Tokens(Document):
+    """The list of access tokens."""
+
     tokens: list[Token]
 
 
@@ -65,7 +71,7 @@ async def list_tokens(request: Request) -> Response:
 async def create_token(request: Request) -> Response:
     """Create an access token for a user.
 
-    `ttl`: how long it is valid. Default: until it is deleted.
+    `ttl` is how long the token is valid. By default, it is valid until it is deleted.
     """
     body = await request.document(NewToken)
     token, secret = await request.database.accounts.create_token(
@@ -81,7 +87,7 @@ async def create_token(request: Request) -> Response:
     "DELETE /v1/tokens/{id}",
     _TOKEN_ID,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", AccountDeleted),
+    returns=structured("`deleted` is 1, or 0 if the token didn't exist", AccountDeleted),
     errors=WRITE_ERRORS,
 )
 async def delete_token(request: Request) -> Response:

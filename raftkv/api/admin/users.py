@@ -56,7 +56,7 @@ _Limit = Annotated[int, Meta(ge=0, le=_MAX_LIMIT)] | UnsetType
 
 
 class AccountChange(Document, kw_only=True):
-    """What the response to a change of the accounts has."""
+    """The fields that the responses to all changes of users, roles and tokens have in common."""
 
     unconfirmed_groups: (
         Annotated[
@@ -70,12 +70,14 @@ class AccountChange(Document, kw_only=True):
 
 
 class AccountDeleted(AccountChange):
+    """The result of deleting a user, role or token. `deleted` is 1, or 0 if it didn't exist."""
+
     deleted: Natural
     revision: Natural
 
 
 class UserLimits(Document):
-    """For each node; 0: unlimited."""
+    """The limits of a user. Each node applies them separately. 0 means unlimited."""
 
     requests_per_s: _Limit = UNSET
     connections: _Limit = UNSET
@@ -83,12 +85,16 @@ class UserLimits(Document):
 
 
 class NewUser(Document):
+    """The roles, password and limits that a user is to have. What isn't given stays as it is."""
+
     roles: list[AccountName] | UnsetType = UNSET
     password: _Password | UnsetType | None = UNSET
     limits: UserLimits = msgspec.field(default_factory=UserLimits)
 
 
 class User(AccountChange):
+    """A user with its roles and limits. The password is never returned."""
+
     name: str
     roles: list[str]
     has_password: bool
@@ -96,14 +102,20 @@ class User(AccountChange):
 
 
 class Users(Document):
+    """The list of all users."""
+
     users: list[User]
 
 
 class CredentialsRule(Document):
+    """Whether the nodes are to require credentials."""
+
     required: bool
 
 
 class Credentials(AccountChange):
+    """Whether the answering node requires credentials."""
+
     required: bool
 
 
@@ -138,8 +150,8 @@ async def get_user(request: Request) -> Response:
 async def put_user(request: Request) -> Response:
     """Create a user, or change its roles and password.
 
-    What isn't given stays as it is. `"password": null` removes it: then the user can only use tokens.
-    `limits` are for each node; 0: unlimited.
+    What isn't given stays as it is. `"password": null` removes the password: then the user can only use
+    tokens. Each node applies the `limits` separately, and 0 means unlimited.
     """
     accounts, name = request.database.accounts, request[_USER_NAME]
     body = await request.document(NewUser)
@@ -167,7 +179,7 @@ async def put_user(request: Request) -> Response:
     "DELETE /v1/users/{name}",
     _USER_NAME,
     TIMEOUT,
-    returns=structured("1, or 0 if it didn't exist", AccountDeleted),
+    returns=structured("`deleted` is 1, or 0 if the user didn't exist", AccountDeleted),
     errors=WRITE_ERRORS,
 )
 async def delete_user(request: Request) -> Response:
@@ -188,7 +200,7 @@ def _user(user: account_rows.User) -> User:
     errors=WRITE_ERRORS,
 )
 async def require_credentials(request: Request) -> Response:
-    """Require credentials at all nodes, or no longer.
+    """Set whether all nodes require credentials.
 
     Nodes with a root token always require them.
     """

@@ -37,8 +37,8 @@ _MAX_WAITING_BYTES = 32 << 20
 # A record lists at most this many operations.
 _MAX_OPERATIONS = 1_000
 # Clients without credentials must not be able to fill the disk.
-_MAX_ANONYMOUS_RECORDS_PER_S = 100  # records
-_MAX_ANONYMOUS_PATH_CHARS = 200  # per path
+_MAX_ANONYMOUS_RECORDS_PER_S = 100
+_MAX_ANONYMOUS_PATH_CHARS = 200
 
 
 @dataclass(slots=True)

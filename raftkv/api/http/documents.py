@@ -104,7 +104,7 @@ def bytes_of(name: str, value: object, encoded: str | UnsetType) -> bytes | None
 
 
 class Empty(Document):
-    """No fields."""
+    """An object without fields."""
 
 
 class KeyOnly(Document):
@@ -151,7 +151,7 @@ def pair_in(fields: dict[str, Any]) -> tuple[bytes, Item]:
 
 
 class Deleted(Document):
-    """How many were deleted."""
+    """The result of a deletion. `deleted` is the number of things that were deleted."""
 
     deleted: Natural
     revision: Natural

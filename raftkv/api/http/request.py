@@ -199,7 +199,8 @@ class Request:
             self._parse_query(query)
         for parameter in signature.in_headers:
             if parameter.name in self.headers:
-                lines = ", ".join(self.headers.getall(parameter.name))  # RFC 9110 section 5.3
+                # Repeated headers mean the same as one header with a list (RFC 9110 section 5.3).
+                lines = ", ".join(self.headers.getall(parameter.name))
                 self._values[parameter.name] = parameter.parse(_encoded(lines), self.limits)
         self.timeout_s = timeout_s(self.limits, self._values.get("timeout"))
         now_s, wait_s = asyncio.get_running_loop().time(), (self._values.get(_WAIT) or 0) / 1000

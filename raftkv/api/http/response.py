@@ -109,7 +109,7 @@ def json_response(body: Document | Mapping[str, Any], status: int = 200) -> Resp
 
 
 class Holder(Document):
-    """Who holds a lock or leads, or waits to."""
+    """A client that holds a lock or is the leader of an election, or that waits in the queue."""
 
     lease: LeaseId
     fencing_token: Natural

@@ -37,8 +37,10 @@ _MOVED = "these keys have moved to another group of nodes: watch again"
 
 
 class Progress(Document):
-    """All events up to `revision` were sent. `end`: why the node ends the stream. `members`: the new value
-    of the header `Raftkv-Members`, if it has changed.
+    """An event that says that all events up to `revision` were sent.
+
+    If the node ends the stream, `end` has the reason. If the header `Raftkv-Members` has changed, `members`
+    has its new value.
     """
 
     revision: Natural
@@ -47,7 +49,10 @@ class Progress(Document):
 
 
 class CompactedEvent(Document):
-    """The next changes are no longer kept. `oldest` is the first revision that can be watched."""
+    """An event that says that the next changes are no longer kept.
+
+    `oldest` is the first revision that can be watched.
+    """
 
     oldest: Natural
     end: str

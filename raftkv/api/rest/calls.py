@@ -67,8 +67,10 @@ _OneKey = Annotated[OneKey, described(**has_bytes("key"))]
 
 
 class Call(Document):
-    """Has exactly one of `put`, `get`, `delete` and `txn`. The conditions are for `put` and `delete`, and
-    `idempotency_key` is for all but `get`.
+    """One call, with exactly one of `put`, `get`, `delete` and `txn`.
+
+    `if_revision` and `if_absent` apply to `put` and `delete`. `idempotency_key` applies to all calls except
+    `get`.
     """
 
     rules: ClassVar[Schema] = {"oneOf": [{"required": [name]} for name in ("put", "get", "delete", "txn")]}
@@ -83,12 +85,16 @@ class Call(Document):
 
 
 class Calls(Document):
+    """Independent calls that share one request."""
+
     calls: Annotated[list[Call], Meta(min_length=1, max_length=MAX_CALLS)]
 
 
 class CallOutcome(Document):
-    """The result of a call, in the field of its name, or its `error`. With `alone`, this request did nothing
-    for the call: send it to its own route, with the same idempotency key.
+    """The result of a call, in the field that is named like the call, or its `error`.
+
+    If `alone` is true, this request did nothing for the call. Send the call to its own route, with the same
+    idempotency key.
     """
 
     put: Written | UnsetType = UNSET
@@ -100,6 +106,8 @@ class CallOutcome(Document):
 
 
 class CallOutcomes(Document):
+    """The result of each call, in the order of the calls."""
+
     revision: Natural
     results: list[CallOutcome]
 

@@ -62,8 +62,10 @@ Time = Annotated[str, described(format="date-time")]
 
 
 class KeyVersion(Document):
-    """A change of a key. `item` is null for a deletion. `time` is null if the change is older than the
-    history. `user` is null then, without access control, and if a lease has ended.
+    """A change of a key.
+
+    `item` is `null` for a deletion. `time` and `user` are `null` if the change is older than the history.
+    `user` is also `null` without access control, and if the end of a lease caused the change.
     """
 
     revision: Natural
@@ -73,8 +75,10 @@ class KeyVersion(Document):
 
 
 class KeyHistory(Document):
-    """The newest version comes first. Changes before `since` are no longer kept; null: all are. `removed`:
-    why this key lacks later ones, too.
+    """A page of the versions of a key, newest first.
+
+    Changes before `since` are no longer kept. If `since` is `null`, all changes are kept. If this key also
+    lacks later changes, `removed` has the reason.
     """
 
     versions: list[KeyVersion]
@@ -84,7 +88,7 @@ class KeyHistory(Document):
 
 
 class DeletedKey(Document):
-    """A key, and its deletion."""
+    """A deleted key, with the revision, time and user of its deletion."""
 
     key: bytes
     revision: Natural
@@ -93,8 +97,10 @@ class DeletedKey(Document):
 
 
 class DeletedKeyPage(Document):
-    """A page may be short, or empty, although it has a `cursor`. Keys that were deleted before `since` may be
-    missing; null: none are.
+    """A page of deleted keys.
+
+    A page may be short or empty although it has a `cursor`. Keys that were deleted before `since` may be
+    missing. If `since` is `null`, no keys are missing.
     """
 
     keys: list[DeletedKey]
@@ -103,9 +109,11 @@ class DeletedKeyPage(Document):
 
 
 class Difference(Document):
-    """`change` is `unknown` if a version is no longer kept. `before` and `after` are null if the key didn't
-    exist, or that version is gone. `reversible`: whether a rollback would undo it. If not, `reason` is
-    the one with which a rollback would skip it.
+    """A key that differs between two moments.
+
+    `change` is `unknown` if one of the versions is no longer kept. `before` and `after` are `null` if the key
+    didn't exist, or if that version is no longer kept. `reversible` says whether a rollback would undo the
+    change. If it wouldn't, `reason` says why it would skip the key.
     """
 
     key: bytes
@@ -117,8 +125,10 @@ class Difference(Document):
 
 
 class Differences(Document):
-    """`from_moment` and `to_moment` are pinned: they mean exactly the same states in later requests. A page
-    may be short, or empty, although it has a `cursor`.
+    """A page of the keys that differ between two moments.
+
+    `from_moment` and `to_moment` are pinned: they mean exactly the same states in later requests. A page may
+    be short or empty although it has a `cursor`.
     """
 
     changes: list[Difference]
@@ -128,7 +138,7 @@ class Differences(Document):
 
 
 class Purged(Document):
-    """The number of groups that have erased the key's old versions."""
+    """The result of a purge. `groups` is the number of groups that have erased the key's old versions."""
 
     groups: Natural
 
@@ -163,7 +173,7 @@ def _keys(request: Request) -> tuple[bytes, bytes | None]:
 async def list_versions(request: Request) -> StreamResponse:
     """List the versions of a key, with their times and users.
 
-    Requires `key`. It may have been deleted.
+    Requires `key`. The key may have been deleted.
     """
     key, limit, cursor = _one_key(request), request[_LIMIT], request[CURSOR]
     if cursor is not None and (cursor.bound != key or not 0 < cursor.revision < 1 << 62):
@@ -267,10 +277,10 @@ def _difference(changed: KeyStates, reason: Reason | None) -> Difference:
     is_repeatable=True,
 )
 async def roll_back_keys(request: Request) -> Response:
-    """Make keys what they were at a moment, with new writes.
+    """Restore keys to their state at an earlier moment, with new writes.
 
-    Requires `key`, `prefix`, `start` or `end`. Repeat it with `cursor` until that is null. It isn't atomic.
-    With pinned moments, any request may be repeated.
+    Requires `key`, `prefix`, `start` or `end`. Repeat the request with the returned `cursor` until the cursor
+    is `null`. A rollback isn't atomic. With pinned moments, any request may be repeated.
     """
     moments = _required(request, _TARGET), request[_UNCHANGED_SINCE] or NOW
     return request.respond(await roll_back(request, _keys(request), moments, request[CURSOR]))
@@ -279,15 +289,15 @@ async def roll_back_keys(request: Request) -> Response:
 @routes.add(
     "POST /v1/purge",
     *(_KEY, TIMEOUT),
-    returns=structured("They were erased", Purged),
+    returns=structured("The old versions were erased", Purged),
     errors=WRITE_ERRORS,
     is_repeatable=True,
 )
 async def purge_key(request: Request) -> Response:
     """Erase the old versions of a key from the history of all groups.
 
-    Requires `key`. Its current value stays, and so do copies in logs, snapshots and backups. A state of
-    Terraform is purged with all its parts.
+    Requires `key`. The key's current value stays, and so do copies in logs, snapshots and backups. A
+    Terraform state is purged with all its parts.
     """
     database, key = request.database, _one_key(request)
     state = terraform.state_keys(key)

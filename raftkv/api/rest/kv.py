@@ -62,7 +62,7 @@ _SINCE = integer(
 
 
 class Put(Document):
-    """A value was stored."""
+    """The result of storing a value. `created` is true if the key didn't exist before."""
 
     key: bytes
     revision: Natural
@@ -120,7 +120,7 @@ async def put_key(request: Request) -> Response:
     *WRITE,
     REPLICATED,
     *WRITE_CONDITIONS,
-    returns=structured("1, or 0 if the key didn't exist", Deleted),
+    returns=structured("`deleted` is 1, or 0 if the key didn't exist", Deleted),
 )
 async def delete_key(request: Request) -> Response:
     """Delete a key."""

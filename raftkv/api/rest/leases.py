@@ -54,7 +54,7 @@ _NEW_KEY = raw("new_key", "In a sharded store, one of the keys that the new leas
 
 
 class Lease(Document):
-    """A lease. Unless `exact`, the remaining time is as of the leader's last heartbeat."""
+    """A lease and its remaining time. If `exact` is false, that time is as of the leader's last heartbeat."""
 
     lease: LeaseId
     ttl_ms: Natural
@@ -69,14 +69,14 @@ class LeaseWithKeys(Lease):
 
 
 class Leases(Document):
-    """A page of leases. Send `after` to get the next one; `null`: this is the last."""
+    """A page of leases. Send `after` to get the next page. On the last page, `after` is `null`."""
 
     leases: list[Lease]
     after: LeaseId | None
 
 
 class Grant(Document):
-    """A new lease. `id`: by default, the store chooses one."""
+    """A request for a new lease. Without `id`, the store chooses the lease's id."""
 
     ttl: Ttl
     id: Annotated[int, Meta(ge=1, le=MAX_CHOSEN_ID)] | None = None
@@ -85,20 +85,24 @@ class Grant(Document):
 
 
 class KeptAlive(Document):
-    """The lease lasts for `ttl_ms` from now."""
+    """A renewed lease. It lasts for `ttl_ms` from now."""
 
     lease: LeaseId
     ttl_ms: Natural
 
 
 class Granted(KeptAlive):
-    """The new lease."""
+    """A new lease. It lasts for `ttl_ms` from now."""
 
     revision: Natural
 
 
 class Revoked(Deleted):
-    """How many keys were deleted. `new_lease`: if one was asked for, and could be granted."""
+    """The result of revoking a lease.
+
+    `deleted` is the number of deleted keys. `new_lease` is present if a new lease was requested, and could be
+    granted.
+    """
 
     new_lease: LeaseId | UnsetType = UNSET
 
@@ -138,7 +142,8 @@ async def list_leases(request: Request) -> Response:
 async def grant_lease(request: Request) -> Response:
     """Grant a lease.
 
-    In a sharded store, `key` is one of the keys that it is for: the others must have the same tag.
+    In a sharded store, `key` is one of the keys that will be attached to the lease. The other keys must have
+    the same tag.
     """
     body = await request.document(Grant)
     key = bytes_of("key", body.key, body.key_base64)

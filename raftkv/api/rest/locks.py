@@ -87,7 +87,7 @@ _UNCHANGED = integer(
 _RELEASE = (_HOLDER_LEASE, _FENCING_TOKEN, _UNCHANGED, *WRITE)
 _NAME_FILTER: Parameter[bytes | None] = Parameter(
     "name",
-    "List only this one",
+    "List only the entry with this name",
     LOCK_NAME.schema,
     parse_name,
     None,
@@ -99,7 +99,7 @@ _TOKEN = attrgetter("token")
 
 
 class Leased(Document, kw_only=True):
-    """What lasts as long as an existing `lease`, or a new one of this `ttl`."""
+    """A request for something that lasts as long as an existing `lease`, or a new lease with `ttl`."""
 
     rules: ClassVar[Schema] = {"oneOf": [{"required": ["lease"]}, {"required": ["ttl"]}]}
 
@@ -116,16 +116,18 @@ class Leased(Document, kw_only=True):
 
 
 class Candidate(Leased, kw_only=True):
-    """Who wants a lock, or to lead. Others can read its `value`."""
+    """A request for a lock or for leadership. Other clients can read its `value`."""
 
     value: Data = UNSET
     value_base64: Base64 = UNSET
 
 
 class LockRequest(Candidate, kw_only=True):
-    """With `limit`, the lock is a semaphore for that many holders. With `shared`, it is held together with
-    other readers. Otherwise, it excludes all others. Each request goes by its own `limit`, so the limit can
-    change while the semaphore is held.
+    """A request for a lock. By default, the lock is exclusive.
+
+    With `shared`, the lock is held together with other readers. With `limit`, the lock is a semaphore for
+    that many holders. Each request is judged by its own `limit`, so the limit can change while the semaphore
+    is held.
     """
 
     rules: ClassVar[Schema] = Leased.rules | {"not": {"required": ["limit", "shared"]}}
@@ -142,7 +144,10 @@ class Proclamation(Document):
 
 
 class Held(Document):
-    """A lock or leadership, for its holder. With `key`, a transaction can compare its `fencing_token`."""
+    """A lock or leadership that the client has acquired.
+
+    A transaction can check the `fencing_token` with a comparison on `key`.
+    """
 
     name: bytes
     lease: LeaseId
@@ -152,7 +157,10 @@ class Held(Document):
 
 
 class Lock(Document):
-    """`holders`: if several hold it together. Then `holder` is the first of them."""
+    """A lock, its holder, and the number of waiters.
+
+    If several clients hold the lock together, `holders` is their number, and `holder` is the first of them.
+    """
 
     name: bytes
     holder: Holder | None
@@ -162,17 +170,24 @@ class Lock(Document):
 
 
 class Leadership(Document):
+    """An election and its leader, which is `null` if there is none."""
+
     name: bytes
     leader: Holder | None
 
 
 class Election(Leadership):
+    """An election, its leader, and the number of other candidates."""
+
     waiters: Natural
     revision: Natural
 
 
 class NamedQueue(Document):
-    """The holder, and then those who wait, in order. `holders`: if the first several hold it together."""
+    """The queue of a lock or election: the holder, and then the waiters in order.
+
+    If the first several entries hold the lock together, `holders` is their number.
+    """
 
     name: bytes
     queue: list[Holder]
@@ -184,12 +199,16 @@ _Listed = tuple[list[NamedQueue], bool]
 
 
 class Locks(Document):
+    """The locks that are held. `more` is true if not all of them fit in the response."""
+
     locks: list[NamedQueue]
     more: bool
     revision: Natural
 
 
 class Elections(Document):
+    """The elections. `more` is true if not all of them fit in the response."""
+
     elections: list[NamedQueue]
     more: bool
     revision: Natural
@@ -197,7 +216,7 @@ class Elections(Document):
 
 _ACQUIRED = structured("Acquired. Renew the lease to keep it. Later holders have larger fencing tokens", Held)
 _ERRORS = (LockHeld, NoSuchLease, TooManyLeases)
-_RELEASED = structured("1, or 0 if it wasn't held", Deleted)
+_RELEASED = structured("`deleted` is 1, or 0 if there was nothing to release", Deleted)
 
 
 # -- locks ---------------------------------------------------------------------------------------------------
@@ -207,7 +226,7 @@ _RELEASED = structured("1, or 0 if it wasn't held", Deleted)
 async def list_locks(request: Request) -> web.Response:
     """List the locks that are held, each with its holder and its waiters in order.
 
-    `more`: there are too many for one response. Ask for the others by `name`.
+    If `more` is true, there are too many locks for one response. Ask for the others by `name`.
     """
     return request.respond(Locks(*await _list_locks(request, LOCK, "locks")))
 
@@ -291,7 +310,7 @@ async def campaign(request: Request) -> web.Response:
     _HOLDER_LEASE,
     *WRITE,
     body=fields(Proclamation, required=False),
-    returns=structured("Changed", Held),
+    returns=structured("The value was changed", Held),
     errors=(NotHolder,),
 )
 async def proclaim(request: Request) -> web.Response:

@@ -100,9 +100,10 @@ class ClaimFields(Keys, kw_only=True):
 
 
 class Comparison(OneKey):
-    """Compares `target` of a key with `value`. With `end`, all keys from `key` to before `end` must pass.
+    """A comparison of a key's `target` with `value`.
 
-    For the target `fencing_token`, `key` is the one that came with a lock or leadership.
+    With `end`, the comparison must hold for all keys from `key` to before `end`. For the target
+    `fencing_token`, use the `key` that was returned with the lock or leadership.
     """
 
     end: Data = UNSET
@@ -116,7 +117,9 @@ class Comparison(OneKey):
 
 
 class Transaction(Document):
-    """Runs the operations of `then` if all comparisons of `if` hold, and else those of `else`."""
+    """A transaction. If all comparisons in `if` hold, the operations in `then` run, otherwise those in
+    `else`.
+    """
 
     compares: list[Comparison] = field(name="if", default_factory=list)
     then: list[OneOperation] = field(default_factory=list)
@@ -127,7 +130,7 @@ Fields = PutFields | GetFields | DeleteFields | IncrementFields | ClaimFields | 
 
 
 class OneOperation(Document):
-    """Has exactly one of its fields."""
+    """One operation of a transaction or batch. Exactly one of the fields must be given."""
 
     rules: ClassVar[Schema] = {"minProperties": 1, "maxProperties": 1}
 

@@ -95,13 +95,13 @@ _DELETED_LIMIT = integer(
 
 
 class EncodedPrefix(Document):
-    """In JSON, a prefix that isn't UTF-8."""
+    """A prefix that isn't UTF-8, as it is returned in JSON."""
 
     prefix_base64: Annotated[str, described(**BASE64)]
 
 
 class Page(Document):
-    """Keys in order. `cursor` leads to the next page; `null`: this is the last.
+    """A page of keys, in order. Send `cursor` to get the next page. On the last page, `cursor` is `null`.
 
     With `at`, `revision` is 0 if this node no longer knows which revision that time means.
     """
@@ -114,7 +114,10 @@ class Page(Document):
 
 
 class DeletedPage(Deleted):
-    """How many keys were deleted. `more`, with a `limit`: there are others."""
+    """The result of deleting a range. `deleted` is the number of deleted keys.
+
+    With `limit`, `more` says whether the range has further keys.
+    """
 
     more: bool | UnsetType = UNSET
 
@@ -131,7 +134,7 @@ class DeletedPage(Deleted):
     REVISION,
     AT,
     *READ,
-    returns=structured("A page", Page),
+    returns=structured("A page of keys", Page),
 )
 async def list_keys(request: Request) -> StreamResponse:
     """List keys in order. All pages show the same revision.

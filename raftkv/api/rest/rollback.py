@@ -38,11 +38,14 @@ _OPERATION_BYTES = 120
 
 
 class SkippedKey(Document):
-    """`changed`: after `unchanged_since`. `gone`: its version is no longer kept. `leased`: it had or has a
-    lease, or is a lock.
+    """A key that a rollback has left as it is. `reason` is one of:
 
-    For a state of Terraform, also `locked`; `partial`: the range or the user's permissions cover only some of
-    its keys; and `unused`: a part that the state doesn't name.
+    - `changed`: the key was changed after `unchanged_since`.
+    - `gone`: the version to restore is no longer kept.
+    - `leased`: the key had or has a lease, or is a lock.
+    - `locked`: the key belongs to a Terraform state that is locked.
+    - `partial`: the range or the user's permissions cover only some keys of a Terraform state.
+    - `unused`: the key is a part that its Terraform state doesn't name.
     """
 
     key: bytes
@@ -50,8 +53,10 @@ class SkippedKey(Document):
 
 
 class RolledBack(Document):
-    """The numbers of keys that have their old value again, and that were deleted. They include keys that an
-    earlier attempt has rolled back.
+    """The result of rolling back a page of keys.
+
+    `restored` counts the keys that have their old value again, and `deleted` counts the keys that were
+    deleted. Both include keys that an earlier attempt has rolled back.
     """
 
     restored: Natural

@@ -36,7 +36,7 @@ _Json = Annotated[Any, described(description="Any JSON value")]
 
 
 class Registration(Leased, kw_only=True):
-    """An instance of a service."""
+    """A request to register an instance of a service."""
 
     id: Annotated[str, described(minLength=1, pattern="^[^\\x00]+$")]
     address: Annotated[str, Meta(min_length=1)]
@@ -44,6 +44,8 @@ class Registration(Leased, kw_only=True):
 
 
 class Registered(Document):
+    """A registered instance. It is listed as long as its `lease` exists."""
+
     name: bytes
     id: str
     lease: LeaseId
@@ -51,6 +53,8 @@ class Registered(Document):
 
 
 class Instance(Document):
+    """A running instance of a service."""
+
     id: str
     address: str
     meta: _Json
@@ -59,19 +63,27 @@ class Instance(Document):
 
 
 class InstancesEvent(Document):
+    """An event with all current instances of a service."""
+
     name: bytes
     instances: list[Instance]
 
 
 class Instances(InstancesEvent):
+    """The current instances of a service."""
+
     revision: Natural
 
 
 class Service(Document):
+    """A service that has instances."""
+
     name: bytes
 
 
 class Services(Document):
+    """The list of services that have instances."""
+
     services: list[Service]
     revision: Natural
 
@@ -162,7 +174,7 @@ async def register_instance(request: Request) -> web.Response:
     SERVICE_NAME,
     INSTANCE_ID,
     *WRITE,
-    returns=structured("1, or 0 if it didn't exist", Deleted),
+    returns=structured("`deleted` is 1, or 0 if the instance didn't exist", Deleted),
 )
 async def deregister_instance(request: Request) -> web.Response:
     """Remove an instance."""

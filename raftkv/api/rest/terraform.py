@@ -34,7 +34,10 @@ _MAX_LOCK_BYTES = 16 << 10
 _PATH = "/v1/terraform/{name}"
 _ID = string("ID", "The id of the lock that the client holds", text())
 _ANY: dict[str, Schema] = {JSON: {}}
-_DONE = (Returns("Done", {}), Returns("Another client holds the lock: what it sent", _ANY, status=423))
+_DONE = (
+    Returns("Done", {}),
+    Returns("Another client holds the lock. The body is what that client sent", _ANY, status=423),
+)
 _WRONG_METHOD = (
     "Nothing was changed. Remove lock_method, unlock_method and update_method from the backend's settings: "
     "raftkv uses their defaults"
@@ -88,7 +91,7 @@ async def lock_state(request: Request) -> Response:
 async def unlock_state(request: Request) -> Response:
     """Unlock a state.
 
-    Without a body, it doesn't matter who holds the lock.
+    A request without a body removes the lock, whichever client holds it.
     """
     body = await request.body(_MAX_LOCK_BYTES, "the lock")
     return await _unless_locked(_state(request).unlock(body if body.strip() else None))

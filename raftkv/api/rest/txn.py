@@ -50,7 +50,10 @@ _NOT_KEPT = (
 
 
 class TransactionOutcome(Document):
-    """`results` is null if they were too large to be returned. Then `detail` says so."""
+    """The result of a transaction. `succeeded` says whether its comparisons held.
+
+    If the results were too large to be returned, `results` is `null`, and `detail` says so.
+    """
 
     revision: Natural
     succeeded: bool
@@ -59,12 +62,16 @@ class TransactionOutcome(Document):
 
 
 class Batch(Document):
+    """Independent operations that are sent in one request."""
+
     ops: list[OneOperation]
 
 
 class BatchOutcome(Document):
-    """`results` is null if they were too large to be returned. Then `detail` says so. `moved` is only for
-    nodes of other groups.
+    """The result of each operation of a batch, in order.
+
+    If the results were too large to be returned, `results` is `null`, and `detail` says so. `moved` is only
+    sent to nodes of other groups.
     """
 
     revision: Natural
@@ -74,10 +81,14 @@ class BatchOutcome(Document):
 
 
 class Compaction(Document):
+    """A request to discard the revisions before `revision`."""
+
     revision: Natural
 
 
 class Compacted(Document):
+    """The result of a compaction. `compacted` is the oldest revision that can still be read."""
+
     compacted: Natural
     revision: Natural
 

@@ -42,6 +42,8 @@ _NAMED_KEYS = 5
 
 
 class Written(Document):
+    """The result of a `put`. `created` is true if the key didn't exist before."""
+
     revision: Natural
     version: Positive
     created: bool
@@ -49,19 +51,27 @@ class Written(Document):
 
 
 class FoundItem(Document):
+    """The result of a `get` of one key, or of a `claim`. `item` is `null` if no key was found."""
+
     item: Envelope | None
 
 
 class FoundItems(Document):
+    """The result of a `get` of a range. `more` is true if the range has further keys."""
+
     items: list[Listed]
     more: bool
 
 
 class DeletedKeys(Document):
+    """The result of a `delete`: the number of deleted keys."""
+
     deleted: Natural
 
 
 class Incremented(Document):
+    """The result of an `increment`: the key's new value and version."""
+
     value: int
     version: Positive
 
@@ -74,12 +84,17 @@ class Branch(Document):
 
 
 class Failed(Document):
+    """The error of an operation that wasn't applied."""
+
     code: ErrorCode
     detail: str
 
 
 class Outcome(Document):
-    """The result of an operation, in the field of its name; or in `error` if it wasn't applied."""
+    """The result of an operation, in the field that is named like the operation.
+
+    If the operation wasn't applied, the reason is in `error`.
+    """
 
     put: Written | UnsetType = UNSET
     get: Annotated[Any, any_of(FoundItem, FoundItems)] = UNSET

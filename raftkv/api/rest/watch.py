@@ -83,7 +83,7 @@ _LAST_EVENT_ID: Parameter[Point | None] = Parameter(
 
 
 class PutEvent(Document):
-    """A key was written. `prev`, if it was asked for: what the key had before."""
+    """An event that says that a key was written. With `prev=true`, `prev` has the key's previous state."""
 
     revision: Natural
     key: bytes
@@ -97,7 +97,7 @@ class PutEvent(Document):
 
 
 class DeleteEvent(Document):
-    """A key was deleted. `prev`, if it was asked for: what the key had before."""
+    """An event that says that a key was deleted. With `prev=true`, `prev` has the key's previous state."""
 
     revision: Natural
     key: bytes

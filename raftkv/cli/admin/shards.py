@@ -38,7 +38,8 @@ LOOK_S = 0.1
 COLUMNS = ("group", "shards", "moving", "ring 0-255", "nodes")
 LOAD_COLUMNS = ("shard", "group", "requests", "keys", "bytes")
 STYLES = {"group": "bold", "moving": "yellow", "ring 0-255": "green"}
-HEIGHTS = "·▁▂▃▄▅▆▇█"  # for a group that owns 0 to 8 of 8 shards
+# Each character of the ring stands for 8 shards. Its height shows how many of them the group owns.
+HEIGHTS = "·▁▂▃▄▅▆▇█"
 
 
 class _Shards(click.Group):

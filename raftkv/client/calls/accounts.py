@@ -32,14 +32,7 @@ class AccountResult(Result):
 
 @dataclass(frozen=True, slots=True)
 class User(AccountResult):
-    """A user.
-
-    Attributes:
-        name: The user's name.
-        roles: The names of its roles.
-        has_password: Whether it can log in with a password. Otherwise it needs a token or a certificate.
-        limits: Its ``requests_per_s``, ``connections`` and ``watches`` on each node. 0 means unlimited.
-    """
+    """A user with its roles and limits."""
 
     name: str
     roles: tuple[str, ...]

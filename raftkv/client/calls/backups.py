@@ -72,7 +72,7 @@ class LogExcerpt:
 
 
 class AsyncSnapshots(Calls):
-    """``client.snapshots``. It needs the permission ``admin``."""
+    """``client.snapshots``: downloads of snapshots and of the log. They need the permission ``admin``."""
 
     async def download(
         self, *, consistency: Consistency | None = None, timeout: Duration | None = None

@@ -88,14 +88,14 @@ class AsyncKeptLease(Background):
 
     @property
     def valid_until(self) -> float:
-        """Until when the lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
+        """The ``time.monotonic()`` until which the lease certainly lives, or ``-inf`` if it is lost."""
         if self._lease is None or self._has_ended:
             return float("-inf")
         return float("inf") if self._survives_outages else self._valid_until
 
     @property
     def renewed_until(self) -> float:
-        """Until when its last confirmed renewal lasts, in seconds of ``time.monotonic()``, even if lost."""
+        """The ``time.monotonic()`` at which the last confirmed renewal ends, even if the lease is lost."""
         return self._valid_until
 
     @property

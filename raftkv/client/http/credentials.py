@@ -38,7 +38,8 @@ class Credentials:
         """
         if (user is None) != (password is None) or (token is not None and user is not None):
             raise ValueError("give a token, or a user and a password")
-        if ":" in (user or ""):  # RFC 7617
+        # Basic authentication allows no colon in a user name (RFC 7617).
+        if ":" in (user or ""):
             raise ValueError(
                 "HTTP can't send a password for a name with a colon: use a token or a certificate"
             )

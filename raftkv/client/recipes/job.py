@@ -140,7 +140,7 @@ class AsyncJob:
 
     @property
     def valid_until(self) -> float:
-        """Until when its lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
+        """The ``time.monotonic()`` until which the job's lease certainly lives, or ``-inf`` if it is lost."""
         return self._lease.valid_until if self._open else float("-inf")
 
     def held(self) -> Compare:

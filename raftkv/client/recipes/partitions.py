@@ -52,7 +52,7 @@ from raftkv.kv.store.ring import shard_of, spread
 
 MAX_PARTITIONS = 1024
 _PAUSE_S = 0.2
-_TTL_SHARE_TO_FINISH = 1 / 3  # of the TTL
+_TTL_SHARE_TO_FINISH = 1 / 3
 _NEVER = float("inf")
 
 
@@ -306,7 +306,7 @@ class AsyncPartitions(Background):
 
     @property
     def _safe_until(self) -> float:
-        """When this worker must begin to finish, unless the lease is renewed before."""
+        """The time at which this worker must begin to finish, unless the lease is renewed before."""
         kept = self._kept
         return -_NEVER if kept is None else kept.valid_until - kept.ttl_s * _TTL_SHARE_TO_FINISH
 

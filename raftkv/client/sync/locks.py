@@ -73,12 +73,12 @@ class KeptLease(_Renewed[AsyncKeptLease]):
 
     @property
     def valid_until(self) -> float:
-        """Until when the lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
+        """The ``time.monotonic()`` until which the lease certainly lives, or ``-inf`` if it is lost."""
         return self._inner.valid_until
 
     @property
     def renewed_until(self) -> float:
-        """Until when its last confirmed renewal lasts, in seconds of ``time.monotonic()``, even if lost."""
+        """The ``time.monotonic()`` at which the last confirmed renewal ends, even if the lease is lost."""
         return self._inner.renewed_until
 
     @property

@@ -74,7 +74,7 @@ class Job(ContextWrapper[AsyncJob]):
 
     @property
     def valid_until(self) -> float:
-        """Until when its lease certainly lives, in seconds of ``time.monotonic()``, or ``-inf`` if lost."""
+        """The ``time.monotonic()`` until which the job's lease certainly lives, or ``-inf`` if it is lost."""
         return float("-inf") if self._belongs_to_parent else self._inner.valid_until
 
     def held(self) -> Compare:

@@ -42,7 +42,8 @@ class Token(NamedTuple):
     digest: bytes
     description: str = ""
     created_s: int = 0  # Unix time
-    expires_s: int = 0  # 0: never
+    # This is 0 if the token never expires.
+    expires_s: int = 0
 
 
 def token_prefix(user: str) -> str:
@@ -56,7 +57,7 @@ def is_name(name: str) -> bool:
 
 
 def check_name(name: str) -> None:
-    """Raises ``BadRequest`` unless ``is_name``."""
+    """Raises ``BadRequest`` if ``is_name`` rejects the name."""
     if not is_name(name):
         raise BadRequest(f"the name of a user or role {NAME_FORM}")
 

@@ -37,7 +37,8 @@ BATCH_VERSION: Final = 3
 # The range of sequence numbers from a client's first unsettled write to its last is limited to this.
 MAX_SPAN = 10_000
 _MAX_REASON_CHARS = 200
-_MAX_WALL_MS = 1 << 47  # in the year 6429
+# This time is in the year 6429.
+_MAX_WALL_MS = 1 << 47
 
 T = TypeVar("T")
 

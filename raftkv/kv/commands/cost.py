@@ -122,7 +122,7 @@ def most_deleted(limit: int, *, with_leases: bool = False) -> int:
 
 
 def deletion_limits(limit: int) -> str:
-    """``most_deleted`` in words, for errors."""
+    """Describes the limits of ``most_deleted`` in words, for error messages."""
     return f"{most_deleted(limit)} short keys ({most_deleted(limit, with_leases=True)} with leases or TTLs)"
 
 

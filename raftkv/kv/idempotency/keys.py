@@ -18,7 +18,8 @@ from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.store.fair_share import NO_USER, FairShares, share_used_up
 
 KEPT_MS = 3_600_000
-MAX_BYTES = 32 << 20  # some 120,000 keys of 32 characters with small results
+# This is enough for about 120,000 keys of 32 characters with small results.
+MAX_BYTES = 32 << 20
 # One call of ``_forget`` removes at most this many keys.
 _FORGOTTEN = 1_000
 # This separates the user from the key in a name. Keys are printable, so they can't contain it.

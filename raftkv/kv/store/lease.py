@@ -55,7 +55,7 @@ class Lease(NamedTuple):
 
     @property
     def origin(self) -> bool | tuple[bool, str]:
-        """``own`` and ``user`` as one value, in snapshots and moves."""
+        """Returns ``own`` and ``user`` as the one value that snapshots and moves store."""
         return self.own if self.user == NO_USER else (self.own, self.user)
 
     @staticmethod

@@ -141,7 +141,7 @@ def offset_after(size: int) -> int:
 
 
 def without_value(item: Item) -> Item:
-    """``item`` with an empty value, for a range that returns only keys."""
+    """Returns ``item`` with an empty value, for a range that returns only keys."""
     return new_tuple(Item, (b"", *item[1:]))
 
 

@@ -22,7 +22,8 @@ from raftkv.server.environment import NodeCore
 
 logger = get_logger(__name__)
 
-EXIT_DIVERGED = 76  # sysexits EX_PROTOCOL: this node's data differs from the cluster's
+# A node exits with this code (EX_PROTOCOL of sysexits) if its data differs from the cluster's.
+EXIT_DIVERGED = 76
 
 # This many checksums are kept for each node.
 _KEPT_CHECKSUMS = 64

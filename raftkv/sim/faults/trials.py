@@ -26,7 +26,8 @@ REPLACEMENT_TIMEOUTS = 10
 
 # The trial with narrow links lasts this many of the longest election timeouts.
 NARROW_TIMEOUTS = 10
-LARGE_VALUE = 10  # times ``max_urgent_bytes``
+# A large value has this many times ``max_urgent_bytes``.
+LARGE_VALUE = 10
 POLL_MS = 5.0
 
 # After this time, each node has checked its disk space.

@@ -21,7 +21,8 @@ from raftkv.storage.bootstrap import begin_log, open_identity
 
 DIRECTORY = Path("/data")
 
-_ENTRY_BYTES = 60  # approximate size of an entry
+# An entry has about this size.
+_ENTRY_BYTES = 60
 _NEVER_BYTES = 1 << 50
 
 

@@ -111,7 +111,8 @@ class SimServer:
         # A server is stopping once it has got SIGTERM.
         self.is_stopping = False
         self.resumed_ms = 0.0
-        self.slow_ms = 0.0  # additional time per fsync
+        # Each fsync takes this much longer.
+        self.slow_ms = 0.0
         self.fsyncs = Fsyncs(context.world, name, self.in_thread)
 
         # This counts the snapshots from other nodes, over all processes.

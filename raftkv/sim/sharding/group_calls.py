@@ -18,7 +18,8 @@ from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.loop import settle
 from raftkv.sim.world.world import World
 
-LOST = 0.03  # share of the calls, and of the answers
+# This share of the calls is lost, and so is this share of the answers.
+LOST = 0.03
 REPEATED = 0.3
 LATEST_COPY_MS = 1_000.0
 _MEAN_DELAY_MS = 1.0
@@ -87,7 +88,7 @@ class GroupNetwork:
 
 
 class SimOtherGroups:
-    """``database.sharding.sharding.OtherGroups`` for the current process of ``server``."""
+    """Implements ``database.sharding.sharding.OtherGroups`` for the current process of ``server``."""
 
     own_identity: Callable[[], GroupIdentity]
     max_waiting = 0

@@ -28,7 +28,8 @@ _ADMIN_PAUSE_MS = 80.0
 
 # The store must settle within this time, which is long because a call to a lost group takes 5 s.
 _SETTLED_WITHIN_MS = 40_000.0
-_ROUTED = 0.6  # share of the requests that are sent to the right group
+# This share of the requests is sent to the right group.
+_ROUTED = 0.6
 
 # This share of the moves is disturbed, at most so many milliseconds after their shard is frozen.
 _DISTURBED = 0.5

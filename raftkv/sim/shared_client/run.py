@@ -50,7 +50,8 @@ _ROOT_TOKEN = "0123456789abcdef" * 4
 _PREFIX, _FORBIDDEN_KEY = "app/", b"forbidden"
 _KEYS = [f"{_PREFIX}{number}".encode() for number in range(4)]
 _FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
-_CLIENTS, _TASKS = 2, 10  # tasks for each client
+# There are this many clients, and each has this many tasks.
+_CLIENTS, _TASKS = 2, 10
 # Tasks call in bursts, because a run should be long enough for elections, but have few calls.
 _BURSTS, _BURST_S, _CALLS = 6, 0.75, 2
 _MEAN_PAUSE_S = 0.002

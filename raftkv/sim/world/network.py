@@ -36,7 +36,8 @@ from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
 
 # Streams break this many times less often than frames are lost.
 STREAM_LOSS = 10
-ENCODED = 0.02  # share of frames that are encoded and decoded
+# This share of the frames is really encoded and decoded.
+ENCODED = 0.02
 
 # This is the size of a message without data. It is less than in reality, as the links are narrower, too.
 MESSAGE_BYTES = 5
