@@ -127,6 +127,7 @@ nav:
       - Queues and schedules in detail: reference/coordination.md
       - Leases and locks in detail: reference/leases.md
       - Stops and signals in detail: reference/stops.md
+      - Memory in detail: reference/memory.md
       - Metrics: reference/metrics.md
       - Benchmarks: reference/benchmarks.md
       - Glossary: reference/glossary.md

@@ -1,4 +1,4 @@
-"""The writes that a full store still accepts, although they may add to it. See docs/operations/memory.md.
+"""The writes that a full store still accepts, although they may add to it. See docs/reference/memory.md.
 
 Rules:
 
