@@ -123,6 +123,11 @@ nav:
           - raftkv.verify: reference/python/verify.md
       - Guarantees: reference/guarantees.md
       - Limits: reference/limits.md
+      - Client behavior: reference/client-behavior.md
+      - Transactions in detail: reference/transactions.md
+      - Watches in detail: reference/watches.md
+      - History in detail: reference/history.md
+      - etcd's API in detail: reference/etcd.md
       - Backups in detail: reference/backups.md
       - Queues and schedules in detail: reference/coordination.md
       - Leases and locks in detail: reference/leases.md

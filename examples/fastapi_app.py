@@ -30,7 +30,7 @@ async def poll_feed(leadership: raftkv.AsyncLeadership) -> None:
 
 
 async def clean_up(run: raftkv.Run) -> None:
-    """Runs in one worker for each instant."""
+    """Each run of the schedule happens in only one worker."""
     log.info("Cleaning up for %s", run.due.isoformat())
 
 

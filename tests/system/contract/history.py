@@ -76,7 +76,7 @@ async def moment_of(store: Store, key: str) -> str:
     return time
 
 
-@promise("Look at the past", "In a sharded store")
+@promise("Look at the past")
 async def every_node_has_each_version(store: Store) -> None:
     client, key, began = store.connect(), store.key("k"), datetime.now(UTC)
     await client.put(key, "1")

@@ -56,11 +56,14 @@ async def follow(page: str, cluster: Cluster) -> list[str]:
 
 async def test_getting_started(tmp_path: Path) -> None:
     async with running(tmp_path, options=PATIENT) as cluster:
-        put, get, page, conflict, members, printed = await follow("docs/guide/getting-started.md", cluster)
+        outputs = await follow("docs/guide/getting-started.md", cluster)
+    put, get, page, conflict, members, second_put, second_get, printed = outputs
     assert json.loads(put) == {"key": "hello", "revision": 1, "version": 1, "created": True}
     assert get == "world"
     assert [item["value"] for item in json.loads(page)["items"]] == ["world"]
     assert conflict.startswith("HTTP/1.1 412")
     assert '"mod_revision":1' in conflict
     assert [member["node"] for member in json.loads(members)["members"]] == ["n1", "n2", "n3"]
+    assert json.loads(second_put)["version"] == 2
+    assert second_get == "still here"
     assert re.fullmatch(r"world \d+\n", printed)

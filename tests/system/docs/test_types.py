@@ -26,7 +26,7 @@ GIVEN = {
     "partitions": f"{CLIENT}; from collections.abc import Callable; from typing import Any; "
     "customers: list[str]; serve: Callable[[str], None]; consumers: dict[int, Any]; Consumer: Any",
     "security": "import raftkv",
-    "transactions": f"{CLIENT}; from raftkv import Increment, Value",
+    "transactions": CLIENT,
     "watch": CLIENT,
 }
 

@@ -38,7 +38,7 @@ LIMITS = {
     "request body": size(DEFAULTS["max_request_bytes"]),
     "URL": size(connection._MAX_LINE_BYTES),
     "headers": f"{connection._MAX_HEADERS}, each of up to {size(connection._MAX_HEADER_BYTES)}",
-    "work of a write ([what counts](../guide/transactions.md#limits))": f"{DEFAULTS['work_budget']:,} steps",
+    "work of a write ([what counts](transactions.md#work-budget))": f"{DEFAULTS['work_budget']:,} steps",
     "transaction": f"{API.max_txn_operations:,} conditions and operations",
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
     "keys attached to a lease": f"{most_leased(DEFAULTS['work_budget']):,}",

@@ -1,4 +1,4 @@
-"""Each row of "Differences from etcd" in docs/guide/etcd.md has a reason and a test."""
+"""Each row of "Differences from etcd" in docs/reference/etcd.md has a reason and a test."""
 
 from __future__ import annotations
 
@@ -64,7 +64,7 @@ ROWS = {
 
 
 def test_each_row_has_a_reason_and_a_test() -> None:
-    page = (TESTS.parent / "docs/guide/etcd.md").read_text()
+    page = (TESTS.parent / "docs/reference/etcd.md").read_text()
     section = page.partition("\n## Differences from etcd\n")[2].partition("\n## ")[0]
     lines = [re.sub(r"\[(.*?)]\(.*?\)", r"\1", line) for line in section.splitlines() if line.startswith("|")]
     rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in lines[2:]]
