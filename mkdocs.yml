@@ -113,6 +113,7 @@ nav:
   - Reference:
       - REST API: reference/rest.md
       - Command line: reference/cli.md
+      - Options of raftkv serve: reference/serve.md
       - Python API:
           - Clients: reference/python/clients.md
           - Operations and results: reference/python/types.md

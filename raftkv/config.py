@@ -85,11 +85,13 @@ CHOICES: dict[str, tuple[str, ...]] = {
 class Config:
     """The settings of one node, which can't be changed. ``node_config`` creates them from texts.
 
-    An invalid value raises ``StartError``, with a message that names it.
+    An invalid value raises ``StartError``, with a message that names it. The end of a field's name gives its
+    unit: ``_ms``, ``_s`` or ``_bytes``.
     """
 
     node_id: NodeId
-    """Id of this node, such as ``n1``: 1-64 of ``A-Z a-z 0-9 . _ -``. It can't be changed later."""
+    """Id of this node, such as ``n1``: up to 64 letters, digits, dots, dashes and underscores. It can't be
+    changed later."""
 
     data_dir: Path
     """Directory for the log and the snapshots, created if missing. Each node needs its own."""
@@ -101,8 +103,8 @@ class Config:
     """Address for the other nodes. Never expose it to clients: peers are trusted."""
 
     cluster: Mapping[NodeId, Address] = field(default_factory=dict)
-    """Ids and peer addresses of all initial members, the same on every node. They create the cluster
-    together. Afterwards, the members are in the log, and this is only used to find them."""
+    """Ids and peer addresses of all members that create the cluster together, the same on every node. Once
+    the cluster exists, it keeps its own list of members, and this only helps the node to find them."""
 
     advertise: str = ""
     """URL at which clients reach this node. By default, it is derived from ``listen``. If that is a wildcard
@@ -116,8 +118,9 @@ class Config:
     """Sites whose web pages may read and write all keys: ``https://app.example``, or ``*`` for all."""
 
     join: tuple[str, ...] = ()
-    """Join an existing cluster instead of creating one: the client URLs of one or more of its members. With
-    several members in ``cluster``, too, the node joins the cluster if it exists, and else creates it."""
+    """Join an existing cluster instead of creating one: the client URLs of one or more of its members. If
+    ``cluster`` also lists several members, the node joins the cluster if it exists, and creates it
+    otherwise."""
 
     add_self: bool = False
     """With ``join``: a node without data adds itself to the members. If it has lost its disk, it replaces the
@@ -152,121 +155,126 @@ class Config:
     """File to which a line of JSON is added for each request of a client: its user, keys and outcome."""
 
     heartbeat_ms: float = 50.0
-    """Heartbeat interval of the leader, in milliseconds."""
+    """Time between two heartbeats of the leader."""
 
     election_timeout_min_ms: float = 300.0
-    """Minimum election timeout, in milliseconds."""
+    """Shortest time without a heartbeat after which a node starts an election."""
 
     election_timeout_max_ms: float = 600.0
-    """Maximum election timeout, in milliseconds. Each timeout is drawn between the two."""
+    """Longest time without a heartbeat after which a node starts an election. Each timeout is chosen at
+    random between the shortest and the longest."""
 
     consensus: Consensus = "raft"
     """Election algorithm: ``raft``, or ``paxos``, with which a node can become leader even if its log lacks
     entries. It may differ between nodes, and change at a restart."""
 
     lease_ms: float = 0.0
-    """Leader lease in milliseconds, so that the leader can answer ``consistency=lease`` without a round of
-    heartbeats; 0: no leases. A failed leader is replaced this much later. More than the heartbeat interval,
-    and at most ``election_timeout_min_ms``. The same on all nodes."""
+    """Duration of the leader's lease, during which it answers reads with ``consistency=lease`` without asking
+    the other nodes. 0 turns that off. A failed leader is replaced this much later. It must be more than
+    ``heartbeat_ms``, at most ``election_timeout_min_ms``, and the same on all nodes."""
 
     max_clock_drift: float = 0.1
-    """Maximum error of the rate of any clock (0.1: 10 %). Leases are only safe within it."""
+    """How much too fast or too slow any clock may run: 0.1 means 10 %. Leases are only safe within this
+    limit."""
 
     disk_timeout_ms: float = 1200.0
-    """A node whose disk takes longer for a write gives up leadership if another can lead, in milliseconds."""
+    """If a write to its disk takes longer, a leader gives up leadership, provided that another node can
+    lead."""
 
     segment_bytes: int = 16 << 20
-    """Size of a log file, in bytes; at least 4096."""
+    """Size of each file of the write-ahead log, at least 4 KiB."""
 
     snapshot_bytes: int = 64 << 20
-    """A snapshot is taken when this many bytes of entries were applied since the last one, or as many as that
-    one is large, up to four times this. A very large store waits for a quarter of its size."""
+    """Amount of new log after which a node takes a snapshot. A larger store waits for as much log as its last
+    snapshot is large, up to four times this value. A very large store waits for a quarter of its size."""
 
     repair: bool = True
     """Repair a damaged log or snapshot at a start, where that is safe. Otherwise the node doesn't start."""
 
     scrub_interval_s: float = 3600.0
-    """Pause between two checks of all files for damage, in seconds; 0: no checks."""
+    """Time between two checks of all files for damage. 0 turns them off."""
 
     history_changes: int = 50_000
-    """Number of changes that are kept in memory; at most 100,000. Older ones are read from the archive."""
+    """Number of recent changes that are kept in memory, at most 100,000. Older ones are read from the
+    disk."""
 
     history_ms: float = 3_600_000.0
-    """Changes that are older than this are removed from memory, in milliseconds of cluster time."""
+    """How long changes are kept in memory. Time only counts while the cluster runs."""
 
     archive_bytes: int = 1 << 30
-    """Maximum size of the history on disk, in bytes; 0: keep none. It takes less if the disk fills."""
+    """Maximum size of the history on disk. 0 keeps none. The node keeps less if its disk fills."""
 
     archive_ms: float = 7 * 86_400_000.0
-    """Changes that are older than this are removed from the disk, in milliseconds of cluster time."""
+    """How long the history is kept on disk. Time only counts while the cluster runs."""
 
     archive_busy_prefix: tuple[str, ...] = ()
-    """If the history on disk has no more room, keys with this prefix lose theirs first, as the keys of
-    recipes and keys with a lease do. May be repeated."""
+    """If the history on disk has no more room, keys with this prefix lose their history first, like those of
+    locks and queues, and keys with a lease. May be repeated."""
 
     snapshot_margin_bytes: int = 8 << 20
-    """Log that is kept after a snapshot for followers that are slightly behind, in bytes."""
+    """Amount of log that is kept after a snapshot, for followers that are slightly behind."""
 
     max_kept_log_bytes: int = 1 << 30
-    """Maximum log that a leader keeps in memory for members that are behind, in bytes. Beyond it, they get a
-    snapshot. It is at least half the size of the store, but less if a member has little memory."""
+    """Maximum log that a leader keeps in memory for members that are behind. Those that need more get a
+    snapshot. The limit is raised to half the size of a large store, and lowered if a member has little
+    memory."""
 
     snapshot_send_bytes_per_s: int = 64 << 20
-    """Bandwidth for sending snapshots, to all followers together, in bytes per second."""
+    """Bandwidth per second for sending snapshots, to all followers together."""
 
     max_key_bytes: int = 4096
-    """Maximum size of a key, in bytes after percent-decoding; at most 8 KiB."""
+    """Maximum size of a key, after percent-decoding. At most 8 KiB."""
 
     max_value_bytes: int = 1 << 20
-    """Maximum size of a value, in bytes; at most 16 MiB. The node that receives a request checks it, so it
-    may differ between nodes. Larger values that are already stored remain readable."""
+    """Maximum size of a value, at most 16 MiB. The node that receives a request checks it, so it may differ
+    between nodes. Larger values that are already stored remain readable."""
 
     max_request_bytes: int = 3 << 19
-    """Maximum size of a request body, in bytes; at most 16 MiB."""
+    """Maximum size of a request body, at most 16 MiB."""
 
     work_budget: int = MAX_WORK
-    """Maximum work of a write, in steps; 8,000 to 10,000,000. Deleting a key of a range costs 6, and a small
-    put about 24. More allows larger deletions and leases, which delay other requests for longer. It may
-    differ between nodes."""
+    """Maximum work of one write, from 8,000 to 10,000,000 steps. Deleting one key of a range takes 6 steps,
+    and a small put about 24. A larger budget allows larger deletions and leases, which delay other requests
+    for longer. It may differ between nodes."""
 
     quota_bytes: int = 0
-    """Maximum size of the store: keys, values and their metadata, in bytes; 0: what the member with the
-    least memory can hold. Beyond it, keys can only be deleted. Set it to the same value on all nodes, because
-    the node that receives a request checks it."""
+    """Maximum size of the store: keys, values and their metadata. 0 means what the member with the least
+    memory can hold. In a full store, keys can only be deleted. Use the same value on all nodes, because the
+    node that receives a request checks it."""
 
     memory_bytes: int = 0
-    """Memory that this node may use, in bytes; 0: the lowest limit of its container, its process and its
-    machine. Set it if the node shares these with other nodes, or with your program's own data."""
+    """Memory that this node may use. 0 means the lowest limit of its container, its process and its machine.
+    Set it if the node shares these with other nodes, or with your program's own data."""
 
     max_watches: int = 20_000
     """Maximum number of watches, including requests that wait for a change of a key."""
 
     max_connections: int = 0
-    """Maximum number of client connections; 0: three quarters of the open files that aren't reserved. Beyond
-    it, idle connections are closed."""
+    """Maximum number of client connections. 0 means three quarters of the open files that the node doesn't
+    reserve for itself. At the limit, idle connections are closed."""
 
     keep_alive_s: float = 75.0
-    """Idle client connections are closed after this time, in seconds."""
+    """Idle client connections are closed after this time."""
 
     max_buffer_bytes: int = 256 << 20
-    """Maximum memory for requests that are being received, and for responses and events that are being sent,
-    in bytes. A node with little memory uses less."""
+    """Maximum memory for requests that are being received, and for responses and events that are being sent.
+    A node with little memory uses less."""
 
     min_free_disk: int = 0
-    """With less free disk space, in bytes, a node gives up leadership; 0: 5 % of the disk, at most 1 GiB.
-    Writes fail if a majority has less."""
+    """With fewer free bytes on its disk, a node gives up leadership. Writes fail if a majority has less. 0
+    means 5 % of the disk, but at most 1 GiB."""
 
     request_timeout_ms: float = 5000.0
-    """Timeout of requests without ``?timeout=``, in milliseconds. Calls of etcd's API get 2 s more."""
+    """Timeout of requests without ``?timeout=``. Calls of etcd's API get 2 s more."""
 
     max_request_timeout_ms: float = 60_000.0
-    """Maximum value of ``?timeout=``, in milliseconds."""
+    """Maximum value of a request's ``?timeout=``."""
 
     drain_ms: float = 5000.0
-    """Time to finish pending requests when the node stops, in milliseconds."""
+    """Time that pending requests get to finish when the node stops."""
 
     slow_fsync_ms: float = 50.0
-    """An fsync that takes longer is logged as a warning, in milliseconds."""
+    """An fsync that takes longer is logged as a warning."""
 
     log_level: LogLevel = "info"
     """Minimum level of log messages: debug, info, warning or error."""
@@ -279,18 +287,19 @@ class Config:
     once, when all members in ``cluster`` have the same restore options. Their former data is moved aside."""
 
     restore_at: str = ""
-    """Moment of a continuous backup to restore: a time such as ``2026-12-27T09:00Z``, an age such as ``10m``,
-    or ``latest``, which is the default."""
+    """Moment to restore from a continuous backup: an age (``10m``), a time of today (``09:20``), a date and
+    time (``2026-12-27T09:20Z``), or ``latest``, which is the default. A time without a zone is in this
+    machine's zone."""
 
     restore_name: str = ""
     """Any text. Change it to restore again with otherwise the same options."""
 
     restore_group: str = ""
-    """Group to restore, if the backup is of a sharded store."""
+    """Only for a sharded store: the group to restore."""
 
     restore_bump_revision: int | None = None
-    """Revisions that the restore skips: more than were used since the backup. By default, the first revision
-    is derived from the clock."""
+    """Number of revisions that the restore skips. It must exceed the number used since the backup. By
+    default, the first revision is derived from the clock."""
 
     timing: Timing = field(init=False)
     """The protocol's timeouts, from the fields above."""

@@ -5,7 +5,7 @@
 from __future__ import annotations
 
 import re
-from datetime import UTC, datetime, timedelta, tzinfo
+from datetime import UTC, datetime, time, timedelta, tzinfo
 
 from raftkv.base.durations import PATTERN, seconds
 
@@ -13,6 +13,10 @@ from raftkv.base.durations import PATTERN, seconds
 PINNED = "m-"
 _AGE = re.compile(PATTERN)
 _DATE = re.compile(r"[0-9]{4}-[0-9]{2}-[0-9]{2}")
+_TIME_OF_DAY = re.compile(r"[0-9]{1,2}:[0-9]{2}")
+
+TIME_FORMS = "an age (10m), a time of today (09:20), or a date and time (2026-12-27T09:20)"
+"""The forms of a moment, apart from a revision, for help texts and error messages."""
 
 
 def parse_age(text: str) -> timedelta | None:
@@ -30,19 +34,31 @@ def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
 
     A time without a zone is in ``zone``, or by default in this machine's zone. An age counts from now, by
     this machine's clock. Raises ``ValueError``, also for a bare number, which may be a revision.
+
+    A time of today, such as ``09:20``, is only accepted without ``zone``: a node knows no client's day.
     """
     text = text.strip()
     try:
         if (age := parse_age(text)) is not None:
             return datetime.now(UTC) - age
+        if zone is None and _TIME_OF_DAY.match(text):
+            clock = time.fromisoformat(text if text[2] == ":" else f"0{text}")
+            return datetime.combine(datetime.now(clock.tzinfo).date(), clock).astimezone(UTC)
         if _DATE.match(text):
             moment = datetime.fromisoformat(text)
             return moment.replace(tzinfo=moment.tzinfo or zone).astimezone(UTC)
     except (ValueError, OverflowError, OSError):
         pass
-    raise ValueError(
-        f"{text!r} is not a moment: give a time such as '2026-12-27 09:00', or an age such as 10m"
-    )
+    raise ValueError(f"{text!r} is not a moment: give {TIME_FORMS}")
+
+
+def check_not_later_today(text: str) -> None:
+    """Raises ``ValueError`` if ``text`` is a time of today that is still to come."""
+    if _TIME_OF_DAY.match(text.strip()) and parse_moment(text) > (now := datetime.now(UTC).astimezone()):
+        raise ValueError(
+            f"{text} is in the future: it is {now:%H:%M} ({now:%Z}) on this machine. "
+            f"For an earlier day, add its date, as in '{now - timedelta(days=1):%Y-%m-%d} 09:20'"
+        )
 
 
 def as_text(wall_ms: int) -> str:

@@ -73,9 +73,18 @@ COMMANDS = {
 def main() -> None:
     """A replicated, durable, linearizable key-value store.
 
-    Options can also be set in the environment (RAFTKV_DATA_DIR: --data-dir) or in a TOML file (--config): at
-    its top for all commands, or in a table for one, such as [serve]. The command line takes precedence over
-    the environment, and the environment over the file.
+    Start a cluster with "raftkv local". Then try "raftkv put hello world" in another terminal.
+
+    \b
+    All commands take these values in the same way:
+      PREFIX    --prefix config/
+      MOMENT    a revision, an age (10m), today's 09:20, or 2026-12-27T09:20
+      SIZE      4KiB, 512MiB, 2GB, or a number of bytes
+      DURATION  500ms, 30s, 5m, 2h, 7d, or a number of seconds
+
+    Options can also be set in the environment, as RAFTKV_TIMEOUT for --timeout, or in a TOML file
+    (--config). Keys at the top of the file apply to all commands, and those in a table such as [serve] to
+    one. The command line takes precedence over the environment, and the environment over the file.
 
     \b
     Exit codes:

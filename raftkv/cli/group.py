@@ -25,6 +25,9 @@ END_IF_TOLD = "raftkv.end_if_told"
 # These are the names that other stores have for our commands.
 _OTHER_NAMES = {"set": "put", "del": "delete", "rm": "delete", "ls": "list", "elect": "election"}
 
+# The help shows these words for the values of options, by the name of their type.
+_METAVARS = {"integer": "N", "filename": "FILE", "directory": "DIR"}
+
 
 class CommandGroup(click.Group):
     """A command group that imports each command only when it is needed.
@@ -118,6 +121,8 @@ def _adopt(command: click.Command) -> None:
         # Error messages should ask for an "integer", not for an "integer range".
         if isinstance(parameter.type, click.IntRange | click.FloatRange):
             parameter.type.name = parameter.type.name.removesuffix(" range")
+        if isinstance(parameter, click.Option) and parameter.metavar is None:
+            parameter.metavar = _METAVARS.get(parameter.type.name)
         if isinstance(parameter, CommandLineOption):
             continue
         if isinstance(parameter, click.Option) and parameter.envvar is None:

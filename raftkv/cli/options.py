@@ -13,9 +13,10 @@ import click
 from click.core import ParameterSource
 
 import raftkv
-from raftkv.base.durations import seconds
+from raftkv.base.moments import TIME_FORMS, check_not_later_today
 from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
+from raftkv.cli.units import parse_duration
 from raftkv.client import encoding
 from raftkv.client.encoding import key_text, moment_text
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
@@ -63,14 +64,6 @@ def duration_text(ctx: click.Context, parameter: click.Parameter, value: str | N
     if not round((found_s := parse_duration(value)) * 1000):
         raise click.BadParameter(f"{value!r} must be at least 1ms")
     return encoding.duration_text(found_s)
-
-
-def parse_duration(value: str) -> float:
-    """Parse a duration, and return it in seconds. Raises ``click.BadParameter``."""
-    try:
-        return seconds(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
 
 
 def endpoint_list(ctx: click.Context, parameter: click.Parameter, value: Any) -> tuple[str, ...]:
@@ -159,7 +152,7 @@ replicated_option = click.option(
     "--replicated",
     type=click.Choice(["majority", "all"]),
     default="majority",
-    help="all: wait until every member has applied the write, so that stale reads show it everywhere.",
+    help="How many members must have the write before it returns. With all, even stale reads show it.",
 )
 once_option = click.option(
     "--idempotency-key",
@@ -185,15 +178,18 @@ def lease_option(what: str, *, required: bool = False) -> Callable[[Command], Co
 
 
 def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
+    if value is None:
+        return None
     try:
-        return None if value is None else moment_text(value)
+        check_not_later_today(value)
+        return moment_text(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
 
 def moment_option(*names: str, what: str, required: bool = False) -> Callable[[Command], Command]:
     """Return an option for a moment. A command gets its value as the text to send to a node."""
-    text = f"{what}: a time such as '2026-12-27 09:00', an age such as 10m, or a revision."
+    text = f"{what}. MOMENT is a revision, {TIME_FORMS}."
     return click.option(*names, callback=_moment, metavar="MOMENT", required=required, help=text)
 
 

@@ -67,15 +67,19 @@ def _limits_text(user: User) -> str:
 @user.command("set")
 @click.argument("name")
 @click.option(
-    "--role", "roles", multiple=True, metavar="ROLE", help="All roles of the user. Default: as before."
+    "--role",
+    "roles",
+    multiple=True,
+    metavar="ROLE",
+    help="A role of the user. Repeat it for several. They replace the former roles.",
 )
 @click.option("--password", "asks", is_flag=True, help="Ask for a password at the terminal.")
 @click.option(
     "--password-file", type=click.File("rb"), metavar="FILE", help="Read a password from FILE (- for stdin)."
 )
-@_limit_option("requests-per-s", "Requests per second to each node. 0: unlimited.")
-@_limit_option("connections", "Connections to each node. 0: unlimited.")
-@_limit_option("watches", "Watches on each node. 0: unlimited.")
+@_limit_option("requests-per-s", "Limit of requests per second to each node. 0: unlimited.")
+@_limit_option("connections", "Limit of connections to each node. 0: unlimited.")
+@_limit_option("watches", "Limit of watches on each node. 0: unlimited.")
 @write_options
 def set_user(
     name: str,
@@ -114,7 +118,7 @@ def delete_user(name: str, client: Client, output: str) -> None:
 @click.argument("rule", type=click.Choice(["required", "optional"]))
 @write_options
 def set_rule(rule: str, client: Client, output: str) -> None:
-    """Require credentials of all clients, or no longer.
+    """Choose whether all clients need credentials.
 
     Nodes that are started with --root-token-file always require them.
     """
@@ -227,9 +231,14 @@ def list_tokens(client: Client, output: str) -> None:
 @token.command("create")
 @click.argument("name", metavar="USER")
 @click.option(
-    "--ttl", callback=duration_text, metavar="DURATION", help="How long it is valid. Default: until deleted."
+    "--ttl",
+    callback=duration_text,
+    metavar="DURATION",
+    help="How long the token is valid. Default: until deleted.",
 )
-@click.option("--description", default="", show_default=False, help="What it is for.")
+@click.option(
+    "--description", default="", show_default=False, metavar="TEXT", help="A note on what the token is for."
+)
 @write_options
 def create_token(name: str, ttl: str | None, description: str, client: Client, output: str) -> None:
     """Create a token for USER, and print it. It can't be shown again."""

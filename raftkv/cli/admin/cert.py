@@ -8,8 +8,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
+from click.core import ParameterSource
 
 from raftkv.cli.output import Failure, plain_columns
+from raftkv.cli.units import parse_duration
 
 if TYPE_CHECKING:
     from raftkv.cli.admin.certificates import TrialCa
@@ -25,9 +27,17 @@ MAX_DAYS = 3650
     "--user", "users", metavar="NAME", multiple=True, help="Also create a certificate for this user."
 )
 @click.option(
-    "--days", type=click.IntRange(1, MAX_DAYS), default=365, help="How long the certificates are valid."
+    "--valid-for",
+    "valid_s",
+    type=parse_duration,
+    default="365d",
+    metavar="DURATION",
+    help=f"How long the certificates are valid, from 1d to {MAX_DAYS}d.",
 )
-def cert(directory: Path, hosts: tuple[str, ...], users: tuple[str, ...], days: int) -> None:
+@click.option("--days", type=click.IntRange(1, MAX_DAYS), hidden=True)
+def cert(
+    directory: Path, hosts: tuple[str, ...], users: tuple[str, ...], valid_s: float, days: float | None
+) -> None:
     """Create a private CA and certificates in DIR.
 
     HOST is the name or the address at which the clients and the other nodes reach a node. Separate the names
@@ -37,6 +47,13 @@ def cert(directory: Path, hosts: tuple[str, ...], users: tuple[str, ...], days: 
     If DIR has a CA already, it signs the new certificates. DIR/ca.key can sign more: keep it secret,
     and don't copy it to the nodes.
     """
+    if (
+        days is None
+        or click.get_current_context().get_parameter_source("valid_s") is ParameterSource.COMMANDLINE
+    ):
+        days = valid_s / 86_400
+    if not 1 <= days <= MAX_DAYS:
+        raise click.UsageError(f"--valid-for must be from 1d to {MAX_DAYS}d.")
     groups = [host.split(",") for host in hosts] or ([] if users else [["localhost"]])
     for name in (*(name for group in groups for name in group), *users):
         if _NAME.fullmatch(name) is None:

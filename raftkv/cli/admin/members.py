@@ -47,7 +47,11 @@ def member() -> None:
 @member.command()
 @click.argument("node")
 @click.argument("address", metavar="HOST:PORT")
-@click.option("--learner", is_flag=True, help="Don't let it vote until raftkv member promote.")
+@click.option(
+    "--learner",
+    is_flag=True,
+    help="The node gets all data, but doesn't vote until you run raftkv member promote.",
+)
 @force_option
 @write_options
 def add(node: str, address: str, *, learner: bool, force: bool, client: Client, output: str) -> None:

@@ -54,9 +54,9 @@ class _Shards(click.Group):
 
 @click.group(cls=_Shards)
 def shards() -> None:
-    """Show the groups of a sharded store, and move shards.
+    """Shard a store among several groups of nodes.
 
-    Without a command: show.
+    Without a command, it shows the groups and their shards.
     """
 
 
@@ -104,7 +104,7 @@ def where(key: bytes, client: Client, output: str) -> None:
 
 
 @shards.command()
-@click.option("--limit", type=click.IntRange(1, SHARDS), default=10, help="Number of shards.")
+@click.option("--limit", type=click.IntRange(1, SHARDS), default=10, help="Show up to N shards.")
 @read_options
 def busiest(limit: int, client: Client, output: str) -> None:
     """List the shards with the most requests since their nodes were started.
@@ -205,7 +205,7 @@ def confirm(replace: bool, groups: dict[str, Any], client: Client, output: str) 
 @no_wait_option
 @write_options
 def rebalance(dry_run: bool, no_wait: bool, client: Client, output: str) -> None:
-    """Give all groups equally many shards, by the fewest moves."""
+    """Give all groups the same number of shards, with as few moves as possible."""
     changed = client.shards.rebalance(dry_run=dry_run)
     if dry_run and output == "table":
         _print_moves(changed)

@@ -174,7 +174,7 @@ def _document(observer: ClusterObserver) -> list[dict[str, Any]]:
 @endpoints_option
 @timeout_option("3s", "How long to wait for a response.")
 def health(ready: bool, endpoints: tuple[str, ...], timeout_s: float) -> None:
-    """Check whether the first endpoint is running. Exits with 0 or 1."""
+    """Check whether the first node in --endpoints is running. Exits with 0 or 1."""
     endpoint, what = endpoints[0], "ready" if ready else "running"
     with reported(endpoints), connect(endpoints, timeout_s) as client:
         probe = client.nodes.health(endpoint, ready=ready)

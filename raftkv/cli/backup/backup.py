@@ -15,9 +15,10 @@ from raftkv.base.addresses import Address
 from raftkv.base.platforms import require_unix
 from raftkv.base.text import counted, size_text
 from raftkv.cli.backup.reporting import backup_errors_reported, bars, group_lines, inform, warn
-from raftkv.cli.options import parse_duration, read_options
+from raftkv.cli.options import read_options
 from raftkv.cli.output import Failure, reported, show, start_errors_reported
 from raftkv.cli.signals import signals_counted, signals_end_it
+from raftkv.cli.units import parse_duration
 from raftkv.client.requests import Consistency
 
 MIN_INTERVAL_S = 1
@@ -84,7 +85,7 @@ def _interval(ctx: click.Context, parameter: click.Parameter, value: str | None)
     "--consistency",
     type=click.Choice(["linearizable", "stale"]),
     default="linearizable",
-    help="stale: the data of one node, without a quorum.",
+    help="With stale, back up what one node has, even if there is no majority.",
 )
 @read_options
 @backup_errors_reported()
@@ -106,8 +107,6 @@ def backup(
 
     FILE is a path, s3://BUCKET/NAME, or "-" for standard output. It appears only when it is complete. Use
     raftkv restore to create a new cluster from it.
-
-    Of a sharded store, FILE contains all groups, whichever of them you ask. All must answer.
 
     With --follow, the backup stays a few seconds behind the store, and any moment can be restored from it.
     """

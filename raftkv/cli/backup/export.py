@@ -27,7 +27,11 @@ Write = Callable[[bytes, bytes, str | None, int | None], None]
 
 @click.command()
 @click.option(
-    "--prefix", callback=raw_bytes, default="", metavar="PREFIX", help="Only keys that begin with it."
+    "--prefix",
+    callback=raw_bytes,
+    default="",
+    metavar="PREFIX",
+    help="Export only the keys that begin with PREFIX.",
 )
 @moment_option("--at", "at", what="Export the keys as they were at this moment")
 @click.option(
@@ -35,7 +39,7 @@ Write = Callable[[bytes, bytes, str | None, int | None], None]
     type=click.Path(readable=False),
     callback=lambda ctx, parameter, value: value and existing(ctx, parameter, value),
     metavar="BACKUP",
-    help="Read this file or continuous backup, without any node.",
+    help="Read this backup, instead of a running cluster.",
 )
 @endpoints_option
 @timeout_option("30s", "How long to try each step.")

@@ -33,10 +33,11 @@ Recovery replaces {node}'s cluster with a new one. Use it only if the majority i
     "--new-data-dir",
     required=True,
     type=click.Path(path_type=Path),
+    metavar="DIR",
     help="Empty directory for the new cluster's only node.",
 )
-@click.option("--id", "node_id", required=True, help="Id of the new cluster's only node.")
-@click.option("--cluster", required=True, help="Its id and peer address: ID=HOST:PORT.")
+@click.option("--id", "node_id", required=True, metavar="ID", help="Id of the new cluster's only node.")
+@click.option("--cluster", required=True, metavar="ID=HOST:PORT", help="Id and peer address of that node.")
 @bump_revision_option
 @click.option(
     "--force-new-cluster",

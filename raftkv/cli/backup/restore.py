@@ -36,14 +36,24 @@ Add --group NAME=URLS for each other group whose nodes have new addresses."""
 @click.command()
 @source_options
 @click.option(
-    "--data-dir", required=True, type=click.Path(path_type=Path), help="Empty directory for the node's data."
+    "--data-dir",
+    required=True,
+    type=click.Path(path_type=Path),
+    metavar="DIR",
+    help="Empty directory for the node's data.",
 )
-@click.option("--id", "node_id", required=True, help="Id of the node, as in --cluster.")
-@click.option("--cluster", required=True, help="Members of the new cluster, as for raftkv serve.")
+@click.option("--id", "node_id", required=True, metavar="ID", help="Id of the node, as in --cluster.")
+@click.option(
+    "--cluster",
+    required=True,
+    metavar="ID=HOST:PORT,...",
+    help="Members of the new cluster, as for raftkv serve.",
+)
 @click.option(
     "--group",
     metavar="NAME",
-    help="Of a sharded store: the group to restore. Default: the first that raftkv snapshot verify lists.",
+    help="Only for a sharded store: the group to restore. Each needs a cluster of its own, which serves "
+    "after raftkv shards confirm. Default: the first that raftkv snapshot verify lists.",
 )
 @bump_revision_option
 @click.option("--dry-run", is_flag=True, help="Check everything without writing.")
@@ -67,10 +77,8 @@ def restore(
 
     BACKUP is a file, an s3:// URL, or the directory of a continuous backup.
 
-    Run it once for each member in --cluster, with the same BACKUP and time. Only --id and --data-dir may
+    Run it once for each member in --cluster, with the same BACKUP and --to. Only --id and --data-dir may
     differ. Then start all members with raftkv serve and the same --cluster.
-
-    Each group of a sharded store is restored to a cluster of its own. It serves after raftkv shards confirm.
     """
     require_unix("raftkv restore")
     check_moment(source, moment)
@@ -130,7 +138,7 @@ def snapshot() -> None:
 @snapshot.command()
 @with_client("1m", "How long to wait. Then the node continues, and the exit code is 3.", writes=True)
 def take(client: Client, output: str) -> None:
-    """Let the first endpoint write a snapshot to its disk now."""
+    """Make the first node in --endpoints write a snapshot to its disk now."""
     with client.with_endpoints(client.endpoints[0]) as first:
         done = first.take_snapshot()
     show(done.document, output, f"up to entry {done.index} of term {done.term}, {size_text(done.size_bytes)}")
@@ -151,8 +159,7 @@ def verify(source: str, moment: datetime | None, restores: bool, output: str) ->
 
     BACKUP is a file, an s3:// URL, or the directory of a continuous backup. One moment is checked.
 
-    Exits with 1 if it is damaged or incomplete. The backup of a sharded store must have all groups and all
-    shards.
+    Exits with 1 if it is damaged or incomplete.
     """
     if restores:
         require_unix("--restore")
@@ -182,7 +189,7 @@ def verify(source: str, moment: datetime | None, restores: bool, output: str) ->
 def extract(source: str, moment: datetime | None, file: str, output: str) -> None:
     """Save one moment of a continuous backup to FILE.
 
-    BACKUP is its URL or directory. FILE must not exist. It is like those of raftkv backup.
+    BACKUP is its URL or directory. FILE must not exist. It becomes an ordinary backup file.
     """
     if Path(source).is_file():
         raise click.UsageError(f"{source} is a file, not a continuous backup")

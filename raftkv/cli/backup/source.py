@@ -6,7 +6,7 @@ from datetime import datetime
 
 import click
 
-from raftkv.base.moments import parse_moment
+from raftkv.base.moments import TIME_FORMS, check_not_later_today, parse_moment
 from raftkv.cli.options import combined
 
 
@@ -15,8 +15,13 @@ def existing(ctx: click.Context, parameter: click.Parameter, value: str) -> str:
 
 
 def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -> datetime | None:
+    if value is None:
+        return None
+    if value.isdecimal():
+        raise click.BadParameter(f"a backup is read by time, not by revision: give {TIME_FORMS}")
     try:
-        return None if value is None else parse_moment(value)
+        check_not_later_today(value)
+        return parse_moment(value)
     except ValueError as error:
         raise click.BadParameter(str(error)) from None
 
@@ -27,9 +32,8 @@ source_options = combined(
         "--to",
         "moment",
         callback=_moment,
-        metavar="TIME",
-        help="Of a continuous backup: a time such as '2026-12-27 09:00', or an age such as 10m. Default: its "
-        "end.",
+        metavar="MOMENT",
+        help=f"The moment to read from a continuous backup: {TIME_FORMS}. Default: the backup's end.",
     ),
 )
 

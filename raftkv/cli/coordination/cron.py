@@ -31,12 +31,14 @@ _SHOWN_INSTANTS = 3
 @click.argument("name", callback=nonempty_name)
 @click.argument("expression", required=False)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--timezone", default="UTC", metavar="ZONE", help="Of the expression, such as Europe/Berlin.")
+@click.option(
+    "--timezone", default="UTC", metavar="ZONE", help="Time zone of EXPRESSION, such as Europe/Berlin."
+)
 @click.option(
     "--missed",
     type=click.Choice(get_args(Missed)),
     default="once",
-    help="For times that have passed: run the last one, run all, or skip them.",
+    help="What to do about missed runs: make up for the last one, for all, or for none.",
 )
 @click.option(
     "--retry", is_flag=True, help="Repeat a run that has failed or was interrupted, with growing delays."
@@ -69,8 +71,8 @@ def cron(
 ) -> None:
     """Run COMMAND on a schedule, on one of several hosts.
 
-    Start this on each host, with the same NAME and a cron EXPRESSION such as '*/5 * * * *'. Each time is
-    claimed by one of them, and runs don't overlap. If another host takes over, COMMAND is stopped first.
+    Start this on each host, with the same NAME and a cron EXPRESSION such as '*/5 * * * *'. Each run happens
+    on one of them, and runs don't overlap. If another host takes over, COMMAND is stopped first.
 
     COMMAND finds the scheduled time in RAFTKV_DUE, and a fencing token in RAFTKV_FENCING_TOKEN.
 

@@ -48,8 +48,13 @@ def election() -> None:
 @election.command(cls=ParentCommand)
 @name_argument
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--value", callback=raw_bytes, help="Value that the leader publishes, such as its address.")
-@lease_option("Use this lease, without a COMMAND.")
+@click.option(
+    "--value",
+    callback=raw_bytes,
+    metavar="VALUE",
+    help="Value that the leader publishes, such as its address.",
+)
+@lease_option("Campaign with this lease, instead of running a COMMAND.")
 @holding_options
 @write_options
 def campaign(

@@ -39,7 +39,8 @@ _MAX_SETTLE_TIMES = 10
     "prefixes",
     required=True,
     multiple=True,
-    help="Of the keys, such as config/. If you give several, later ones take precedence.",
+    metavar="PREFIX",
+    help="Use the keys below PREFIX, such as config/. If you give several, later ones take precedence.",
 )
 @click.option(
     "--settle",
@@ -47,7 +48,8 @@ _MAX_SETTLE_TIMES = 10
     callback=wait_time,
     default="1s",
     metavar="DURATION",
-    help="Restart only when the keys haven't changed for so long, or after ten times as long.",
+    help="Restart COMMAND once the keys have been unchanged for this long. If they keep changing, restart "
+    "it after ten times as long.",
 )
 @supervision_options
 @read_options

@@ -92,8 +92,8 @@ def holder_cells(holder: Holder) -> tuple[str, str, str]:
 
 holding_options = combined(
     ttl_option(
-        "If this process dies, another one can take over after this time. The command outlasts outages of "
-        "a quarter of it."
+        "If this process dies, another one can take over after this time. COMMAND keeps running through "
+        "outages of up to a quarter of this time."
     ),
     click.option(
         "--wait",

@@ -22,11 +22,16 @@ def lease() -> None:
 @lease.command()
 @click.argument("ttl", callback=duration_text)
 @click.option(
-    "--id", "wanted", type=click.IntRange(min=1), help="Id of the lease. Default: chosen by the cluster."
+    "--id",
+    "wanted",
+    type=click.IntRange(min=1),
+    metavar="ID",
+    help="Id of the lease. Default: chosen by the cluster.",
 )
 @click.option(
     "--key",
     callback=raw_bytes,
+    metavar="KEY",
     help="Only for a sharded store: create the lease in the shard of this key.",
 )
 @write_options
@@ -40,7 +45,7 @@ def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, outpu
 @lease_argument
 @write_options
 def keepalive(lease_id: int, client: Client, output: str) -> None:
-    """Renew LEASE."""
+    """Renew LEASE, so that its TTL starts again."""
     done = client.keep_alive(lease_id)
     show(done.document, output, f"renewed lease {lease_id} for {_ms(done.ttl_s)}")
 

@@ -44,9 +44,10 @@ def partition_name(ctx: click.Context, parameter: click.Parameter, value: str) -
 def partitions(
     *, name: str, key: bytes | None, watch: bool, limit: int | None, client: Client, output: str
 ) -> None:
-    """Show how client processes share the work NAME.
+    """Show which worker owns which partition of NAME.
 
-    The work is divided into partitions. Each has one owner among the processes, which are called workers.
+    Workers are client processes that share some work. The work is divided into partitions, each with one
+    owner.
 
     With a KEY, show only the owner of its partition, with the fencing token.
 

@@ -71,7 +71,10 @@ name_argument = click.argument("name", callback=_name)
 
 @click.group()
 def queue() -> None:
-    """Put jobs into queues, work on them, and retry dead letters."""
+    """Put jobs into queues, and work on them.
+
+    A job that has failed too often is kept as a dead letter, which you can retry or cancel.
+    """
 
 
 @queue.command()
@@ -80,7 +83,13 @@ def queue() -> None:
 @click.option(
     "--id", "job_id", callback=_id, metavar="ID", help="Add nothing while a job with this id exists."
 )
-@click.option("--delay", callback=_delay, default="0s", metavar="DURATION", help="When the job becomes due.")
+@click.option(
+    "--delay",
+    callback=_delay,
+    default="0s",
+    metavar="DURATION",
+    help="How long the job waits before a worker can get it.",
+)
 @once_option
 @write_options
 def put(
@@ -127,10 +136,10 @@ def list_queues(name: str | None, client: Client, output: str) -> None:
 @queue.command()
 @name_argument
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "is_all", is_flag=True, help="All dead letters of the queue.")
+@click.option("--all", "is_all", is_flag=True, help="Retry all dead letters of the queue.")
 @write_options
 def retry(name: str, ids: Sequence[str], is_all: bool, client: Client, output: str) -> None:
-    """Put dead letters into their queue again, with all attempts."""
+    """Put dead letters back into their queue. Their attempts are counted anew."""
     if is_all == bool(ids):
         raise click.UsageError("Give the ids of dead letters, or use --all.")
     jobs = client.queue(name)
@@ -157,7 +166,7 @@ def cancel(name: str, ids: Sequence[str], client: Client, output: str) -> None:
     type=click.IntRange(1, MAX_ATTEMPTS),
     default=5,
     metavar="N",
-    help="After so many attempts, a job becomes a dead letter.",
+    help="Give up a job after N attempts. It is then kept as a dead letter.",
 )
 @click.option(
     "--backoff",
@@ -180,10 +189,10 @@ def work(
     client: Client,
     output: str,
 ) -> None:
-    """Run COMMAND for one job of the queue NAME after the other.
+    """Run COMMAND for each job of the queue NAME, one at a time.
 
     COMMAND reads the job from standard input. If it exits with 0, the job is done. Otherwise, it is retried.
-    It also gets RAFTKV_JOB_ID, RAFTKV_JOB_ATTEMPT and RAFTKV_FENCING_TOKEN.
+    Its environment has RAFTKV_JOB_ID, RAFTKV_JOB_ATTEMPT and RAFTKV_FENCING_TOKEN.
 
     After SIGTERM, the current job may finish within --grace, and this process exits with 0.
     """

@@ -77,7 +77,7 @@ def json_value(ctx: click.Context, parameter: click.Parameter, value: str | None
 @name_argument
 @click.argument("address")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@click.option("--id", "instance", help="Id of the instance. Default: random.")
+@click.option("--id", "instance", metavar="ID", help="Id of the instance. Default: random.")
 @click.option("--meta", callback=json_value, metavar="JSON", help="Additional data about the instance.")
 @ttl_option("If this process dies, the instance is removed after this time.")
 @lease_option("Attach the instance to this lease, without a COMMAND.")

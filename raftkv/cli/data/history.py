@@ -158,12 +158,14 @@ def _end_of(page: KeyHistory) -> str:
 
 @click.command(cls=PrefixCommand)
 @_keys_options
-@moment_option("--from", "since", what="The first moment", required=True)
-@moment_option("--to", "until", what="The second moment, instead of now")
+@moment_option("--from", "since", what="The moment to compare with", required=True)
+@moment_option("--to", "until", what="Compare with this moment instead of now")
 @click.option("--keys-only", is_flag=True, help="Don't show the values.")
 @_read_options
 def diff(*, key: bytes | None, prefix: bytes | None, client: Client, output: str, **options: Any) -> None:
-    """Show what has changed since a moment.
+    """Show how keys have changed since a moment.
+
+    For example: raftkv diff --prefix config/ --from 10m
 
     Exits with 1 if a version that it needs is no longer kept, or if KEY has no version at all.
     """
@@ -207,8 +209,8 @@ def _changed_lines(before: Item | None, after: Item | None) -> Iterator[str]:
 @_keys_options
 @moment_option("--to", "to", what="The moment to return to", required=True)
 @moment_option("--unchanged-since", "unchanged_since", what="Skip keys that have changed after this moment")
-@click.option("--dry-run", is_flag=True, help="Only show the changes.")
-@click.option("--yes", is_flag=True, help="Don't ask.")
+@click.option("--dry-run", is_flag=True, help="Only show what would change.")
+@click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
 @with_client("60s", _TIMEOUT, writes=False)
 def rollback(
     *,
@@ -221,12 +223,15 @@ def rollback(
     client: Client,
     output: str,
 ) -> None:
-    """Make keys what they were at a moment.
+    """Undo changes: return keys to an earlier moment.
 
-    It shows the changes, and asks. They are new writes, so watchers see them, and they can be rolled back,
-    too. Keys with a lease are left alone. Exits with 1 if other keys are skipped: because they change after
-    the preview, their version is no longer kept, or their Terraform state is locked. A dry run lists those
-    keys, and exits with 0.
+    For example: raftkv rollback --prefix config/ --to 10m
+
+    It shows what would change, and asks for confirmation. The changes are new writes, so watchers see them,
+    and they can be rolled back, too. Keys with a lease are left alone.
+
+    Exits with 1 if it must skip another key: one that has changed since the preview, whose old version is no
+    longer kept, or whose Terraform state is locked. A dry run lists such keys, and exits with 0.
     """
     keys, asks = _keys(key, prefix), not (yes or dry_run)
     if asks and output == "json":
@@ -299,7 +304,7 @@ def _report(done: RollbackResult, output: str, undo: str) -> None:
 def purge(key: bytes, client: Client, output: str) -> None:
     """Erase the old versions of KEY, such as a leaked secret.
 
-    This can't be undone. First replace or delete KEY: its current value stays. It needs the permission admin.
+    This can't be undone. First replace or delete KEY: its current value stays. It needs the admin permission.
     Exits with 1 if it finds no version of KEY.
     """
     exists = client.get(key) is not None

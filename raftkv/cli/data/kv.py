@@ -92,8 +92,8 @@ freshness_options = combined(
         "--consistency",
         type=click.Choice(["linearizable", "lease", "stale"]),
         default="linearizable",
-        help="How fresh the data must be. lease: trust the leader's clock to save a round trip. "
-        "stale: the data of one node, without a quorum.",
+        help="How fresh the data must be. linearizable: includes all completed writes. lease: the same, but "
+        "faster, because it trusts the nodes' clocks. stale: what one node has, even without a majority.",
     ),
     click.option(
         "--max-staleness",
@@ -235,7 +235,12 @@ def _delete_range(
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List up to N keys.")
 @click.option("--keys-only", is_flag=True, help="Don't show the values.")
 @click.option("--reverse", is_flag=True, help="Start with the last key.")
-@click.option("--delimiter", callback=raw_bytes, help="Group keys into folders at this text, such as /.")
+@click.option(
+    "--delimiter",
+    callback=raw_bytes,
+    metavar="TEXT",
+    help="Show folders instead of their keys. A folder's name ends with TEXT, such as /.",
+)
 @click.option("--count", is_flag=True, help="Only show the number of keys.")
 @freshness_options
 @read_options
@@ -255,8 +260,9 @@ def list_keys(
 ) -> None:
     """List the keys that begin with PREFIX, in order.
 
-    On a terminal, it prints a table of up to 1,000 keys, or --limit. In a pipe, it prints a line for each
-    key: the key, a tab and the value, with special characters escaped. --output json is exact.
+    On a terminal, it prints a table of the first 1,000 keys, unless you give --limit. In a pipe, it prints a
+    line for each key: the key, a tab and the value, with special characters escaped. For exact values, use
+    --output json.
     """
     if prefix and (start is not None or end is not None):
         raise click.UsageError("Use either --prefix, or --start and --end.")

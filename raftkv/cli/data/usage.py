@@ -17,8 +17,20 @@ from raftkv.client.encoding import field, key_bytes
 @click.command("du", cls=PrefixCommand)
 @click.argument("prefix", callback=raw_bytes, required=False)
 @prefix_option("Count the keys that begin with PREFIX. Default: all keys.")
-@click.option("--depth", type=click.IntRange(min=1), default=1, metavar="N", help="Levels below PREFIX.")
-@click.option("--delimiter", callback=raw_bytes, default="/", help="The text between two levels.")
+@click.option(
+    "--depth",
+    type=click.IntRange(min=1),
+    default=1,
+    metavar="N",
+    help="How many levels below PREFIX to show.",
+)
+@click.option(
+    "--delimiter",
+    callback=raw_bytes,
+    default="/",
+    metavar="TEXT",
+    help="The text that separates the levels of a key.",
+)
 @moment_option("--at", "at", what="Count the keys as they were at this moment")
 @read_options
 def usage(
@@ -26,8 +38,8 @@ def usage(
 ) -> None:
     """Show the number of keys, and their bytes, by prefix.
 
-    The largest come first, and the total last. Each key counts in one line. It reads all keys that begin with
-    PREFIX, and adds up the lengths of keys and values.
+    The largest prefixes come first, and the total last. Each key is counted in only one line. The command
+    reads all keys that begin with PREFIX, and adds up the lengths of keys and values.
     """
     if not delimiter:
         raise click.UsageError("--delimiter must not be empty.")

@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from raftkv import Client, Event
-from raftkv.cli.options import PATIENCE_S, limit_option, raw_bytes, read_options
+from raftkv.cli.options import PATIENCE_S, limit_option, moment_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
 from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.signals import until_stopped
@@ -32,13 +32,7 @@ FOLLOWING: dict[str, Any] = {"patience": PATIENCE_S, "on_moved": _say_that_it_mo
 @click.argument("prefix", callback=raw_bytes, required=False)
 @prefix_option("Watch the keys that begin with PREFIX. Default: all keys.")
 @click.option("--key", callback=raw_bytes, metavar="KEY", help="Watch a single key, instead of --prefix.")
-@click.option(
-    "--from",
-    "first",
-    type=click.IntRange(min=1),
-    metavar="N",
-    help="Start with the changes of revision N. Default: new changes.",
-)
+@moment_option("--from", "since", what="Start with the changes since this moment, instead of only new ones")
 @click.option("--prev", is_flag=True, help="With --output json: add the previous value.")
 @limit_option
 @read_options
@@ -46,7 +40,7 @@ def watch(
     *,
     prefix: bytes,
     key: bytes | None,
-    first: int | None,
+    since: str | None,
     prev: bool,
     limit: int | None,
     client: Client,
@@ -59,6 +53,7 @@ def watch(
     """
     if key is not None and prefix:
         raise click.UsageError("Use either --prefix or --key.")
+    first = None if since is None else _first_revision(client, key, prefix, since)
     changes = client.watch(
         key, prefix=prefix if key is None else None, from_revision=first, previous=prev, **FOLLOWING
     )
@@ -73,6 +68,20 @@ def watch(
                 f"the changes before revision {oldest} are {why}: read the current state, and watch "
                 f"with --from {oldest} or later"
             ) from error
+
+
+def _first_revision(client: Client, key: bytes | None, prefix: bytes, moment: str) -> int:
+    """Return the revision to watch from: ``moment`` if it is one, or else the first one after it."""
+    if moment.isdecimal():
+        if not int(moment):
+            raise click.UsageError("--from can't be 0: the first revision is 1.")
+        return int(moment)
+
+    # A read at a time returns the revision of one group, which may not have owned these keys at that time.
+    if client.shards.table().version:
+        raise Failure("in a sharded store, --from must be a revision. raftkv history shows those of a key")
+    keys: dict[str, Any] = {"prefix": prefix} if key is None else {"start": key, "end": key + b"\0"}
+    return client.page(**keys, limit=1, keys_only=True, at=moment).revision + 1
 
 
 def _print(event: Event, output: str) -> None:

@@ -65,7 +65,7 @@ def prepare(
 @kubernetes.command("wait-for-restore")
 @click.option("--restore-from", required=True, metavar="BACKUP", help="The same as for raftkv serve.")
 @click.option("--restore-at", default="", metavar="MOMENT", help="The same as for raftkv serve.")
-@click.option("--restore-name", default="", help="The same as for raftkv serve.")
+@click.option("--restore-name", default="", metavar="TEXT", help="The same as for raftkv serve.")
 @_endpoints_option
 def wait_for_restore(
     restore_from: str, restore_at: str, restore_name: str, endpoints: tuple[str, ...]

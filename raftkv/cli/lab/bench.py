@@ -18,6 +18,7 @@ import click
 
 from raftkv.cli.options import duration, endpoints_option, output_option, timeout_option
 from raftkv.cli.output import Failure, print_json, reported
+from raftkv.cli.units import size
 from raftkv.client.async_client import AsyncClient
 from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError
@@ -58,14 +59,29 @@ class BenchLoad:
                 self.times_s[kind].append(time.perf_counter() - began_s)
 
 
+def _value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
+    if not 0 <= value <= 1 << 20:
+        raise click.BadParameter("a value must have from 0 bytes to 1MiB")
+    return value
+
+
 @click.command()
 @click.option(
     "--time", "time_s", callback=duration, default="5s", metavar="DURATION", help="How long to measure."
 )
 @click.option("--clients", type=click.IntRange(1, 1000), default=16, help="Number of simultaneous requests.")
-@click.option("--reads", type=click.IntRange(0, 100), default=50, help="Percentage of reads.")
+@click.option(
+    "--reads", type=click.IntRange(0, 100), default=50, metavar="PERCENT", help="Percentage of reads."
+)
 @click.option("--keys", type=click.IntRange(1, 100_000), default=100, help="Number of keys.")
-@click.option("--value-bytes", type=click.IntRange(0, 1 << 20), default=64, help="Size of each value.")
+@click.option(
+    "--value-bytes",
+    type=size,
+    callback=_value_size,
+    default="64",
+    metavar="SIZE",
+    help="Size of each value, up to 1MiB.",
+)
 @click.option(
     "--consistency",
     type=click.Choice(["linearizable", "lease", "stale"]),

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     "--port",
     type=click.IntRange(1, MAX_PORT),
     default=8200,
+    metavar="PORT",
     help="Port of the page. The nodes use the next nine, and those 1000 higher.",
 )
 @click.option(

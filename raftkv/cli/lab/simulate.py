@@ -35,7 +35,7 @@ SHOWN_FAILURES = 5
     "--groups",
     type=click.IntRange(1, 9),
     default=1,
-    help="Simulate sharded stores with so many groups of nodes.",
+    help="Only for sharded stores: the number of groups of nodes.",
     show_default=True,
 )
 @click.option(

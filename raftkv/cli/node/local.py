@@ -44,20 +44,21 @@ TLS_DIRECTORY = "tls"
 
 
 @click.command()
-@click.option("--nodes", type=click.IntRange(1, MAX_NODES), default=3, help="Number of nodes in a group.")
+@click.option("--nodes", type=click.IntRange(1, MAX_NODES), default=3, help="Number of nodes.")
 @click.option(
     "--groups",
     "group_count",
     type=click.IntRange(1, MAX_GROUPS),
     default=1,
-    help="Number of groups that share the keys. See docs/operations/sharding.md.",
+    help="Only for a sharded store: the number of groups, each with --nodes nodes. Their files are in "
+    "DIR/g1, DIR/g2 and so on, and each group's ports begin 10 higher than those of the one before.",
 )
 @click.option(
     "--port",
     type=click.IntRange(1, MAX_PORT),
     default=8001,
-    help="Client port of the first node. The others use the next ones. The ports of the next group begin 10 "
-    "higher, and peer ports are 1000 higher.",
+    metavar="PORT",
+    help="Client port of the first node. The others use the next ones. Peer ports are 1000 higher.",
 )
 @click.option(
     "--data-dir",
@@ -94,7 +95,7 @@ def local(
     """Run a cluster on this machine until Ctrl-C.
 
     Node n1 has its data in DIR/n1 and its log in DIR/n1.log. Once the cluster is ready, the node's process ID
-    is in DIR/n1.pid. With --groups, these files are in DIR/g1, DIR/g2 and so on.
+    is in DIR/n1.pid.
 
     A node that dies is reported, and not started again: kill one and look at `raftkv status --watch`. If this
     command itself is killed by kill -9, the nodes keep running.

@@ -3,6 +3,8 @@
 Its options are the fields of ``Config``, which also has their defaults and their descriptions. The type and
 the name of a field say how its option is parsed. ``_SPECIAL`` has the exceptions.
 
+A field in milliseconds has two options: ``--heartbeat 50ms``, and the hidden ``--heartbeat-ms 50``.
+
 The command group handles SIGTERM and SIGINT before it imports this module. The server is imported only to run
 it, so that the help is quick, and works without the extra "server".
 """
@@ -20,42 +22,26 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from raftkv import config as config_module
 from raftkv.base.durations import seconds
 from raftkv.cli.group import END_IF_TOLD
+from raftkv.cli.units import exact_duration, exact_size, parse_duration, size
 from raftkv.config import CHOICES, Address, Config, parse_allowed, parse_cluster, parse_join
 from raftkv.errors import StartError
 
-_SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
 
-
-def _duration(ctx: click.Context, parameter: click.Parameter, value: str | float) -> float:
-    try:
-        return seconds(value)
-    except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+def _duration_ms(value: str | float) -> float:
+    return round(parse_duration(value) * 1000, 6)
 
 
 def ms(value: str | float) -> float:
-    """The type of options in milliseconds. They also take a unit, as in 5s or 30d. Raises ValueError."""
+    """Parse the value of an option such as ``--drain-ms``: milliseconds, or a duration with a unit."""
     try:
         return float(value)
     except ValueError:
         return seconds(value) * 1000
-
-
-def size(value: str | int) -> int:
-    """The type of options in bytes. They also take a unit, as in 512MiB or 2GB."""
-    if found := _SIZE.fullmatch(str(value)):
-        base = 1024 if found[3] else 1000
-        return round(float(found[1]) * int(base ** ("KMGT".index(found[2].upper()) + 1)))
-    try:
-        return int(value)
-    except ValueError:
-        raise click.BadParameter(
-            f"{value!r} is not a size: use bytes, or a unit as in 512MiB or 2GB"
-        ) from None
 
 
 def _memory(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
@@ -73,8 +59,8 @@ _BY_TYPE: dict[str, dict[str, Any]] = {
     "tuple[str, ...]": {"multiple": True},
 }
 _SPECIAL: dict[str, dict[str, Any]] = {
-    "node_id": {"default": "", "show_default": False},
-    "data_dir": {"required": True, "metavar": "PATH"},
+    "node_id": {"default": "", "show_default": False, "metavar": "ID"},
+    "data_dir": {"required": True, "metavar": "DIR"},
     "listen": {"default": "127.0.0.1:8001"},
     "peer_listen": {"show_default": f"127.0.0.1, with this node's port in --cluster, or {_PEER_PORT}"},
     "cluster": {"default": "", "show_default": False, "metavar": "ID=HOST:PORT,..."},
@@ -84,26 +70,59 @@ _SPECIAL: dict[str, dict[str, Any]] = {
     "archive_busy_prefix": {"metavar": "PREFIX"},
     "join": {"metavar": "URL"},
     "restore_from": {"show_default": False, "metavar": "BACKUP"},
-    "restore_at": {"show_default": False, "metavar": "TIME"},
-    "restore_name": {"show_default": False},
+    "restore_at": {"show_default": False, "metavar": "MOMENT"},
+    "restore_name": {"show_default": False, "metavar": "TEXT"},
     "restore_group": {"show_default": False, "metavar": "NAME"},
     "restore_bump_revision": {"type": click.IntRange(min=0), "metavar": "N"},
     "consensus": {"type": click.Choice(CHOICES["consensus"])},
     "memory_bytes": {"callback": _memory},
-    "min_free_disk": {"type": size},
+    "max_clock_drift": {"metavar": "FRACTION"},
+    "log_level": {"metavar": "LEVEL"},
+    "log_format": {"metavar": "FORMAT"},
 }
 _FIELDS = {field.name: field for field in fields(Config) if field.init}
+
+# The options of these fields have other names, because the plain name is unclear or taken by another command.
+_NAMES = {
+    "node_id": "id",
+    "lease_ms": "leader_lease",
+    "history_ms": "history_retention",
+    "archive_ms": "archive_retention",
+    "drain_ms": "drain_timeout",
+}
+
+SUBJECTS = {
+    "Node and cluster": "node_id data_dir cluster join add_self",
+    "Addresses": "listen peer_listen advertise advertise_peer metrics_listen",
+    "Security": "tls_cert tls_key tls_ca client_cert_auth root_token_file audit_log allow_host allow_origin "
+    "insecure",
+    "Memory and disk": "quota_bytes memory_bytes max_buffer_bytes min_free_disk repair scrub_interval_s",
+    "History": "archive_ms archive_bytes archive_busy_prefix history_ms history_changes",
+    "Requests and connections": "max_key_bytes max_value_bytes max_request_bytes work_budget max_watches "
+    "max_connections keep_alive_s request_timeout_ms max_request_timeout_ms drain_ms",
+    "Elections": "heartbeat_ms election_timeout_min_ms election_timeout_max_ms disk_timeout_ms lease_ms "
+    "max_clock_drift consensus",
+    "Write-ahead log and snapshots": "segment_bytes snapshot_bytes snapshot_margin_bytes max_kept_log_bytes "
+    "snapshot_send_bytes_per_s",
+    "Logging": "log_level log_format slow_fsync_ms",
+    "Restoring a backup": "restore_from restore_at restore_name restore_bump_revision restore_group",
+}
+"""The headings of the help and of docs/reference/serve.md, each with the names of its fields."""
+
+_BY_PRECEDENCE = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT, ParameterSource.DEFAULT_MAP)
 
 
 def _option(field: Field[Any], description: str) -> click.Option:
     settings = {} if field.default is MISSING else {"default": field.default}
     settings |= _BY_TYPE.get(str(field.type).removesuffix(" | None"), {})
-    if "_bytes" in field.name:
-        settings |= {"type": size}
+    if "_bytes" in field.name or field.name == "min_free_disk":
+        settings |= {"type": size, "metavar": "SIZE", "default": exact_size(settings["default"])}
     elif field.name.endswith("_ms"):
-        settings |= {"type": ms}
+        default = exact_duration(settings["default"])
+        settings |= {"type": _duration_ms, "metavar": "DURATION", "default": default}
     elif field.name.endswith("_s"):
-        settings |= {"type": str, "callback": _duration, "metavar": "DURATION"}
+        default = exact_duration(settings["default"] * 1000)
+        settings |= {"type": parse_duration, "metavar": "DURATION", "default": default}
     settings |= _SPECIAL.get(field.name, {})
     flag = _flag(field.name)
     if field.default is True:
@@ -112,8 +131,8 @@ def _option(field: Field[Any], description: str) -> click.Option:
 
 
 def _flag(name: str) -> str:
-    """Return the option for a field. A duration in seconds has no unit in its name, but a rate does."""
-    word = "id" if name == "node_id" else re.sub(r"(?<!_per)_s$", "", name)
+    """Return the option for a field. A duration has no unit in its name, but a rate does."""
+    word = _NAMES.get(name) or re.sub(r"(?<!_per)_m?s$", "", name)
     return f"--{word.replace('_', '-')}"
 
 
@@ -141,10 +160,42 @@ def _descriptions() -> dict[str, str]:
 
 def _options() -> list[click.Parameter]:
     descriptions = _descriptions()
-    return [_option(field, descriptions.get(name, "")) for name, field in _FIELDS.items()]
+    shown = [_option(field, descriptions.get(name, "")) for name, field in _FIELDS.items()]
+    hidden = [
+        click.Option([f"--{name.replace('_', '-')}", f"old_{name}"], type=ms, hidden=True)
+        for name in _FIELDS
+        if name.endswith("_ms")
+    ]
+    return [*shown, *hidden]
 
 
-@click.command(params=_options())
+class _Serve(click.Command):
+    """A command whose help has a section for each subject, and which merges the two options of a duration."""
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        rest = super().parse_args(ctx, args)
+        for name in _FIELDS:
+            old = ctx.params.pop(f"old_{name}", None)
+            if old is not None and _precedence(ctx, f"old_{name}") < _precedence(ctx, name):
+                ctx.params[name] = old
+        return rest
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        left = {each.name: record for each in self.get_params(ctx) if (record := each.get_help_record(ctx))}
+        for subject, names in SUBJECTS.items():
+            with formatter.section(subject):
+                formatter.write_dl([left.pop(name) for name in names.split()])
+        with formatter.section("Other options"):
+            formatter.write_dl(list(left.values()))
+
+
+def _precedence(ctx: click.Context, name: str) -> int:
+    """Return 0 for an option from the command line, and more for each source that yields to it."""
+    source = ctx.get_parameter_source(name)
+    return _BY_PRECEDENCE.index(source) if source in _BY_PRECEDENCE else len(_BY_PRECEDENCE)
+
+
+@click.command(cls=_Serve, params=_options())
 @click.pass_context
 def serve(ctx: click.Context, /, **options: Any) -> None:
     """Run one node of a cluster until SIGTERM or Ctrl-C.

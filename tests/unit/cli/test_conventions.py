@@ -2,16 +2,23 @@
 
 from __future__ import annotations
 
+import re
 import shlex
+import time
+from collections.abc import Iterator
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import click
 import pytest
 
+from raftkv import node_config
+from raftkv.base.moments import parse_moment
 from tests.support.api.node import RestNode
 from tests.support.cli.contexts import ALL
 from tests.support.cli.run_commands import run
+from tests.support.pages import DOCS
 
 COMMANDS = {each.command_path.removeprefix("raftkv "): each for each in ALL}
 
@@ -82,3 +89,76 @@ def test_settings_choose_no_keys(value: str, tmp_path: Path, monkeypatch: pytest
     assert parsed("export", f"--config {file}")["prefix"] == value.encode()
     with pytest.raises(click.UsageError, match="either KEY or --prefix"):
         parsed("rollback", f"--to 5s --config {file}")
+
+
+OPTIONS = [
+    (context, option)
+    for context in ALL
+    for option in context.command.params
+    if isinstance(option, click.Option) and not option.hidden and not option.is_flag
+]
+
+
+def values(metavar: str, text: str) -> list[Any]:
+    """What each option with this metavar makes of ``text``."""
+    return [
+        option.process_value(context, [text] if option.multiple else text)
+        for context, option in OPTIONS
+        if option.metavar == metavar
+    ]
+
+
+def test_the_name_of_an_option_says_which_kind_of_value_it_takes() -> None:
+    kinds = {
+        "PREFIX": "prefix$",
+        "SIZE": "bytes|free-disk",
+        "DURATION": "timeout|ttl|interval|retention|-ms$|days$|seconds$",
+        "MOMENT": "-(at|to|since)$",
+    }
+    for context, option in OPTIONS:
+        where = f"{context.command_path} {option.opts[0]}"
+        assert not re.search("-(ms|days|seconds)$", option.opts[0]), where
+        assert option.metavar or option.type.name in ("choice", "file", "path"), where
+        for metavar, pattern in kinds.items():
+            assert option.metavar == metavar or not re.search(pattern, option.opts[0]), where
+        if option.metavar in ("SIZE", "DURATION") and isinstance(option.default, str | int | float):
+            assert re.fullmatch(r"[0-9]{1,3}|[0-9.]+([KMG]iB|ms|[smhd])", str(option.default)), where
+
+
+def test_sizes_and_durations_take_units_and_plain_numbers() -> None:
+    assert set(values("SIZE", "1MiB")) == set(values("SIZE", "1048576")) == {1 << 20}
+    assert values("DURATION", "2m") == values("DURATION", "120000ms") == values("DURATION", "120")
+
+
+@pytest.fixture
+def noon(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
+    """Choose a local zone in which it is between 12:00 and 13:00."""
+    with monkeypatch.context() as patch:
+        patch.setenv("TZ", f"XXX{datetime.now(UTC).hour - 12:+}")
+        time.tzset()
+        yield
+    time.tzset()
+
+
+@pytest.mark.usefixtures("noon")
+def test_all_moments_take_the_same_forms() -> None:
+    today = f"{datetime.now(UTC).astimezone():%Y-%m-%d}"
+    assert parse_moment("09:20") == parse_moment("9:20") == parse_moment(f"{today} 09:20")
+    for text in ("10m", "09:20", "09:20:30", f"{today}T09:20", "2020-01-01 09:20+02:00"):
+        assert all(values("MOMENT", text))
+
+
+@pytest.mark.usefixtures("noon")
+def test_a_time_of_today_never_means_yesterday() -> None:
+    for name, line in (("rollback", "a"), ("restore", "s3://b/p --id n1 --cluster c --data-dir d")):
+        with pytest.raises(click.UsageError, match="15:00 is in the future"):
+            parsed(name, f"{line} --to 15:00")
+
+    # A node that was restored must still start on a later morning with the same options.
+    addresses = {"listen": "127.0.0.1:1", "peer_listen": "127.0.0.1:2", "cluster": "n1=127.0.0.1:2"}
+    assert node_config("n1", "unused", **addresses, restore_from="b", restore_at="15:00")
+
+
+def test_the_reference_lists_every_command() -> None:
+    table = (DOCS / "reference/cli.md").read_text(encoding="utf-8").partition("Here are some")[0]
+    assert [name for name in COMMANDS if " " not in name and not re.search(f"`{name}[` ]", table)] == []

@@ -79,6 +79,17 @@ def suggested(result: Result) -> str:
     return next(line for line in result.output.splitlines() if line.startswith("  raftkv "))[9:]
 
 
+@pytest.mark.parametrize("keys", ["--prefix c/{k}", "--key c/{k}"])
+@single
+def test_watching_from_a_time(shell: Shell, mistake: str, keys: str) -> None:
+    assert shell.lines(f"watch {keys} --from 5m --limit 1")[0][1:] == ["delete", "c/{k}"]
+
+
+@pytest.mark.parametrize("store", ["sharded"], indirect=True)
+def test_a_sharded_store_is_only_watched_from_a_revision(shell: Shell, mistake: str) -> None:
+    assert "must be a revision" in shell.run("watch --key c/{k} --from 5m --limit 1", code=1).stderr
+
+
 def test_reading_the_past_in_the_local_zone(shell: Shell, mistake: str) -> None:
     try:
         with pytest.MonkeyPatch.context() as patch:

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from raftkv import node_config
 from raftkv.cli import main
-from raftkv.cli.node.serve import serve
+from raftkv.cli.node.serve import SUBJECTS, serve
 from raftkv.config import Config
 
 CLUSTER = ("--cluster", "n1=127.0.0.1:9001,n2=10.0.0.2:9002")
@@ -48,6 +48,9 @@ def test_the_defaults_are_those_of_config(served: list[Config]) -> None:
     ("option", "field", "value"),
     [
         ("--drain-ms 2s", "drain_ms", 2000),
+        ("--drain-ms 2000", "drain_ms", 2000),
+        ("--drain-timeout 2", "drain_ms", 2000),
+        ("--archive-retention 30d", "archive_ms", 30 * 86_400_000),
         ("--scrub-interval 2m", "scrub_interval_s", 120),
         ("--snapshot-send-bytes-per-s 2MiB", "snapshot_send_bytes_per_s", 2 << 20),
         ("--min-free-disk 1GB", "min_free_disk", 10**9),
@@ -64,6 +67,26 @@ def test_the_type_and_the_name_of_a_field_say_how_it_is_parsed(
 ) -> None:
     run(*CLUSTER, *option.split())
     assert [getattr(config, field) for config in served] == [value]
+
+
+@pytest.mark.parametrize("names", [("heartbeat", "heartbeat_ms"), ("heartbeat_ms", "heartbeat")])
+def test_both_names_of_a_duration_follow_the_usual_precedence(
+    served: list[Config], tmp_path: Path, names: tuple[str, str]
+) -> None:
+    one, other = names
+    file = tmp_path / "raftkv.toml"
+    file.write_text(f'{one} = "10ms"\nquota-bytes = "1GiB"\nmemory_bytes = 2097152\n')
+    arguments, variables = (*CLUSTER, "--config", str(file)), {f"RAFTKV_{other.upper()}": "20ms"}
+    run(*arguments)
+    run(*arguments, **variables)
+    run(*arguments, f"--{one.replace('_', '-')}", "30ms", **variables)
+    assert [config.heartbeat_ms for config in served] == [10, 20, 30]
+    assert (served[0].quota_bytes, served[0].memory_bytes) == (1 << 30, 2 << 20)
+
+
+def test_each_option_has_one_subject() -> None:
+    listed = " ".join(SUBJECTS.values()).split()
+    assert sorted(listed) == sorted(field.name for field in fields(Config) if field.init)
 
 
 @pytest.mark.parametrize(

@@ -14,9 +14,12 @@ from functools import partial
 from importlib.util import resolve_name
 from pathlib import Path
 
+import click
 import pytest
 
 import raftkv
+from raftkv.cli.node.serve import SUBJECTS, serve
+from raftkv.cli.settings import option_word
 from tests.support.pages import DOCS, ROOT
 
 
@@ -35,6 +38,45 @@ def error_codes() -> Iterator[str]:
     errors = [each for each in raftkv.RaftkvError.__subclasses__() if each.__module__ == "raftkv.errors"]
     for error in sorted(errors, key=lambda error: (error.status, error.code)):
         yield f"| {error.status} | `{error.code}` | {error.title} | `{error.__name__}` |"
+
+
+def serve_options() -> Iterator[str]:
+    """The options of ``raftkv serve`` by subject, and their older names."""
+    options = {each.name: each for each in serve.params if isinstance(each, click.Option)}
+    for subject, field_names in SUBJECTS.items():
+        yield f"## {subject}\n\n| Option and variable | Default | Meaning |\n|---|---|---|"
+        for option in (options[name] for name in field_names.split()):
+            spelling = ", ".join([*option.opts, *option.secondary_opts])
+            if not option.is_flag:
+                spelling += f" {option.metavar or ('NAME' if option.type.name == 'choice' else 'N')}"
+            meaning = re.sub(r"--[a-z-]+|\S*[*?=/]\S*(?<![.,])", r"`\g<0>`", option.help or "")
+            yield f"| `{spelling}`<br>`{variable(option)}` | {default(option)} | {meaning} |"
+        yield ""
+    yield "## Older names\n"
+    yield "These options and their variables also work. A number without a unit means milliseconds in them.\n"
+    yield "| Option | Variable | Same as |\n|---|---|---|"
+    for name, option in options.items():
+        if option.hidden:
+            current = options[str(name).removeprefix("old_")]
+            yield f"| `{option.opts[0]}` | `{variable(option)}` | `{current.opts[0]}` |"
+
+
+def variable(option: click.Option) -> str:
+    return f"RAFTKV_{option_word(option).upper()}"
+
+
+def default(option: click.Option) -> str:
+    if option.required:
+        return "required"
+    if option.is_flag:
+        return "on" if option.default is True else "off"
+    if isinstance(option.show_default, str):
+        return re.sub(r"--[a-z-]+", r"`\g<0>`", option.show_default)
+    return (
+        f"`{option.default}`"
+        if isinstance(option.default, str | int | float) and option.default != ""
+        else ""
+    )
 
 
 def summary(value: object) -> str:
@@ -92,6 +134,7 @@ def clients() -> Iterator[str]:
 # For each page: the name in the comments around its table, and the table's lines.
 TABLES: dict[str, tuple[str, Callable[[], Iterator[str]]]] = {
     "decisions/index.md": ("decisions", decisions),
+    "reference/serve.md": ("options", serve_options),
     "reference/rest.md": ("error codes", error_codes),
     "reference/python/clients.md": ("names of raftkv", clients),
     "reference/python/types.md": ("names of raftkv", partial(names, "raftkv", "types")),

@@ -1,0 +1,48 @@
+"""Sizes and durations as the values of options: how they are parsed, and how their defaults are written."""
+
+from __future__ import annotations
+
+import re
+
+import click
+
+from raftkv.base.durations import seconds
+
+_SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
+
+
+def size(value: str | int) -> int:
+    """Parse a size, and return it in bytes. It is a number of bytes, or has a unit, as in 512MiB or 2GB."""
+    if found := _SIZE.fullmatch(str(value)):
+        base = 1024 if found[3] else 1000
+        return round(float(found[1]) * int(base ** ("KMGT".index(found[2].upper()) + 1)))
+    try:
+        return int(value)
+    except ValueError:
+        raise click.BadParameter(
+            f"{value!r} is not a size: use bytes, or a unit as in 512MiB or 2GB"
+        ) from None
+
+
+def parse_duration(value: str | float) -> float:
+    """Parse a duration, and return it in seconds. Raises ``click.BadParameter``."""
+    try:
+        return seconds(value)
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+
+
+def exact_size(size_bytes: int) -> str:
+    """Return a size as one would type it, such as 64MiB or 1.5MiB. Nothing is rounded."""
+    for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
+        if size_bytes >= unit_bytes and size_bytes % (unit_bytes // 2) == 0:
+            return f"{size_bytes / unit_bytes:g}{unit}"
+    return str(size_bytes)
+
+
+def exact_duration(duration_ms: float) -> str:
+    """Return a duration as one would type it, such as 50ms or 7d. Nothing is rounded."""
+    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
+        if duration_ms >= unit_ms and duration_ms % unit_ms == 0:
+            return f"{duration_ms / unit_ms:g}{unit}"
+    return f"{duration_ms:g}ms" if duration_ms else "0s"
