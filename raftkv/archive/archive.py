@@ -331,7 +331,7 @@ class Archive:
         return span.after, not span.is_final
 
     async def older(self, after: int, until: int, missing: int) -> Older | None:
-        """See ``ArchiveFile.older``."""
+        """Returns a page of older changes for another member. See ``ArchiveFile.older``."""
         return await self._read(partial(self._file.older, after, until, missing))
 
     async def add_older(self, older: Older | None, asked: Span) -> None:
@@ -426,7 +426,7 @@ class Archive:
         return timeline.wall_ms(max(timeline.begins_ms, span.after_wall_ms if span.after else 0))
 
     def period_of(self, wall_ms: int, now_ms: int, *, is_age: bool) -> Period:
-        """See ``Timeline.period_of``."""
+        """Returns the history times that the wall time ``wall_ms`` may mean. See ``Timeline.period_of``."""
         return self.timeline.period_of(wall_ms, now_ms, self._cluster_ms(), is_age=is_age)
 
     async def revision_at(self, history_ms: int, deadline: float) -> int:
@@ -454,7 +454,10 @@ class Archive:
             raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
 
     async def deletions(self, start: bytes, end: bytes | None, limit: int, deadline: float) -> Former:
-        """See ``ArchiveFile.deletions``. It waits for the backfill, and so also raises ``TimedOut``."""
+        """Returns deletions in a range of keys. See ``ArchiveFile.deletions``.
+
+        Waits for the backfill first, and so may also raise ``TimedOut``.
+        """
         await self._read_when_fetched(lambda: self.state.span.is_final or None, deadline)
         return await self._read(partial(self._file.deletions, start, end, limit))
 

@@ -51,7 +51,7 @@ class WireStruct(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
 
 
 class EntryKind(IntEnum):
-    """The content of an entry. The values are stored and sent: never renumber them."""
+    """The kind of a log entry. The values are stored and sent: never renumber them."""
 
     # An entry without data that opens a leader's term (section 8).
     NOOP = 0

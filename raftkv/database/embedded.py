@@ -26,7 +26,10 @@ class WriteOptions(TypedDict, total=False):
 
 
 class EmbeddedDatabase:
-    """Single keys and leases. Writes raise as ``Executor.execute``, and reads as ``Database.get``."""
+    """Reads and writes single keys and leases for a program that embeds a node.
+
+    Writes raise the errors of ``Executor.execute``, and reads those of ``Database.get``.
+    """
 
     def __init__(self, database: Database) -> None:
         self._all = database

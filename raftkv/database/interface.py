@@ -46,8 +46,10 @@ from raftkv.kv.store.row import Item
 
 
 class Database(Executor, Protocol):
-    """What front ends use. ``NodeDatabase`` does the work, and ``UserDatabase`` wraps it in a user's
-    permission checks. An operation that is added here must be added to both, or mypy reports it.
+    """The operations that front ends call.
+
+    ``NodeDatabase`` does the work, and ``UserDatabase`` wraps it in a user's permission checks. An operation
+    that is added here must be added to both, or mypy reports it.
     """
 
     @property

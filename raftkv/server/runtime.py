@@ -58,7 +58,7 @@ _PROGRESS_EVENT_S = 15.0
 
 
 class NodeRuntime:
-    """One node. ``run`` returns when it has stopped."""
+    """Creates the parts of one node, and runs them. ``run`` returns when the node has stopped."""
 
     replica_class = Replica
 

@@ -106,7 +106,10 @@ class Disk:
         self._thread.start()
 
     def write(self, write: Write, then: _Callback) -> None:
-        """See ``ports.Storage``. After ``close`` or a failure, the write is dropped and never completes."""
+        """Queues ``write``, as ``replica.interfaces.Storage`` describes.
+
+        After ``close`` or a failure, the write is dropped and never completes.
+        """
         if not (self._statistics.failed or self._closed):
             self._queue.put((write, then))
 

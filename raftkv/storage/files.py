@@ -64,7 +64,7 @@ class ReadFile(Protocol):
     """An open file that is read sequentially."""
 
     def read(self, size_bytes: int) -> bytes:
-        """The next ``size_bytes``; fewer only at the end of the file."""
+        """Returns the next ``size_bytes`` bytes, or fewer at the end of the file."""
         ...
 
     def close(self) -> None: ...
@@ -96,7 +96,7 @@ class Files(Protocol):
         ...
 
     def read(self, path: Path) -> bytes:
-        """The whole file."""
+        """Returns the content of the whole file."""
         ...
 
     def open(self, path: Path) -> ReadFile:

@@ -143,7 +143,7 @@ class RecoveredLog:
         self.boundary, self.summary = position, LogSummary(position)
 
     def put(self, entry: Entry) -> bool:
-        """See ``LogSummary.put``."""
+        """Append ``entry``, or replace the log from its index on. See ``LogSummary.put``."""
         if not self.summary.put(entry):
             return False
         at = entry.index - self.boundary.index - 1
@@ -158,7 +158,7 @@ class RecoveredLog:
         return True
 
     def begin_after(self, boundary: SnapshotMeta) -> bool:
-        """See ``LogSummary.begin_after``."""
+        """Begin the log after ``boundary``. See ``LogSummary.begin_after``."""
         was_there = self.summary.term_at(boundary.index) == boundary.term
         if not self.summary.begin_after(boundary):
             return False

@@ -144,7 +144,7 @@ class Wal:
 
     @property
     def path(self) -> Path:
-        """The current segment."""
+        """The path of the current segment."""
         return self._path
 
     def retire(self, path: Path) -> None:

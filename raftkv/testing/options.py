@@ -12,7 +12,7 @@ PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class Replay(NamedTuple):
-    """One run. As text, ``17:2,5@python3.11`` is seed 17 with only its faults 2 and 5."""
+    """Identifies a run to repeat. As text, ``17:2,5@python3.11`` is seed 17 with only its faults 2 and 5."""
 
     seed: int
     # None means all faults.

@@ -206,7 +206,7 @@ class PeerRegister:
         return replace(own, receiver=node, moved=moved, last_index=self._events.last_index())
 
     def check(self, hello: Hello, welcome: Container[NodeId]) -> Rejection | None:
-        """See ``check_hello``."""
+        """Returns why this node rejects the sender of ``hello``, or None. See ``check_hello``."""
         return check_hello(hello, self.own, welcome, self.known(hello.node_id))
 
     # -- reports from links --------------------------------------------------------------------------------

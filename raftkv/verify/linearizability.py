@@ -165,7 +165,7 @@ _Frame = tuple[int, Hashable, _Done, int, Iterator[tuple[int, Hashable]]]
 
 
 class _Search:
-    """The search for one key.
+    """Searches for a linearization of the operations on one key.
 
     Candidates are numbered: first the answered operations by their ends, then the unknown writes. ``longest``
     is the longest order found, and ``stuck`` has the operations that didn't fit next.

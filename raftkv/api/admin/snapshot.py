@@ -121,7 +121,7 @@ async def _send(request: Request, backup: Backup) -> web.StreamResponse:
     if request.http.method == "HEAD":
         return web.Response(headers=headers)
     response = await request.open_response(headers)
-    if why := await _interruption(request, response, backup):
+    if why := await _send_pieces(request, response, backup):
         logger.warning("Backup interrupted", reason=why)
         if request.http.transport is not None:
             request.http.transport.abort()
@@ -129,7 +129,7 @@ async def _send(request: Request, backup: Backup) -> web.StreamResponse:
     return response
 
 
-async def _interruption(request: Request, response: web.StreamResponse, backup: Backup) -> str:
+async def _send_pieces(request: Request, response: web.StreamResponse, backup: Backup) -> str:
     """Send the backup. Returns the reason if it was interrupted, or "" if all of it was sent.
 
     Raises ``ConnectionError`` if the client is gone.

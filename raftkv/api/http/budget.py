@@ -17,7 +17,10 @@ from raftkv.kv.store.fair_share import FairShares
 
 
 class ByteBudget:
-    """The budget of one node. Requests in progress may exceed it; new ones are rejected then."""
+    """Limits the memory that the requests of one node take.
+
+    Requests in progress may exceed the budget. New requests are rejected then.
+    """
 
     __slots__ = (
         "_limit_bytes",

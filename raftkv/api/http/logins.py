@@ -107,7 +107,10 @@ class Logins:
         return http.headers[FORWARDED] if self.is_forwarded_by_node(http) else address_of(http.transport)
 
     async def catch_up(self, deadline: float, *, shows_state: bool) -> None:
-        """Call ``Accounts.catch_up``. With ``shows_state``, errors such as a lost quorum are ignored."""
+        """Wait until this node knows all earlier changes of the accounts.
+
+        With ``shows_state``, errors such as a lost quorum are ignored.
+        """
         with suppress(RaftkvError) if shows_state else nullcontext():
             await self._database.accounts.catch_up(deadline)
 

@@ -167,7 +167,10 @@ class JoinedCalls:
         self._extra_shares = 0
 
     async def answer(self) -> None:
-        """Fill in ``outcomes``. Raises ``BadRequest`` before it does anything."""
+        """Run the calls, and store their results in ``outcomes``.
+
+        If this raises ``BadRequest``, no call has run.
+        """
         self._parse()
         if self._database.sharding.shards is not None and not self._are_all_served():
             return

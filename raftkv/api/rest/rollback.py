@@ -102,7 +102,7 @@ async def roll_back(
 
 
 class _Rollback:
-    """The work of one request."""
+    """Rolls back keys for one request."""
 
     def __init__(self, request: Request, keys: tuple[bytes, bytes | None]) -> None:
         self.has_written = False

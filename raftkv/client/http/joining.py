@@ -169,7 +169,7 @@ class Seat:
 
 
 class Joiner:
-    """The lanes of one client. ``send`` makes an attempt."""
+    """Joins the concurrent calls of one client into shared requests. ``send`` makes one attempt."""
 
     def __init__(self, caller: CallContext, send: Send) -> None:
         self._caller, self._runtime, self._send = caller, caller.runtime, send

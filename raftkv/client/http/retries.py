@@ -16,7 +16,7 @@ Rules:
 - An error with the outcome ``applied`` is raised at once, whatever other attempts have reported.
 - A write that waits for all members is hedged, too. But its node may be fine, so other calls stay there.
 - The cluster counts as unavailable once a call has failed at every node for a second, or has given up.
-- Clusters are never mixed. A node of another cluster rejects the request (``known_cluster``), and the next
+- Clusters are never mixed. A node of another cluster rejects the request (``KnownCluster``), and the next
   node is tried. After a restore, a pending write is retried at the restored cluster, which has the
   idempotency keys of all writes that it contains.
 """

@@ -19,7 +19,7 @@ _REVISION = attrgetter("revision")
 
 
 class Then(NamedTuple):
-    """A key at a moment. ``item`` is None if the key didn't exist, or if that version ``is_gone``."""
+    """A key's state at a moment. ``item`` is None if the key didn't exist, or that version ``is_gone``."""
 
     item: Item | None
     is_gone: bool = False

@@ -236,7 +236,10 @@ class EtcdServer:
     # -- users ---------------------------------------------------------------------------------------------
 
     async def _find_user(self, call: EtcdCall) -> bool:
-        """Set ``call.database``. Returns False if the call was rejected within its stream, as etcd does."""
+        """Authenticate the call, and set ``call.database``.
+
+        Returns False if the call was rejected within its stream, as etcd does.
+        """
         try:
             call.database = await self._database_for(call)
         except (Status, Unauthenticated, PermissionDenied) as error:

@@ -29,7 +29,7 @@ class Span(NamedTuple):
 
 
 class NotAboutKeys(Exception):
-    """A command has no spans. Only administrators may send such a command themselves."""
+    """Raised for a command that has no spans. Only administrators may send such a command themselves."""
 
 
 class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):

@@ -173,7 +173,7 @@ class CompactImport(Record, frozen=True, tag=4):
 
 
 class FollowImport(Record, frozen=True, tag=5):
-    """The copy is complete."""
+    """Record that the import's copy is complete."""
 
 
 class FinishImport(Record, frozen=True, tag=6):

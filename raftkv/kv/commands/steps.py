@@ -56,7 +56,10 @@ class Join(Record, frozen=True, tag=2):
 
 
 class Confirm(Record, frozen=True, tag=11):
-    """Become a member. For each shard, ``epochs`` has its epoch, and ``stages`` its ``Stage`` as a byte."""
+    """Make this group a member of its store.
+
+    For each shard, ``epochs`` has its epoch, and ``stages`` its ``Stage`` as a byte.
+    """
 
     changed_at: int
     epochs: Annotated[Sequence[int], Meta(min_length=SHARDS, max_length=SHARDS)]
@@ -72,7 +75,7 @@ class Follow(Record, frozen=True, tag=12):
 
 
 class Leave(Record, frozen=True, tag=13):
-    """The group is removed."""
+    """Record that this group was removed from its store."""
 
     changed_at: int
 

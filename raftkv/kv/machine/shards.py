@@ -112,7 +112,7 @@ def advance(held: Holding, step: type[steps.OfMove], epoch: int) -> Holding | No
 
 
 class Affiliation(NamedTuple):
-    """What a group is in its store."""
+    """The store that a group belongs to, and the group's identity and status in that store."""
 
     name: str
     store_id: str

@@ -57,7 +57,7 @@ Machine = TypeVar("Machine")
 
 
 class Head(NamedTuple):
-    """The first chunk. The fields in the plural are the numbers of rows that follow."""
+    """The first chunk of a snapshot. Fields with plural names are the numbers of rows that follow."""
 
     version: int
     revision: int

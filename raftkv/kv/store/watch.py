@@ -183,7 +183,7 @@ class Watcher:
 
 @dataclass(slots=True)
 class _Noted:
-    """See ``Hub.note``."""
+    """The key that ``Hub.note`` observes, and the callback for its changes."""
 
     key: bytes = b""
     # The revision at which the key was last changed.

@@ -176,7 +176,7 @@ class Bootstrap:
         return lists(beginning, self._own) and (creator is None or lists(beginning, creator))
 
     async def _next_beginning(self) -> NewCluster | None:
-        """Ask all others. Return early if another initial member reports the new cluster by itself."""
+        """Ask all other initial members. Return early if one of them reports the new cluster by itself."""
         if self._told is not None:
             return self._told
         self._asking = asyncio.ensure_future(self._ask_all())
