@@ -57,6 +57,7 @@ from raftkv.kv.store.locks import (
     LockEntry,
     LockId,
     count_holders,
+    is_semaphore,
 )
 
 routes = Routes("locks")
@@ -187,11 +188,14 @@ class NamedQueue(Document):
     """The queue of a lock or election: the holder, and then the waiters in order.
 
     If the first several entries hold the lock together, `holders` is their number.
+    A semaphore has the `limit` that its latest holder asked for. A lock that readers hold has `shared`.
     """
 
     name: bytes
     queue: list[Holder]
     holders: Positive | UnsetType = UNSET
+    limit: Positive | UnsetType = UNSET
+    shared: bool | UnsetType = UNSET
 
 
 # This is a list of locks, and whether there are more.
@@ -412,7 +416,14 @@ def _first_locks(parts: Sequence[_Listed]) -> _Listed:
 
 def _named(name: bytes, entries: Sequence[LockEntry]) -> NamedQueue:
     holders = count_holders(entries)
-    return NamedQueue(name, list(map(_holder, entries)), holders if holders > 1 else UNSET)
+    limit = entries[holders - 1].limit
+    return NamedQueue(
+        name,
+        list(map(_holder, entries)),
+        holders=holders if holders > 1 else UNSET,
+        limit=limit if is_semaphore(limit) else UNSET,
+        shared=True if limit == SHARED else UNSET,
+    )
 
 
 def _holder(entry: LockEntry) -> Holder:
@@ -422,7 +433,8 @@ def _holder(entry: LockEntry) -> Holder:
 def _lock_in(fields: dict[str, Any]) -> NamedQueue:
     """Parse a lock in another group's response."""
     holders = [Holder(each["lease"], each["fencing_token"], each["value"]) for each in fields["queue"]]
-    return NamedQueue(fields["name"], holders, fields.get("holders", UNSET))
+    optional = {name: fields.get(name, UNSET) for name in ("holders", "limit", "shared")}
+    return NamedQueue(fields["name"], holders, **optional)
 
 
 async def _acquire(request: Request, lock: LockId, body: Candidate, limit: int = EXCLUSIVE) -> web.Response:

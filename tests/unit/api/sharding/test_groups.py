@@ -37,6 +37,15 @@ def test_any_node_answers_any_request(groups: Groups, owner: str) -> None:
         assert groups.ask(node, "DELETE", f"/v1/leases/{lease}").json["deleted"] == 2
 
 
+@pytest.mark.parametrize("kind", [{}, {"limit": 1}, {"limit": 3}, {"shared": True}])
+def test_each_group_lists_a_lock_with_its_kind(groups: Groups, kind: dict[str, int]) -> None:
+    groups.move("g2")
+    assert groups.ask(groups.home, "POST", f"/v1/locks/{KEY}", {"ttl": "1h", **kind}).status == 200
+    for node in (groups.home, groups.other):
+        (lock,) = groups.ask(node, "GET", "/v1/locks").json["locks"]
+        assert {name: lock[name] for name in ("limit", "shared") if name in lock} == kind
+
+
 def test_a_response_tells_which_group_it_comes_from(groups: Groups) -> None:
     """So clients ask that group the next time."""
     groups.move("g2")
