@@ -47,6 +47,8 @@ class PlaygroundCluster:
     ) -> None:
         self.nodes: dict[str, NodeProcess] = {}
         self.load = WriteLoad(http, [])
+        # A story about clients sets this picture, which the page draws instead of the nodes (stories.js).
+        self.scene: dict[str, Any] | None = None
         self._directory, self._port, self._origins, self._http = directory, port, origins, http
         # This id changes with each new cluster.
         self._run = ""
@@ -91,6 +93,7 @@ class PlaygroundCluster:
     async def stop(self) -> None:
         """Kills all nodes, and deletes their data."""
         nodes, self._run = [*self.nodes.values(), *self._others], ""
+        self.scene = None
         kill_all(nodes)
         await self.load.stop()
         for relay in self._relays:
@@ -106,7 +109,13 @@ class PlaygroundCluster:
             if self._run
         ]
         cuts = [(relay.source.name, relay.target.name) for relay in self._relays if relay.is_blocked]
-        return {"run": self._run, "nodes": nodes, "cuts": cuts, "load": self.load.state()}
+        return {
+            "run": self._run,
+            "nodes": nodes,
+            "cuts": cuts,
+            "load": self.load.state(),
+            "scene": self.scene,
+        }
 
     # -- faults --------------------------------------------------------------------------------------------
 

@@ -159,20 +159,35 @@ async def fencing(cluster: PlaygroundCluster) -> Steps:
         txn = {"if": [fence], "then": [{"put": {"key": "report", "value": holder["value"]}}]}
         return bool((await cluster.do("n1", "POST", "txn", json=txn))["succeeded"])
 
+    def draw(author: str, states: dict[str, str], writes: dict[str, str]) -> None:
+        """``states`` has the state of each client, and ``writes`` the tone of its arrow to the report."""
+        figures = [{"name": "report", "state": f"by {author}" if author else "empty"}] + [
+            {"name": name, "state": states[name], "detail": name in tokens and f"token {tokens[name]}"}
+            for name in ("Bob", "Ada")
+        ]
+        arrows = [{"from": name, "to": "report", "tone": tone} for name, tone in writes.items()]
+        cluster.scene = {"figures": figures, "arrows": arrows}
+
     await cluster.start(3)
     ada = await cluster.do("n1", "POST", "locks/report", json={"ttl": "2s", "value": "Ada"})
+    tokens = {"Ada": ada["fencing_token"]}
+    draw("", {"Ada": "holder", "Bob": "idle"}, {})
     yield f"""Ada's program takes the lock for a report. With it comes a number, the fencing token
         {ada["fencing_token"]}. So that a crash can't block everyone, the lock ends unless she renews it
         within 2 seconds. Just before she writes, her machine freezes."""
     bob = await cluster.do("n2", "POST", "locks/report?wait=10s", json={"ttl": "24h", "value": "Bob"})
     await cluster.do("n2", "PUT", "kv/report", data="Bob")
+    tokens["Bob"] = bob["fencing_token"]
+    draw("Bob", {"Ada": "paused", "Bob": "holder"}, {"Bob": "good"})
     yield f"""Her lease has expired. Bob gets the lock, with the higher token {bob["fencing_token"]}, and
         writes the report. You can see him under Coordination."""
     await cluster.do("n1", "PUT", "kv/report", data="Ada")
+    draw("Ada", {"Ada": "awake", "Bob": "holder"}, {"Ada": "good"})
     yield f"""Ada's machine wakes up, and her program goes on with its next line: it writes. Bob holds the
         lock, but the report is by {await _value(cluster, "n3", "report")}. Checking the lock first wouldn't
         help: she could freeze right after the check."""
     _expect(await write(bob) and not await write(ada), "only Bob's token should be accepted")
+    draw("Bob", {"Ada": "awake", "Bob": "holder"}, {"Ada": "bad", "Bob": "good"})
     yield f"""Both write again, and now send their tokens along. The store checks the token and writes in one
         step. It accepts {bob["fencing_token"]}, and rejects {ada["fencing_token"]}. The report is by
         {await _value(cluster, "n3", "report")}."""

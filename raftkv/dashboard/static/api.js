@@ -59,7 +59,7 @@ export async function write(method, path, query, { body, headers } = {}) {
     ...headers,
     "Idempotency-Key": `ui-${crypto.getRandomValues(new Uint32Array(4)).join("-")}`,
   };
-  return (await request(path, query, { method, body, headers: once })).json();
+  return parse(await (await request(path, query, { method, body, headers: once })).text());
 }
 
 /** Passes on lists of events until `signal` aborts. It resumes on another node without losing any. */

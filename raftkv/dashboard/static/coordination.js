@@ -1,4 +1,5 @@
-// The view of locks, elections, job queues, schedules, services and leases. It reads them every second.
+// The view of locks, semaphores, elections, job queues, rate limiters, schedules, services and leases. It
+// reads them every second.
 
 import { read, request, staleness, write } from "./api.js";
 import { END, bytesOf, fromText, prefixEnd, queryOf, readable, toUrl } from "./bytes.js";
@@ -18,23 +19,27 @@ import {
   report,
   table,
   update,
+  whole,
 } from "./dom.js";
 import { may } from "./model.js";
 
 // The instances of this many services are shown without a click.
 const MAX_SERVICES = 5;
-// Only this many job queues and schedules are shown, because each needs its own requests.
+// Only this many job queues, rate limiters and schedules are shown, because each needs its own requests.
 const MAX_RECIPES = 5;
 const MAX_DEAD_LETTERS = 50;
+const MAX_LIMITER_KEYS = 500;
 
 const text = (fields, name) => readable(bytesOf(fields, name));
 const link = (label, query) => h("a", { href: `#coordination?${queryOf(query)}` }, label);
+const leaseLink = (lease) => whole(link(lease, { lease }));
+const keysLink = (label, query) => h("a", { href: `#keys?${queryOf(query)}` }, label);
 
 export function coordinationView(place, signal, { name, lease }) {
   function live(title, isPermitted, load, ...more) {
     const [failure, content] = [
       h("div"),
-      h("div", {}, !isPermitted && quiet("You may not list all of them. Enter a name above.")),
+      h("div", { class: "records" }, !isPermitted && quiet("You may not list all of them. Enter a name above.")),
     ];
     async function refresh() {
       try {
@@ -62,19 +67,16 @@ export function coordinationView(place, signal, { name, lease }) {
       ({ only }) => void (location.hash = `coordination?${queryOf({ name: fromText(only) || null })}`),
     ),
     lease && live(`Lease ${lease}`, true, () => leasedKeys(lease)),
-    columns(
-      live("Locks", mayList, () => queues("locks", "holder", name)),
-      live("Elections", mayList, () => queues("elections", "leader", name)),
-    ),
+    live("Locks and semaphores", mayList, () => locks(name)),
+    live("Elections", mayList, () => elections(name)),
     columns(
       live("Job queues", mayRead("queues"), () => jobQueues(name)),
-      live("Schedules", mayRead("schedules"), () => schedules(name)),
+      live("Rate limiters", mayRead("rate-limiters"), () => rateLimiters(name)),
     ),
     name && live("Dead letters", true, () => deadLetters(name, retried), retried),
-    columns(
-      live("Services", mayList, () => services(name)),
-      live("Leases", true, leases),
-    ),
+    live("Schedules", mayRead("schedules"), () => schedules(name)),
+    live("Services", mayList, () => services(name)),
+    live("Leases", true, leases),
   );
 }
 
@@ -84,26 +86,34 @@ const listed = (found, label, heads, rows, hasMore) => [
   hasMore && quiet("There are more than these."),
 ];
 
-async function queues(kind, first, name) {
-  const found = await read(`/v1/${kind}`, { name });
-  const rows = found[kind].flatMap((each) =>
-    each.queue.map((place, index) => [
-      text(each, "name"),
-      index < (each.holders ?? 1)
-        ? badge("good", first)
-        : badge("warn", `waiting, no. ${index + 1 - (each.holders ?? 1)}`),
-      text(place, "value").slice(0, 60),
-      place.fencing_token,
-      link(place.lease, { lease: place.lease }),
-    ]),
+const PLACE_HEADS = ["Place", "Value", "Fencing token", "Lease"];
+
+/** Returns the cells of each holder and waiter of a lock or an election. `title` is what a holder is called. */
+const places = ({ queue, holders = 1 }, title) =>
+  queue.map((place, index) => [
+    index < holders ? badge("good", title) : badge("warn", `waiting, no. ${index + 1 - holders}`),
+    text(place, "value").slice(0, 60),
+    whole(place.fencing_token),
+    leaseLink(place.lease),
+  ]);
+
+const kindOf = ({ limit, shared, holders = 1 }) =>
+  limit ? `semaphore, ${holders} of ${limit} taken` : shared ? "shared lock" : "lock";
+
+async function locks(name) {
+  const found = await read("/v1/locks", { name });
+  const rows = found.locks.flatMap((each) =>
+    places(each, "holder").map((cells) => [text(each, "name"), kindOf(each), ...cells]),
   );
-  return listed(
-    found,
-    `Queues of ${kind}`,
-    ["Name", "Place", "Value", "Fencing token", "Lease"],
-    rows,
-    found.more,
+  return listed(found, "Queues of locks", ["Name", "Kind", ...PLACE_HEADS], rows, found.more);
+}
+
+async function elections(name) {
+  const found = await read("/v1/elections", { name });
+  const rows = found.elections.flatMap((each) =>
+    places(each, "leader").map((cells) => [text(each, "name"), ...cells]),
   );
+  return listed(found, "Queues of elections", ["Name", ...PLACE_HEADS], rows, found.more);
 }
 
 /** The prefixes `KIND/{NAME}/` of a recipe, each with its name, and the response that has listed them. */
@@ -148,7 +158,7 @@ async function deadLetters(name, outcome) {
     const { error = "", time = "", attempts = "" } = parsed(records.get(`${prefix}errors/${id}`));
     const retry = () => report(outcome, () => retryDeadLetter(prefix, id, item));
     return [
-      h("a", { href: `#keys?${queryOf({ key })}` }, readable(id)),
+      keysLink(readable(id), { key }),
       text(item, "value").slice(0, 60),
       ...[error, time, attempts].map(String),
       may("write", key) ? button("Retry", retry, { "aria-label": `Retry ${readable(id)}` }) : "",
@@ -197,12 +207,26 @@ async function schedules(only) {
     const { items } = await read("/v1/kv", { prefix, reverse: true, limit: 2 });
     const [state, run] = items.map((each) => JSON.parse(each.value));
     const mood = { succeeded: "good", running: "good", failed: "bad" }[run?.status] ?? "warn";
-    return (
-      state && [name, `${state.cron} (${state.timezone})`, run?.due ?? "", run ? badge(mood, run.status) : ""]
-    );
+    const status = run && keysLink(badge(mood, run.status), { prefix, key: bytesOf(items[1], "key") });
+    const when = state && `${state.cron} (${state.timezone})`;
+    return state && [keysLink(name, { prefix }), when, run?.due, status, run?.error?.slice(0, 200)];
   }
   const rows = (await Promise.all(named.map(row))).filter(Boolean);
-  return listed(found, "Last runs", ["Schedule", "When", "Last run", "Status"], rows, found.cursor);
+  return listed(found, "Last runs", ["Schedule", "When", "Last run", "Status", "Error"], rows, found.cursor);
+}
+
+// The keys of a rate limiter are described in client/recipes/rate_limiter.py. They end with its window.
+async function rateLimiters(only) {
+  const [found, named] = await recipes("rate-limiters", only);
+  async function windows([name, prefix]) {
+    const { items } = await read("/v1/kv", { prefix, reverse: true, limit: MAX_LIMITER_KEYS });
+    return items.flatMap((item) => {
+      const [, ms] = bytesOf(item, "key").match(/\/(\d+)ms\/window$/) ?? [];
+      return ms ? [[keysLink(name, { prefix }), `${number(ms / 1000, 3)} s`, number(item.version)]] : [];
+    });
+  }
+  const rows = (await Promise.all(named.map(windows))).flat();
+  return listed(found, "Current windows", ["Rate limiter", "Window", "Permits taken"], rows, found.cursor);
 }
 
 async function services(only) {
@@ -212,7 +236,7 @@ async function services(only) {
     names.slice(0, MAX_SERVICES).map((name) => read(`/v1/services/${toUrl(name)}`)),
   );
   const rows = all.flatMap((each) =>
-    each.instances.map(({ id, address, lease }) => [text(each, "name"), id, address, link(lease, { lease })]),
+    each.instances.map(({ id, address, lease }) => [text(each, "name"), id, address, leaseLink(lease)]),
   );
   const others = names
     .slice(MAX_SERVICES, 500)
@@ -229,7 +253,7 @@ async function services(only) {
 async function leases() {
   const found = await read("/v1/leases", { limit: 100 });
   const rows = found.leases.map(({ lease, ttl_ms, remaining_ms }) => [
-    link(lease, { lease }),
+    leaseLink(lease),
     `${number(ttl_ms / 1000, 1)} s`,
     `${number(remaining_ms / 1000)} s`,
   ]);
@@ -238,9 +262,7 @@ async function leases() {
 
 async function leasedKeys(lease) {
   const found = await read(`/v1/leases/${toUrl(lease)}`);
-  const rows = found.keys.map((each) => [
-    h("a", { href: `#keys?${queryOf({ key: bytesOf(each, "key") })}` }, text(each, "key")),
-  ]);
+  const rows = found.keys.map((each) => [keysLink(text(each, "key"), { key: bytesOf(each, "key") })]);
   return [
     quiet(`It expires in ${number(found.remaining_ms / 1000)} s. Its keys:`),
     listed(found, "Keys of the lease", ["Key"], rows),

@@ -53,6 +53,8 @@ export const columns = (...content) => h("div", { class: "columns" }, content);
 export const row = (...content) => h("div", { class: "row" }, content);
 export const quiet = (...content) => h("p", { class: "quiet" }, content);
 export const badge = (tone, text) => h("span", { class: `badge ${tone}` }, text);
+/** Shows a lease id, a token or a revision, which must not be broken across lines. */
+export const whole = (...content) => h("span", { class: "whole" }, content);
 export const notice = (tone, ...content) => h("div", { class: `notice ${tone}` }, content);
 export const button = (text, onclick, more) => h("button", { type: "button", onclick, ...more }, text);
 export const field = (text, control, more) => h("label", more, h("span", {}, text), control);
@@ -70,7 +72,7 @@ export function table(label, heads, rows) {
     h(
       "tr",
       {},
-      cells.map((cell) => h("td", {}, cell)),
+      cells.map((cell, index) => h("td", { "data-head": heads[index] }, cell)),
     ),
   );
   return scrolling(label, h("table", {}, h("thead", {}, head), h("tbody", {}, body)));

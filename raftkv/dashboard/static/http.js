@@ -57,5 +57,10 @@ export async function identify(url, signal) {
     throw new Failure({ detail: "There was no response", code: id ? "wrong_cluster" : "" });
 }
 
-/** Like JSON.parse, but a lease id of etcd's API, which no number can hold, becomes a string. */
-export const parse = (text) => JSON.parse(text.replace(/([{,]"lease":)(-?\d{16,})/g, '$1"$2"'));
+/** Like JSON.parse, but lease ids, tokens and revisions from 2^53 on become strings, to stay exact. */
+export const parse = (text) =>
+  JSON.parse(
+    text.replace(/([{,]"(?:lease|fencing_token|\w*revision)":)(-?\d{16,})/g, (whole, name, digits) =>
+      Number.isSafeInteger(Number(digits)) ? whole : `${name}"${digits}"`,
+    ),
+  );

@@ -29,6 +29,7 @@ const PAGE_KEYS = 1000;
 // This is long enough for the node's own timeout to come first.
 const TIMEOUT_MS = 65_000;
 const LOCAL_TIME = /^\d{4}-\d\d-\d\d([ T]\d\d:\d\d(:\d\d(\.\d+)?)?)?$/;
+const TIME_OF_DAY = /^\d\d:\d\d(:\d\d)?$/;
 const REASONS = {
   changed: "Conflict: it has changed since the preview.",
   gone: "Its old version is no longer kept.",
@@ -44,6 +45,8 @@ const page = async (path, query, method) =>
 
 /** The page shows times in the browser's zone, but the API takes those without a zone as UTC. */
 function momentOf(text) {
+  const today = new Date(`${new Date().toDateString()} ${text}`);
+  if (TIME_OF_DAY.test(text) && !isNaN(today)) return today.toISOString();
   const time = new Date(text.length === 10 ? `${text}T00:00` : text.replace(" ", "T"));
   return LOCAL_TIME.test(text) && !isNaN(time) ? time.toISOString() : text;
 }
@@ -151,7 +154,7 @@ export function rollbackPanel(prefix, onChanged) {
   return card(
     `Roll back ${what}`,
     form("Preview", field("Return to", input, { class: "wide" }), ({ moment }) => preview(momentOf(moment.trim()))),
-    h("p", { id: "moments", class: "quiet" }, "An age such as 10m, a time such as 2026-12-27 09:00, or a revision."),
+    h("p", { id: "moments", class: "quiet" }, "An age such as 10m, a time such as 09:20 or 2026-12-27 09:20, or a revision."),
     result,
     details,
   );

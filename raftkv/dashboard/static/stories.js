@@ -3,6 +3,7 @@
 import { nodeTable, shards, timeline } from "./cluster.js";
 import { command, pictureWithFaults, playground } from "./control.js";
 import { button, card, columns, fill, h, notice, quiet, report, row, update } from "./dom.js";
+import { network } from "./drawings.js";
 import { loadCounts } from "./faults.js";
 import { follow } from "./model.js";
 import { player } from "./player.js";
@@ -41,6 +42,14 @@ function choices(act) {
   ];
 }
 
+/** Draws the clients of a story that is about them rather than about the nodes. */
+function clients() {
+  const { figures, arrows } = playground.scene ?? {};
+  if (!figures) return null;
+  const legend = quiet("Solid arrow: the write is accepted. Dotted arrow: it is rejected.");
+  return card("Clients", network(figures, arrows), legend);
+}
+
 /** Sets up the stage of a story, and returns a function that redraws it. */
 function stage(place, signal, act) {
   const [scene, text, writes, rest] = [
@@ -53,10 +62,8 @@ function stage(place, signal, act) {
   const controls = player(
     signal,
     () => STORY_MS / steps,
-    async () => {
-      await act("next");
-      return playground.story?.texts.length < steps && !playground.story.failure;
-    },
+    () => act("next"),
+    () => !playground.story || playground.story.texts.length === steps || Boolean(playground.story.failure),
   );
   fill(
     place,
@@ -81,7 +88,7 @@ function stage(place, signal, act) {
       ? `Step ${texts.length} of ${steps}${texts.length === steps ? ". The end." : ""}`
       : "Starting the nodes …";
     update(text, quiet(position), h("p", {}, texts.at(-1)), failure && notice("bad", failure));
-    update(scene, shards() ?? pictureWithFaults());
+    update(scene, clients() ?? shards() ?? pictureWithFaults());
     update(writes, playground.load.acknowledged > 0 && loadCounts());
     const earlier = card(
       "So far",

@@ -63,7 +63,6 @@ export function tracesView(place, signal) {
       earlier,
       card("Timeline", scrolling("Steps, newest first", h("ol", { class: "timeline" }, lines))),
     );
-    return !isEnd;
   }
   async function add(options) {
     stories = [...(await (await send("/playground/traces", options)).json()).stories, ...stories];
@@ -93,6 +92,7 @@ export function tracesView(place, signal) {
       signal,
       () => STEP_MS,
       () => go(position.valueAsNumber + 1),
+      () => position.valueAsNumber >= steps.length,
     ),
     field("Step", position, { class: "wide" }),
   );

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -258,9 +259,13 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
 
     with (
         single.client(timeout=DEADLINE_S) as client,
-        client.semaphore("pool", 2, ttl=3600),
-        client.semaphore("pool", 2, ttl=3600),
+        client.semaphore("pool", 3, ttl=3600),
+        client.semaphore("pool", 3, ttl=3600),
+        client.lock("job", ttl=3600),
     ):
+        Server(single.nodes[0].port).call("/v1/locks/doc", shared=True, ttl="1h")
+        for _ in range(2):
+            client.rate_limiter("api", rate=5, per=3600).acquire()
         queue = client.queue("mail", ttl=3600)
         for text in "abc":
             queue.put(text)
@@ -269,7 +274,11 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
             client.schedule("report", "* * * * * *", stop)
         page.goto(f"{single.nodes[0].url}/ui#coordination")
         for name, texts in (
-            ("Queues of locks", ["poolholder", "poolholder"]),
+            (
+                "Queues of locks",
+                ["docshared lockholder", "joblockholder", *["poolsemaphore, 2 of 3 taken"] * 2],
+            ),
+            ("Current windows", ["api3,600 s2"]),
             ("Jobs", ["mail210"]),
             ("Last runs", ["report* * * * * * (UTC)"]),
         ):
@@ -277,6 +286,59 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
                 texts
             )
         check_access()
+        page.get_by_role("row", name="report").get_by_role("link").last.click()
+        expect(page.get_by_role("heading", name="schedules/{report}/runs/")).to_be_visible()
+
+
+# This returns the long numbers that are broken across lines, or reach beyond their card or scrolling area.
+CUT_NUMBERS = r"""() => {
+  const [walker, cut] = [document.createTreeWalker(document.body, NodeFilter.SHOW_TEXT), []];
+  for (let node; (node = walker.nextNode()); )
+    for (const { 0: digits, index } of node.data.matchAll(/\d{14,}/g)) {
+      const range = new Range();
+      range.setStart(node, index);
+      range.setEnd(node, index + digits.length);
+      const boxes = range.getClientRects();
+      const frame = node.parentElement.closest(".scroll, section").getBoundingClientRect();
+      if (boxes.length > 1 || boxes[0]?.right > frame.right + 1) cut.push(node.data);
+    }
+  return cut;
+}"""
+
+
+def test_the_long_numbers_of_a_restored_cluster_are_whole(page: Page, single: LocalCluster) -> None:
+    (node,), backup = single.nodes, single.directory / "backup.snap"
+    subprocess.run([*PROGRAM, "backup", backup, "--endpoints", node.url], check=True)
+    node.kill()
+    node.data_dir = single.directory / "restored"
+    place = ["--data-dir", str(node.data_dir), "--id", node.name, "--cluster", node.cluster]
+    subprocess.run([*PROGRAM, "restore", backup, *place], check=True)
+    single.start()
+    server, lease = Server(node.port), 2**63 - 25
+    server.call("lease/grant", TTL=3600, ID=str(lease))
+    holder = {"value": "worker-17.eu-central-1.compute.internal, process 31337", "lease": lease}
+    token = server.call("/v1/locks/nightly-report-of-all-customers", limit=3, **holder)["fencing_token"]
+    server.call("/v1/elections/scheduler-of-the-billing-service", **holder)
+    server.call("/v1/services/web", id="web-1", address="web-1.eu-central-1.compute.internal:80", ttl="1h")
+    with single.client(timeout=DEADLINE_S) as client:
+        client.put("leased", "old")
+        revision = client.put("leased", "new", lease=lease).revision
+    assert token > 10**13
+    for view, texts in {
+        "coordination": [f"31337{token}{lease}", f"{token + 1}{lease}", "web-1", "3,600 s"],
+        f"coordination?lease={lease}": [f"Lease {lease}", "leased"],
+        "keys?key=leased": [f"lease {lease}", f"Revision {revision}"],
+        "cluster": ["Commit index"],
+        "access": ["Users"],
+        "operations": ["Download a backup"],
+    }.items():
+        page.goto(f"{node.url}/ui#{view}")
+        for text in texts:
+            see(page, text)
+        for width in (1280, 1000, 768, 360):
+            page.set_viewport_size({"width": width, "height": 800})
+            assert not page.evaluate(CUT_NUMBERS), (view, width)
+        assert not re.search("group|shard", page.inner_text("body"), re.IGNORECASE)
 
 
 def test_a_dead_letter_is_read_and_retried(page: Page, single: LocalCluster, check_access: Check) -> None:

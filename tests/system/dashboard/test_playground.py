@@ -30,6 +30,8 @@ def play(page: Page) -> None:
     click(page, "Play")
     expect(page.locator(".story")).to_contain_text(re.compile("The end|can't go on"))
     assert "The end" in page.inner_text(".story")
+    for name in ("Next", "Play"):
+        expect(page.get_by_role("button", name=name, exact=True)).to_have_attribute("aria-disabled", "true")
 
 
 def cut_between_followers(page: Page, url: str) -> None:
@@ -97,6 +99,10 @@ def test_story(page: Page, url: str, name: str, check_access: Callable[[], None]
         if name == "moving_shard":
             see(page, "g2128")
             check_access()
+        if name == "fencing":
+            expect(page.get_by_role("img", name="report: by Bob, Bob: holder, Ada: awake")).to_be_visible()
+            expect(page.locator(".link.bad")).to_have_count(1)
+            check_access()
     finally:
         click(page, "All stories")
         see(page, "1 of 1 nodes up")
@@ -125,6 +131,9 @@ def test_traces(page: Page, url: str, tmp_path: Path, check_access: Callable[[],
     play(page)
     assert leader_on(page) == "n3"  # the stale hub, with Paxos
     check_access()
+    click(page, "Back")
+    click(page, "Next")
+    see(page, "The end.")
     page.get_by_label("Open a file").set_input_files(__file__)
     see(page, "isn't a recorded trace")
     subprocess.run(
