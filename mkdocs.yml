@@ -10,13 +10,16 @@ site_description: A replicated, durable, linearizable key-value store in Python
 theme:
   name: material
   font: false  # otherwise, each page loads fonts from another site
-  icon:
-    logo: material/database
+  # docs/hooks.py adds this file, which is the dashboard's icon.
+  logo: images/icon.svg
+  favicon: images/icon.svg
   palette:
     - media: "(prefers-color-scheme: light)"
       scheme: default
+      primary: white
     - media: "(prefers-color-scheme: dark)"
       scheme: slate
+      primary: black
   features:
     - content.code.copy
     - navigation.footer

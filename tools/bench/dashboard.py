@@ -97,15 +97,32 @@ def measure(cluster: LocalCluster, seconds: int) -> int:
     return finish("dashboard", [text for text, is_met in results.items() if not is_met])
 
 
-def take_screenshots(browser: Browser, url: str) -> None:
-    def save(page: Page, name: str, after_s: float = 1) -> None:
-        time.sleep(after_s)
-        page.screenshot(path=DOCS / "images" / f"{name}.png")
-        say(f"Wrote docs/images/{name}.png")
+def save(page: Page, name: str, after_s: float = 1, *, is_whole: bool = True) -> None:
+    time.sleep(after_s)
+    page.evaluate("document.activeElement.blur()")
+    page.screenshot(path=DOCS / "images" / f"{name}.png", full_page=is_whole)
+    say(f"Wrote docs/images/{name}.png")
 
-    page = browser.new_page(viewport={"width": 1200, "height": 1030}, color_scheme="dark")
+
+def photograph_history(browser: Browser, cluster: LocalCluster) -> None:
+    """Takes the picture of the README."""
+    with cluster.client() as client:
+        client.put("shop/currency", "EUR")
+        client.put("shop/database", "host=db1.internal pool=20")
+        client.put("shop/workers", "16")
+        client.put("shop/database", "host=db2.internal pool=20")
+    page = browser.new_page(viewport={"width": 1100, "height": 400})
+    page.goto(f"{cluster.nodes[0].url}/ui#keys?prefix=shop/&key=shop/database")
+    see(page, "Revert to revision")
+    see(page, "1 more node may fail")
+    save(page, "keys")
+    page.close()
+
+
+def photograph_playground(browser: Browser, url: str) -> None:
+    page = browser.new_page(viewport={"width": 1280, "height": 400}, color_scheme="dark")
     node = page.request.get(url.replace("/ui", "/playground/state")).json()["nodes"][-1]["url"]
-    light = browser.new_page(viewport={"width": 1200, "height": 1190})
+    light = browser.new_page(viewport={"width": 1280, "height": 400})
     light.goto(f"{node}/ui")
     page.goto(url)
     click(page, "Start writing")
@@ -114,18 +131,14 @@ def take_screenshots(browser: Browser, url: str) -> None:
     save(light, "dashboard", after_s=6)
     click(page, "Check for lost writes")
     save(page, "playground")
-    click(page, "Repair everything")
-    see(page, "5 of 5 nodes up")
-    for workers in (4, 16):
-        page.request.put(f"{node}/v1/kv/shop/config", data={"currency": "EUR", "workers": workers})
+    light.close()
     page.set_viewport_size({"width": 1200, "height": 660})
-    page.goto(f"{url}#keys?prefix=shop/&key=shop/config")
-    save(page, "keys")
     click(page, "Stories")
     click(page, "Begin: A minority rejects requests")
     see(page, "Step 1")
     click(page, "Next")
-    save(page, "story", after_s=4)
+    see(page, "Step 2")
+    save(page, "story", after_s=4, is_whole=False)
 
 
 def main(arguments: Sequence[str] | None) -> int:
@@ -138,8 +151,11 @@ def main(arguments: Sequence[str] | None) -> int:
     if CHROMIUM is None:
         raise RunError("Chromium is not installed. Debian: apt install chromium")
     if options.screenshots:
-        with playground() as url, chromium() as browser:
-            take_screenshots(browser, url)
+        with chromium() as browser:
+            with LocalCluster() as cluster:
+                photograph_history(browser, cluster)
+            with playground() as url:
+                photograph_playground(browser, url)
         return 0
     require_tools(wrk="wrk")
     directory = make_directory(options.directory)
