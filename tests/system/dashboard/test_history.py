@@ -164,3 +164,6 @@ def test_a_time_is_in_the_zone_of_the_browser(page: Page, ada: Client) -> None:
     with page.expect_request("**/v1/diff*") as asked:
         preview(page, "2020-01-02 09:00")
     assert "from=2020-01-02T00%3a00%3a00" in asked.value.url
+    with page.expect_request("**/v1/diff*") as asked:
+        preview(page, "09:20")
+    assert "T00%3a20%3a00" in asked.value.url
