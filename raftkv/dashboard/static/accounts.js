@@ -1,4 +1,4 @@
-// The view of users, roles and tokens, for administrators. Whatever takes access away asks first.
+// The view of users, roles and tokens, for administrators. Changes that take access away need confirmation.
 
 import { read, request, staleness } from "./api.js";
 import { bytesOf, readable } from "./bytes.js";
@@ -70,7 +70,7 @@ export function accountsView(place) {
     const number = ++refreshes;
     try {
       const lists = await Promise.all(["users", "roles", "tokens"].map((kind) => read(`/v1/${kind}`)));
-      // A later refresh may have been faster.
+      // A later refresh may have finished first.
       if (number < refreshes) return;
       Object.assign(known, ...lists);
       fill(state, staleness(lists[0]));
@@ -99,7 +99,7 @@ export function accountsView(place) {
   refresh();
 }
 
-/** A card with a table, the result of its buttons, and a form. */
+/** Builds a card with a table, the result of its buttons, and a form. */
 function parts(title, editor) {
   const [list, result] = [h("div"), h("div", { role: "status" })];
   return {

@@ -1,4 +1,4 @@
-// Requests to the cluster: to a node that works, and to the next one if that is safe.
+// Sends requests to a working node of the cluster, and retries them at the next node if that is safe.
 
 import { queryOf } from "./bytes.js";
 import { notice, number, sleep } from "./dom.js";
@@ -53,7 +53,7 @@ export const staleness = ({ stale }) =>
     `Stale: this is the copy of ${stale.node}, which last heard from a leader ${number(stale.age / 1000)} s ago.`,
   );
 
-/** Changes a key, once, even if a node fails meanwhile. */
+/** Sends a write with an idempotency key, so that it is applied once even if a node fails meanwhile. */
 export async function write(method, path, query, { body, headers } = {}) {
   const once = {
     ...headers,

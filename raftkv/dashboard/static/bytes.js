@@ -8,7 +8,7 @@ export const toUrl = (bytes) => String(bytes).replace(/[^\w.-]/g, (byte) => `%${
 export const fromUrl = (text) =>
   text.replace(/%([0-9a-f]{2})/gi, (_, code) => String.fromCharCode(parseInt(code, 16)));
 
-/** A field of a response, which is either `name` or `name_base64`; null if there is neither. */
+/** Returns the bytes in the field `name` or `name_base64` of a response, or null if it has neither. */
 export function bytesOf(fields, name) {
   if (fields[name] != null) return fromText(fields[name]);
   return `${name}_base64` in fields ? atob(fields[`${name}_base64`]) : null;
@@ -26,10 +26,10 @@ export function toText(bytes) {
 
 export const readable = (bytes) => toText(bytes) ?? bytes.replace(/[^ -~]/g, (byte) => `\\x${hex(byte)}`);
 
-/** Sorts after every key. */
+/** This string sorts after every key. */
 export const END = "\u0100";
 
-/** The first key after all with this prefix. */
+/** Returns the first key that sorts after all keys with this prefix. */
 export function prefixEnd(prefix) {
   const stem = prefix.replace(/\xff+$/, "");
   return stem ? stem.slice(0, -1) + String.fromCharCode(stem.charCodeAt(stem.length - 1) + 1) : END;

@@ -50,7 +50,7 @@ export function picture(states = {}, cuts = []) {
 }
 
 export function timeline() {
-  // What several nodes notice at about the same time is one line.
+  // An event that several nodes report at about the same time is shown as one line.
   const lines = [];
   for (const event of cluster.events.filter(({ kind }) => kind in EVENTS)) {
     const isSame = (line) =>

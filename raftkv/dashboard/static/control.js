@@ -1,4 +1,4 @@
-// The process of `raftkv playground`: its state, and commands to it (playground/server.py).
+// Reads the state of the `raftkv playground` process, and sends it commands (playground/server.py).
 
 import { picture } from "./cluster.js";
 import { repeat } from "./dom.js";

@@ -22,7 +22,7 @@ export function h(tag, attributes = {}, ...children) {
   return made;
 }
 
-/** Replace the content of `parent`. */
+/** Replaces the content of `parent`. */
 export const fill = (parent, ...children) => parent.replaceChildren(...nodesOf(children));
 
 /** Like `fill`, but changes only what differs, so that focus, selection and scrolling stay. */
@@ -88,7 +88,7 @@ export async function report(place, work) {
   }
 }
 
-/** A form that calls `submit` with its values by name, one call at a time, and reports the result. */
+/** Returns a form that calls `submit` with its values by name, one call at a time, and reports the result. */
 export function form(label, fields, submit, ...moreButtons) {
   const result = h("div", { role: "status" });
   const send = h("button", { class: "main" }, label);
@@ -102,7 +102,7 @@ export function form(label, fields, submit, ...moreButtons) {
   return h("form", { onsubmit }, row(fields, send, moreButtons), result);
 }
 
-/** Says what will happen. Resolves to whether the user agrees. */
+/** Asks the user to confirm what will happen. Resolves to whether the user agrees. */
 export function confirmed(question, consequences) {
   const dialog = h(
     "dialog",

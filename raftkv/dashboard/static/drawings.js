@@ -1,4 +1,4 @@
-// Pictures: nodes with their links, charts, and the ring of shards. The text beside each says the same.
+// Draws nodes with their links, charts, and the ring of shards. The text beside each picture says the same.
 
 import { h } from "./dom.js";
 
@@ -64,7 +64,7 @@ function arrow([x, y], [toX, toY], tone) {
   );
 }
 
-/** The last entries of a log, each with its term. Committed ones are filled. */
+/** Draws the last entries of a log, each with its term. Committed entries are filled. */
 function entries({ terms, committed }) {
   const first = Math.max(0, terms.length - LOG_ENTRIES);
   return terms.slice(first).map((term, index, { length }) => {
@@ -93,7 +93,7 @@ export function chart(label, points) {
 
 /** Draws each shard in the colour of its group. A moving shard has a mark in its next group's colour. */
 export function ring({ groups, shards }) {
-  // The other groups stand out, even with a single shard.
+  // The first group has shorter marks, so that another group stands out even with a single shard.
   const isFirstGroup = (name) => name === groups[0].name;
   function mark(shard, group, inner, outer) {
     const [[x1, y1], [x2, y2]] = [inner, outer].map((radius) => onCircle(shard / shards.length, radius));

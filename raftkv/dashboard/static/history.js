@@ -1,4 +1,4 @@
-// The past: the versions of a key with their times and users, and the keys that were deleted.
+// The views of the history: the versions of a key with their times and users, and the keys that were deleted.
 
 import { request } from "./api.js";
 import { bytesOf } from "./bytes.js";
@@ -39,7 +39,7 @@ function pager(text, load) {
  */
 export function historyPanel(key, revertOf) {
   const list = h("div");
-  // A version waits for the next older version, because it is shown with their difference.
+  // A version waits for the next older version, because the difference between the two is shown.
   const waiting = [];
   let last = null;
 

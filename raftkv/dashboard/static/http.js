@@ -1,4 +1,4 @@
-// One request to one node, with the credentials of the user who signed in.
+// Sends one request to one node, with the credentials of the user who signed in.
 
 /** The URL of the node that has served this page. Behind a reverse proxy, it may have a path. */
 export const home = new URL("..", import.meta.url).href.slice(0, -1);
@@ -14,7 +14,7 @@ export class Failure extends Error {
   }
 }
 
-/** Sends a request, and resolves to a successful response. That must begin within `timeout` ms. */
+/** Sends a request, and resolves to a successful response. The response must begin within `timeout` ms. */
 export async function send(url, { method = "GET", headers = {}, body, json, signal, timeout = 7000 } = {}) {
   const timer = new AbortController();
   const waiting = setTimeout(() => timer.abort(), timeout);

@@ -1,4 +1,4 @@
-// One key: its value, its history, and an editor that never overwrites a change that its user hasn't seen.
+// The view of one key: its value, its history, and an editor that never overwrites an unseen change.
 
 import { read, staleness, write } from "./api.js";
 import { bytesOf, fromText, readable, toArray, toText, toUrl } from "./bytes.js";
@@ -24,7 +24,7 @@ import { difference, formatted, jsonError, valueBlock } from "./values.js";
 
 const TERRAFORM = /^terraform\/\{.*\}\/(lock$|state$|parts\/)/s;
 
-// Edits that aren't saved, by user and key. They outlast the view, as when a token expires.
+// These are the unsaved edits, by user and key. They outlast the view, for example when a token expires.
 const drafts = new Map();
 
 function pathOf(key) {
@@ -173,7 +173,7 @@ export function keyPanel(place, key, onChanged) {
     area.focus();
   }
 
-  /** Keys of a lease or a lock are neither revived nor replaced. A Terraform state needs a rollback. */
+  /** A key with a lease or of a lock can't be reverted. A Terraform state needs a rollback instead. */
   function revertOf(seen, old) {
     const isHeld = seen.lease || old.lease || TERRAFORM.test(key);
     if (isHeld || old.mod_revision === seen.mod_revision || !may("write", key)) return null;

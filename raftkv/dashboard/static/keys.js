@@ -68,7 +68,7 @@ export function keysView(place, signal, { prefix = "", key, search = "" }) {
   );
 }
 
-/** Pages with `names` of keys and folders. A user who may not read the whole prefix gets the permitted parts. */
+/** Yields pages with the `names` of keys and folders, from the parts of the prefix that the user may read. */
 async function* pages(prefix, isFlat) {
   const end = prefixEnd(prefix);
   const parts = permitted("read").map(([from, to]) => ({

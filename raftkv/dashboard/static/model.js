@@ -59,7 +59,7 @@ export function changed() {
   }, GATHER_MS);
 }
 
-/** The ranges of keys, [start, end], on which the user has `action`. */
+/** Returns the ranges of keys, [start, end], on which the user has `action`. */
 export const permitted = (action) =>
   cluster.user.permissions[action].map((each) => [bytesOf(each, "start"), bytesOf(each, "end") ?? END]);
 
@@ -136,7 +136,7 @@ function addEvents({ node, clock_ms, events }, at) {
     cluster.events.filter(({ kind }) => kind === "elected").map(({ term, at }) => [term, at]),
   );
   for (const event of cluster.events.filter(({ kind }) => kind === "follows"))
-    // Following a leader is never shown before that leader's election.
+    // The event that a node follows a leader is never shown before that leader's election.
     event.at = Math.max(event.at, (elections.get(event.term) ?? 0) + 1);
   cluster.events.sort((one, other) => other.at - one.at || other.number - one.number).splice(MAX_EVENTS);
 }

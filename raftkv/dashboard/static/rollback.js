@@ -1,4 +1,4 @@
-// Makes the keys of a prefix what they were at a moment: first a preview, then the writes that it has shown.
+// Rolls back the keys of a prefix to an earlier moment. It shows a preview, and then makes those writes.
 
 import { request } from "./api.js";
 import { bytesOf, fromText, readable } from "./bytes.js";

@@ -1,4 +1,4 @@
-// What is around every view: navigation, the cluster's health, signing in, and the theme.
+// The frame around every view: navigation, the cluster's health, signing in, and the theme.
 
 import { request } from "./api.js";
 import { fromText, fromUrl } from "./bytes.js";
@@ -73,7 +73,7 @@ function switchTheme() {
   localStorage.setItem("theme", (root.dataset.theme = isDark ? "light" : "dark"));
 }
 
-/** Credentials are kept until the tab is closed. */
+/** The credentials are kept until the tab is closed. */
 function remember(authorization) {
   session.authorization = authorization;
   if (authorization) sessionStorage.setItem("authorization", authorization);

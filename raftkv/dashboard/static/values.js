@@ -19,7 +19,7 @@ export function formatted(bytes) {
   }
 }
 
-/** Why `bytes` isn't JSON; null if it is. */
+/** Returns why `bytes` isn't JSON, or null if it is JSON. */
 export function jsonError(bytes) {
   try {
     return (JSON.parse(toText(bytes) ?? "\0"), null);
