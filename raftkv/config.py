@@ -25,6 +25,7 @@ from raftkv.base.addresses import (
 )
 from raftkv.base.moments import parse_moment
 from raftkv.base.restore_mark import restore_mark
+from raftkv.base.text import size_text
 from raftkv.base.tokens import read_tokens
 from raftkv.consensus.types import MAX_NUMBER, NodeId, Timing
 from raftkv.kv.commands.cost import MAX_WORK, SHORT_WORK, WRITTEN, steps_of
@@ -396,9 +397,11 @@ class Config:
             if not 0 < getattr(self, duration) < float("inf"):
                 raise BadConfig(f"{duration} must be positive and finite")
         if max(self.max_value_bytes, self.max_request_bytes) > MAX_BODY_BYTES:
-            raise BadConfig(f"max_value_bytes and max_request_bytes must be at most {MAX_BODY_BYTES}")
+            raise BadConfig(
+                f"max_value_bytes and max_request_bytes must be at most {size_text(MAX_BODY_BYTES)}"
+            )
         if self.max_key_bytes > MAX_KEY_BYTES:
-            raise BadConfig(f"max_key_bytes must be at most {MAX_KEY_BYTES}")
+            raise BadConfig(f"max_key_bytes must be at most {size_text(MAX_KEY_BYTES)}")
         if not SHORT_WORK <= self.work_budget <= MAX_WORK_BUDGET:
             raise BadConfig(f"work_budget must be from {SHORT_WORK} to {MAX_WORK_BUDGET}")
         if self.archive_bytes < 0:

@@ -30,6 +30,7 @@ from raftkv.archive.records import (
 )
 from raftkv.base.logs import get_logger
 from raftkv.base.moments import as_text
+from raftkv.base.text import format_duration, size_text
 from raftkv.errors import RaftkvError, RevisionCompacted, TimedOut
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.timeline import Period, Timeline
@@ -439,8 +440,8 @@ class Archive:
         if self.timeline.has(history_ms):
             revision = await self._read_when_fetched(partial(self._file.revision_at, history_ms), deadline)
         if revision is None:
-            detail = f"the history of that time is no longer kept: it begins at {as_text(self.since_ms)}"
-            raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
+            begin = as_text(self.since_ms)
+            raise self._too_old(f"the history of that time is no longer kept: it begins at {begin}")
         return revision
 
     async def is_exact(self, revision: int) -> bool:
@@ -450,8 +451,21 @@ class Archive:
     async def require(self, revision: int, deadline: float) -> None:
         """Waits until the archive has the changes after ``revision``. Also raises ``TimedOut``."""
         if not await self._read_when_fetched(lambda: revision >= self.state.span.after or None, deadline):
-            detail = f"the changes after revision {revision} are no longer kept"
-            raise RevisionCompacted(detail, extra={"oldest": self.state.span.after})
+            oldest = self.state.span.after
+            raise self._too_old(f"revision {revision} is no longer kept: the oldest is {oldest}")
+
+    def _too_old(self, problem: str) -> RevisionCompacted:
+        """Return the error for a moment before the history begins. It adds the reason to ``problem``."""
+        oldest = self.state.span.after
+        if 0 < oldest <= self.timeline.begins_after:
+            reason = "The history began anew then, as it does after a restore or an import"
+        else:
+            reason = (
+                f"Changes are removed after {format_duration(self._max_age_ms)}, and earlier if the disk is "
+                f"full or they exceed {size_text(self._max_bytes)}. To keep more, raise --archive-bytes or "
+                "--archive-ms"
+            )
+        return RevisionCompacted(f"{problem}. {reason}", extra={"oldest": oldest})
 
     async def deletions(self, start: bytes, end: bytes | None, limit: int, deadline: float) -> Former:
         """Returns deletions in a range of keys. See ``ArchiveFile.deletions``.
@@ -501,7 +515,7 @@ class Archive:
             changes, until = await self._with_new_rows(*found)
             if until > after:
                 return changes, until
-        raise RevisionCompacted(f"the changes after revision {after} are no longer in this group")
+        raise RevisionCompacted(f"the changes after revision {after} can no longer be read here")
 
     async def _with_new_rows(
         self, found: list[tuple[Record, bytes | None]], until: int

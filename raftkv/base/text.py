@@ -10,12 +10,25 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun if number == 1 else plural or noun + 's'}"
 
 
-def size_text(size_bytes: int) -> str:
+def size_text(size_bytes: float) -> str:
     """Return a size such as "571 bytes", "1.5 KiB" or "300.0 MiB"."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):
         if size_bytes >= unit_bytes:
             return f"{size_bytes / unit_bytes:,.1f} {unit}"
-    return counted(size_bytes, "byte")
+    return counted(round(size_bytes), "byte")
+
+
+def over_limit(size_bytes: int, limit_bytes: int) -> str:
+    """Return text such as "1 byte over the limit of 4.0 KiB". Two rounded sizes might look equal."""
+    return f"{size_text(size_bytes - limit_bytes)} over the limit of {size_text(limit_bytes)}"
+
+
+def format_duration(duration_ms: float) -> str:
+    """Return a duration such as "250ms", "1.5s", "90s" or "7d", in the form that commands accept."""
+    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000)):
+        if duration_ms >= 2 * unit_ms or duration_ms == unit_ms:
+            return f"{round(duration_ms / unit_ms, 1):g}{unit}"
+    return f"{duration_ms:.0f}ms" if 0 < duration_ms < 1000 else f"{round(duration_ms / 1000, 1):g}s"
 
 
 def rough_age(age_ms: float) -> str:

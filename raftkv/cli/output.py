@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from raftkv.base.text import format_duration
 from raftkv.client.errors import MAYBE_DONE, BadAnswer
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS
@@ -122,7 +123,7 @@ def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> F
         environ.get(TOKEN_VARIABLE) or environ.get(TOKEN_FILE_VARIABLE)
     ):
         return Failure(f"{error.detail}. To send a token, use --token-file")
-    wait = "" if error.retry_after_ms is None else f" (try again in {error.retry_after_ms} ms)"
+    wait = "" if error.retry_after_ms is None else f" (try again in {format_duration(error.retry_after_ms)})"
     return Failure(error.detail + wait)
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import Literal, NamedTuple, get_args
 
+from raftkv.base.text import format_duration
 from raftkv.database.node_interface import NodeInterface
 from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TooStale
 from raftkv.kv.store.store import Store
@@ -74,12 +75,12 @@ async def _refreshed(service: NodeInterface, max_staleness_ms: float, deadline: 
         try:
             await service.barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
         except NoQuorum as error:
-            when = (
-                "hasn't been confirmed yet" if age_ms is None else f"was last confirmed {age_ms:.0f} ms ago"
-            )
+            when = "hasn't been confirmed yet"
+            if age_ms is not None:
+                when = f"was last confirmed {format_duration(age_ms)} ago"
             raise TooStale(
-                f"the request allows an age of {max_staleness_ms:.0f} ms, but this node's data {when}, "
-                "and can't be confirmed now: there is no quorum",
+                f"the request allows an age of {format_duration(max_staleness_ms)}, but this node's data "
+                f"{when}, and can't be confirmed now: there is no quorum",
                 retry_after_ms=1000,
                 extra={} if age_ms is None else {"staleness_ms": round(age_ms)},
             ) from error

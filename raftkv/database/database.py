@@ -8,6 +8,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv.archive.archive import Archive
+from raftkv.base.text import size_text
 from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.etcd_logins import EtcdLogins
 from raftkv.database.auth.sessions import Session
@@ -425,8 +426,8 @@ class NodeDatabase:
         size_bytes = self._used_bytes + adds_bytes
         if size_bytes > _MOVES_SHARE * self.quota.limit_bytes:
             raise QuotaExceeded(
-                f"the group would hold at least {size_bytes} bytes, and moves fill it only to "
-                f"{_MOVES_SHARE:.0%} of its quota of {self.quota.limit_bytes}"
+                f"the group would hold at least {size_text(size_bytes)}, and moves fill it only to "
+                f"{_MOVES_SHARE:.0%} of its quota of {size_text(self.quota.limit_bytes)}"
             )
         if not self._admits(adds_bytes):
             await self._wait_for_room(adds_bytes, deadline, None, NO_USER)
@@ -455,8 +456,8 @@ class NodeDatabase:
         size_bytes = self._used_bytes
         if size_bytes + adds_bytes > self.quota.limit_bytes:
             raise QuotaExceeded(
-                f"the store holds {size_bytes} bytes of at most {self.quota.limit_bytes}: delete keys, or "
-                f"{self.quota.advice}",
+                f"the store holds {size_text(size_bytes)}, and this write doesn't fit into its quota of "
+                f"{size_text(self.quota.limit_bytes)}: delete keys, or {self.quota.advice}",
                 extra={"size_bytes": size_bytes, "quota_bytes": self.quota.limit_bytes},
             )
         space = self.write_space

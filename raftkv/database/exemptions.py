@@ -17,6 +17,7 @@ from contextlib import contextmanager
 from enum import IntEnum
 from typing import NamedTuple, assert_never
 
+from raftkv.base.text import size_text
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
 from raftkv.errors import QuotaExceeded
 from raftkv.kv.commands.commands import (
@@ -117,9 +118,9 @@ class Exemptions:
         """The error for a write that isn't admitted."""
         quota, what = self._quota, write.exemption.name.lower().replace("_", " ")
         return QuotaExceeded(
-            f"the store holds {self._used_bytes} bytes of at most {quota.limit_bytes}, and its reserve of "
-            f"{self._limit_bytes(write)} bytes for {what} is used up: delete keys, revoke leases, or "
-            f"{quota.advice}",
+            f"the store holds {size_text(self._used_bytes)}. Its quota of {size_text(quota.limit_bytes)} and "
+            f"its reserve of {size_text(self._limit_bytes(write))} for {what} are used up: delete keys, "
+            f"revoke leases, or {quota.advice}",
             extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
         )
 

@@ -30,6 +30,7 @@ from itertools import takewhile
 from typing import Any, Protocol, cast
 
 from raftkv.base.logs import get_logger
+from raftkv.base.text import size_text
 from raftkv.database.auth.usage import require_share
 from raftkv.database.executor import Executor
 from raftkv.database.fingerprint import fingerprint_of
@@ -188,7 +189,7 @@ class NodeLocks:
         if former is None and len(instances) >= MAX_INSTANCES:
             most = f"{MAX_INSTANCES} instances"
         elif added_bytes > 0 and instances.size_bytes + added_bytes > MAX_SERVICE_BYTES:
-            most = f"{MAX_SERVICE_BYTES >> 20} MiB of ids, addresses and metadata"
+            most = f"{size_text(MAX_SERVICE_BYTES)} of ids, addresses and metadata"
         else:
             return
         raise TooCostly(

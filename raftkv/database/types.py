@@ -38,7 +38,7 @@ class Quota:
         """How to raise the limit."""
         if self.member is None:
             return "restart the nodes with a larger --quota-bytes"
-        return f"restart {self.member}, the member with the least memory, with more of it"
+        return f"give {self.member} more memory and restart it"
 
 
 class Statistics(NamedTuple):

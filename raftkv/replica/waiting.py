@@ -79,7 +79,7 @@ def too_late(leader: NodeId | None, outcome: Outcome, *, is_read: bool) -> Raftk
     node knows.
     """
     if leader is not None and not is_read:
-        detail = "The write was not committed in time, although the cluster has a leader"
+        detail = "This node could not confirm the write in time, although the cluster has a leader"
         return TimedOut(detail, outcome=outcome, leader=leader)
     detail = "The leader could not confirm the read with a quorum in time"
     if leader is None:

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import Any
 
+from raftkv.base.text import over_limit
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import MAX_ENTRY_BYTES, NodeId
@@ -94,7 +95,7 @@ class PendingWrites:
         """
         if len(command) > MAX_COMMAND_BYTES:
             raise TooLarge(
-                f"The write was not applied: it has {len(command)} bytes, and at most {MAX_COMMAND_BYTES} "
+                f"The write was not applied: it is {over_limit(len(command), MAX_COMMAND_BYTES)} that "
                 "can be replicated at once. Split it"
             )
         self._commands.add(command, Waiter(ticket, deadline_ms))

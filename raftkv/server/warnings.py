@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from typing import Any
 
-from raftkv.base.text import rough_age
+from raftkv.base.text import rough_age, size_text
 
 # The share of the quota above which a node warns. The alert uses the same value.
 _NEARLY_FULL = 0.9
@@ -72,7 +72,7 @@ def _quota(_: str, status: _Status) -> _Warnings:
         advice = (
             f"delete keys, or give {member} more memory" if member else "delete keys, or raise --quota-bytes"
         )
-        yield "quota", f"The store uses {used / quota:.0%} of its quota of {quota:,} bytes: {advice}"
+        yield "quota", f"The store uses {used / quota:.0%} of its quota of {size_text(quota)}: {advice}"
 
 
 def _history(node: str, status: _Status) -> _Warnings:

@@ -12,6 +12,7 @@ from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Body, Request
 from raftkv.api.http.routes import Routes, structured
+from raftkv.base.text import over_limit
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly, TooLarge
 from raftkv.kv.commands.commands import decode_import
 from raftkv.kv.commands.etcd import ImportChanges, ImportLeases
@@ -66,7 +67,7 @@ def _check_keys(part: ImportChanges, most_bytes: int) -> None:
     for _, key, _ in part.changes:
         if key >= FIRST_KEY and (size_bytes := len(client_key(key))) > most_bytes:
             raise TooLarge(
-                f"etcd has a key of {size_bytes} bytes, which begins with {key_text(key[:60])!r}, but "
-                f"at most {most_bytes} are allowed. Raise --max-key-bytes, or delete the key in etcd and "
-                "compact its history. Then run the import again"
+                f"etcd has a key that is {over_limit(size_bytes, most_bytes)}. It begins with "
+                f"{key_text(key[:60])!r}. Raise --max-key-bytes, or delete the key in etcd and compact its "
+                "history. Then run the import again"
             )

@@ -23,6 +23,7 @@ from raftkv.api.http.response import common_headers, json_response
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, json_only
 from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.base.logs import get_logger
+from raftkv.base.text import format_duration, size_text
 from raftkv.database.node_interface import Backup
 from raftkv.errors import NoQuorum, RevisionCompacted, ShuttingDown, SnapshotFailed, TimedOut, TooManyRequests
 
@@ -141,10 +142,11 @@ async def _send_pieces(request: Request, response: web.StreamResponse, backup: B
                 async with asyncio.timeout(limits.max_backup_stall_ms / 1000):
                     await response.write(piece)
             if backup.kept_bytes > limits.max_backup_kept_bytes:
-                return f"the client reads too slowly: {backup.kept_bytes} bytes of old rows are kept for it"
+                kept = size_text(backup.kept_bytes)
+                return f"the client reads too slowly: {kept} of old values are kept for it"
             await backup.rest()
     except TimeoutError:
-        return f"the client accepted nothing for {limits.max_backup_stall_ms:.0f} ms"
+        return f"the client accepted nothing for {format_duration(limits.max_backup_stall_ms)}"
     except ConnectionError:
         raise
     except asyncio.CancelledError:

@@ -11,6 +11,7 @@ budget, and so does the unread data of their connections (decision 106).
 from __future__ import annotations
 
 from raftkv.api.http.reservations import Pool
+from raftkv.base.text import size_text
 from raftkv.database.auth.usage import require_share
 from raftkv.errors import Overloaded
 from raftkv.kv.store.fair_share import FairShares
@@ -73,7 +74,8 @@ class ByteBudget:
         """Raises ``Overloaded`` if the budget is used up."""
         if self.is_used_up:
             raise Overloaded(
-                f"requests and responses use {self.used_bytes} bytes of this node's memory, of at most "
-                f"{self._limit_bytes} (--max-buffer-bytes): try again in a moment, or ask another node",
+                f"requests and responses use {size_text(self.used_bytes)} of this node's memory, and the "
+                f"limit is {size_text(self._limit_bytes)} (--max-buffer-bytes): try again in a moment, or "
+                "ask another node",
                 retry_after_ms=1000,
             )

@@ -14,6 +14,7 @@ from multidict import MultiMapping
 
 from raftkv.api.http.accept import accept_of, best_of
 from raftkv.api.http.origin_check import is_of_page
+from raftkv.base.text import counted
 from raftkv.database.rejections import SURELY_TEXT_BYTES, text_or_base64
 from raftkv.errors import BadRequest, UnsupportedMediaType
 
@@ -187,6 +188,9 @@ def parse_document(headers: MultiMapping[str], body: bytes, kind: type[D]) -> D:
         return msgspec.msgpack.decode(body, type=kind) if is_msgpack else msgspec.json.decode(body, type=kind)
     except msgspec.ValidationError as error:
         reason = str(error)[:_MAX_REASON_CHARS]
+        if length := re.fullmatch(r"Expected `array` of length (.)= (\d+) - at `\$\.(.+)`", reason):
+            bound = "at least" if length[1] == ">" else "at most"
+            raise BadRequest(f"{length[3]} must have {bound} {counted(int(length[2]), 'item')}") from None
 
         # The reason ends with a path like `$.ops[3].put`. If it doesn't, the hint is for the whole body.
         for name in re.findall(r"\.(\w+)", reason.partition(" - at `$")[2]):

@@ -14,6 +14,7 @@ from typing import Any, Generic, Literal, TypeVar
 from raftkv.api.http.documents import KEY_SCHEMA, LEASE_SCHEMA, NODE_SCHEMA, Schema
 from raftkv.api.http.limits import ApiLimits
 from raftkv.base.durations import PATTERN, milliseconds
+from raftkv.base.text import format_duration, over_limit
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import LEVELS
 from raftkv.database.history.moments import Moment
@@ -158,8 +159,8 @@ def duration_ms(value: object, name: str, low_ms: int, high_ms: int) -> int:
     except ValueError as error:
         raise BadRequest(f"{name}: {error}") from None
     if not low_ms <= found_ms <= high_ms:
-        limit = f"at least {low_ms}ms" if found_ms < low_ms else f"at most {high_ms}ms"
-        raise BadRequest(f"{name} must be {limit}, got {value!r}")
+        bound, limit_ms = ("at least", low_ms) if found_ms < low_ms else ("at most", high_ms)
+        raise BadRequest(f"{name} must be {bound} {format_duration(limit_ms)}, got {value!r}")
     return found_ms
 
 
@@ -198,8 +199,7 @@ def decoded(data: bytes) -> str:
 def parse_key(key: bytes, limits: ApiLimits) -> bytes:
     """The stored form of a client's key. Raises ``BadRequest`` and ``TooLarge``."""
     if len(key) > limits.max_key_bytes:
-        most = limits.max_key_bytes
-        raise TooLarge(f"the key has {len(key)} bytes; at most {most} are allowed (--max-key-bytes)")
+        raise TooLarge(f"the key is {over_limit(len(key), limits.max_key_bytes)} (--max-key-bytes)")
     if not key:
         raise BadRequest("the key is empty. To see all keys, list them (with REST: GET /v1/kv)")
     return key if key[0] else stored_key(key)
@@ -210,8 +210,7 @@ def parse_name(name: bytes, limits: ApiLimits) -> bytes:
     if not name or b"\x00" in name:
         raise BadRequest("a name must not be empty, and can't contain a NUL byte")
     if len(name) > limits.max_key_bytes:
-        most = limits.max_key_bytes
-        raise TooLarge(f"the name has {len(name)} bytes; at most {most} are allowed (--max-key-bytes)")
+        raise TooLarge(f"the name is {over_limit(len(name), limits.max_key_bytes)} (--max-key-bytes)")
     return name
 
 

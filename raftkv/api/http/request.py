@@ -39,6 +39,7 @@ from raftkv.api.http.parameters import (
 from raftkv.api.http.response import Headers, common_headers
 from raftkv.api.http.traffic import Traffic
 from raftkv.base.cluster_id import FORWARDED, REQUEST_ID
+from raftkv.base.text import over_limit, size_text
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.auth.usage import require_share
 from raftkv.database.history.moments import Moment
@@ -392,7 +393,7 @@ class Request:
         http = self.http
         length = length_of(self.headers)
         if length is not None and length > max_bytes:
-            raise TooLarge(f"{name} has {length} bytes; at most {max_bytes} are allowed{hint}")
+            raise TooLarge(f"{name} is {over_limit(length, max_bytes)}{hint}")
         if not http.body_exists:
             return b""
         self.exchange.ask_for_body()
@@ -410,7 +411,7 @@ class Request:
             raise BadRequest(f"the body can't be read: {' '.join(str(error).split())[:200]}") from None
         self.exchange.connection.stay_paused()
         if len(body) > max_bytes:
-            raise TooLarge(f"{name} is larger than {max_bytes} bytes{hint}")
+            raise TooLarge(f"{name} is over the limit of {size_text(max_bytes)}{hint}")
         return body
 
     async def _read(self, max_bytes: int) -> bytes:

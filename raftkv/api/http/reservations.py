@@ -17,6 +17,7 @@ import asyncio
 from collections import OrderedDict
 from math import inf
 
+from raftkv.base.text import size_text
 from raftkv.errors import Overloaded
 
 SMALL_BYTES = 128 << 10
@@ -102,7 +103,7 @@ class Reservation:
                 await turn
         except TimeoutError:
             raise Overloaded(
-                f"other large reads use the {pool.limit_bytes} bytes that this node has for them "
+                f"other large reads use the {size_text(pool.limit_bytes)} that this node has for them "
                 "(--max-buffer-bytes), so the request wasn't executed: try again in a moment, read less at "
                 "once, or ask another node",
                 retry_after_ms=1000,

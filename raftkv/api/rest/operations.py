@@ -25,6 +25,7 @@ from raftkv.api.http.documents import (
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import check_content_type, parse_key, ttl_ms
 from raftkv.api.rest.key_ranges import SELECTIONS, Keys, OneKey
+from raftkv.base.text import over_limit
 from raftkv.database.batches import PART_OPERATIONS, BatchPart
 from raftkv.errors import BadRequest, TooCostly, TooLarge
 from raftkv.kv.commands import cost
@@ -295,7 +296,7 @@ class Parser:
         if (value := bytes_of("value", given, encoded)) is None:
             raise BadRequest("a value is missing: give value, or value_base64")
         if len(value) > (limit := self._limits.max_value_bytes):
-            raise TooLarge(f"a value has {len(value)} bytes; at most {limit} are allowed (--max-value-bytes)")
+            raise TooLarge(f"a value is {over_limit(len(value), limit)} (--max-value-bytes)")
         return value
 
     def _count(self) -> None:

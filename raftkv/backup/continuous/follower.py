@@ -19,6 +19,7 @@ from raftkv.backup.continuous.metrics import Metrics
 from raftkv.backup.continuous.notices import Notices
 from raftkv.backup.errors import BackupError, Full
 from raftkv.backup.group_reader import GroupReader
+from raftkv.base.text import format_duration
 from raftkv.base.threads import in_background
 from raftkv.errors import RaftkvError
 from raftkv.storage.files import ReadFile
@@ -114,7 +115,7 @@ class Follower:
         ``inform`` gets a message when a group has caught up, and ``warn`` after a failure. Both are called
         from several threads.
         """
-        self.metrics = Metrics()
+        self.metrics = Metrics(lambda: {each.name: each.lag_s() for each in self._groups.values()})
         self._inform, self._notices = inform, Notices(warn)
         self._client, self._bucket, self._every_s = client, bucket, every_s
         self._keeper = Keeper(bucket, self._copiers, self.metrics, retain_s=retain_s, warn=self._warn)
@@ -161,7 +162,8 @@ class Follower:
     def _incomplete(self, when: str) -> BackupError:
         behind = [each for each in self._groups.values() if not each.has(self._stopped_s)]
         if behind and all(each.confirmed_s for each in behind):
-            state = f"may lack the writes of the last {max(each.lag_s() for each in behind):.0f} s"
+            lag = format_duration(1000 * max(each.lag_s() for each in behind))
+            state = f"may lack the writes of the last {lag}"
         else:
             state = "may be out of date, or impossible to restore"
         problem = next((each.problem for each in behind if each.problem), self._problem)
@@ -197,7 +199,7 @@ class Follower:
                 except RaftkvError as error:
                     # Usually, the home cluster's copier fails, too, and reports the cause.
                     if time.monotonic() - listed_s > _UNLISTED_S and not self._groups[self._home_id].problem:
-                        self._warn(f"the store's layout can't be read: {error}. Trying again")
+                        self._warn(self._replacement() or f"the cluster can't be read: {error}. Trying again")
                     continue
                 listed_s = time.monotonic()
                 if newer.version >= table.version:
@@ -238,10 +240,8 @@ class Follower:
         self._groups = groups
         for cluster_id in former.keys() - groups.keys():
             former[cluster_id].is_removed = True
-            self.metrics.lag.remove(former[cluster_id].name)
         for cluster_id in groups.keys() - former.keys():
             group, chain = groups[cluster_id], chains.pop(cluster_id, Chain(self._home_id, cluster_id))
-            self.metrics.lag.labels(group.name).set_function(group.lag_s)
             self._threads.append(in_background(self._copy, group, chain))
 
     def _copiers(self) -> dict[str, Copier | None]:

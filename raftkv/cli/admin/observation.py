@@ -52,6 +52,12 @@ class NodeView:
         )
 
     @property
+    def voter_sets(self) -> list[set[str]]:
+        """The sets of nodes in which a quorum needs a majority. There are two while the members change."""
+        lists = [(self.report or {}).get(field) for field in ("voters", "outgoing")]
+        return [set(map(str, each)) for each in lists if each and isinstance(each, list)]
+
+    @property
     def warnings(self) -> Mapping[str, str]:
         """The node's warnings by the name of their condition. See ``server/warnings.py``."""
         found = self.report.get("warnings") if self.report is not None else None

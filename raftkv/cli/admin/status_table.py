@@ -86,10 +86,10 @@ def summary(views: Sequence[NodeView]) -> Text:
         return Text(f"Leader {name}, which was not asked. To see all nodes, add --discover")
     if leader is None:
         return Text(f"No leader. {up} of {len(views)} nodes respond", style="bold red")
-    members = len(leader.links) + 1
-    linked = sum(up for _, up in leader.links) + 1
-    spare = linked - (members // 2 + 1)
-    text = f"Leader {leader.name}, term {leader.number('term')}. {linked} of {members} nodes up: "
+    members = {leader.name, *(node for node, _ in leader.links)}
+    linked = {leader.name, *(node for node, up in leader.links if up)}
+    spare = min(len(linked & voters) - (len(voters) // 2 + 1) for voters in leader.voter_sets or [members])
+    text = f"Leader {leader.name}, term {leader.number('term')}. {len(linked)} of {len(members)} nodes up: "
     if spare < 0:
         return Text(f"{text}no quorum", style="bold red")
     if leader.report is not None and leader.report.get("log_stuck"):

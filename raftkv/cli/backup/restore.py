@@ -141,7 +141,11 @@ def take(client: Client, output: str) -> None:
     """Make the first node in --endpoints write a snapshot to its disk now."""
     with client.with_endpoints(client.endpoints[0]) as first:
         done = first.take_snapshot()
-    show(done.document, output, f"up to entry {done.index} of term {done.term}, {size_text(done.size_bytes)}")
+    show(
+        done.document,
+        output,
+        f"saved a snapshot of {size_text(done.size_bytes)}, up to log entry {done.index}",
+    )
 
 
 @snapshot.command()
@@ -227,9 +231,8 @@ def _store_lines(found: dict[str, Any]) -> str:
 def _snapshot_lines(found: dict[str, Any]) -> str:
     text = f"""\
 {counted(found["keys"], "key")} at revision {found["revision"]}
-up to entry {found["index"]} of term {found["term"]}
 from node {found["node"]} of cluster {found["cluster_id"]}
-{size_text(found["bytes"])}, format {found["format"]}, SHA-256 {found["sha256"]}"""
+{size_text(found["bytes"])}, SHA-256 {found["sha256"]}"""
     if found["group"] is not None:
         text += (
             f"\nThis is only group {found['group']} of a sharded store, with "

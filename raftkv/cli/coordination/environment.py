@@ -13,6 +13,7 @@ from math import inf
 import click
 
 from raftkv import Client, Item, RaftkvError, View
+from raftkv.base.text import over_limit
 from raftkv.cli.coordination.supervision import (
     Supervision,
     begin_supervising,
@@ -165,9 +166,7 @@ class _Variables:
         # The other half is left for the arguments and the other variables.
         most_bytes = os.sysconf("SC_ARG_MAX") // 2
         if (size_bytes := sum(len(name) + len(value) + 10 for name, value in values.items())) > most_bytes:
-            raise Failure(
-                f"the keys need {size_bytes} bytes as variables, and at most {most_bytes} are possible"
-            )
+            raise Failure(f"as variables, the keys are {over_limit(size_bytes, most_bytes)}")
         return {name: os.fsdecode(value) for name, value in values.items()}
 
 

@@ -12,6 +12,7 @@ from dataclasses import asdict
 import click
 
 from raftkv import Client, DeadLetter, Job, JobLost, PermissionDenied
+from raftkv.base.text import rough_age
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandPrevented,
@@ -124,7 +125,7 @@ def list_queues(name: str | None, client: Client, output: str) -> None:
         print_json({"queues": [{"name": key, **asdict(each)} for key, each in stats.items()], **dead})
         return
     rows = [
-        [_cell(key), *(str(getattr(each, state)) for state in _COUNTS), f"{each.oldest_age_s:.0f} s"]
+        [_cell(key), *(str(getattr(each, state)) for state in _COUNTS), rough_age(each.oldest_age_s * 1000)]
         for key, each in stats.items()
     ]
     print_rows(("queue", *_COUNTS, "oldest"), rows, empty="There are no queues.", numbers=_COUNTS)

@@ -51,7 +51,7 @@ Copies remain:
 - in each node's log and snapshots, until later ones have replaced them
 - in the history of nodes that are down, until they have caught up
 - in all backups, until you delete them or they expire
-- in the data directories of removed members and groups, and with clients that have read it
+- in the data directories of removed nodes, and with clients that have read it
 So treat a leaked secret as known, and replace it."""
 
 _read_options = with_client("30s", _TIMEOUT, writes=False)
@@ -244,6 +244,8 @@ def rollback(
     elif dry_run or asks:
         _print_plan(plan.changes, None if dry_run else _SHOWN_KEYS)
     if dry_run:
+        if not plan.changes:
+            click.echo(_why_unchanged(client, keys, to, unchanged_since), err=True)
         return
     # The question is also asked for keys whose version seems gone: the member that does the rollback may
     # still have it.
@@ -262,6 +264,25 @@ def rollback(
         click.echo(f"The rollback may be incomplete. To continue it, run:\n  {again}", err=True)
         raise
     _report(done, output, f"{command} {plan.until} {selection}")
+    if not plan.changes:
+        click.echo(_why_unchanged(client, keys, to, unchanged_since), err=True)
+
+
+def _why_unchanged(client: Client, keys: dict[str, Any], to: str, until: str | None) -> str:
+    """Explain why a rollback to the moment ``to`` has nothing to do, and which moment may have been meant."""
+    if to.isdecimal() and (revision := int(to)) > 0:
+        with suppress(RaftkvError):
+            made = client.history.diff(**keys, since=revision - 1, until=revision, keys_only=True).changes
+            if kinds := {each.change for each in made if each.reversible}:
+                what = "the deletion" if kinds == {"deleted"} else "the change itself"
+                advice = f"To undo it, use --to {revision - 1}"
+                return f"Nothing to roll back: revision {revision} is {what}. {advice}"
+    subject = "the key is" if "key" in keys else "all keys with this prefix are"
+    when = "as at that moment" if until is None else "at --to as at --unchanged-since"
+    return (
+        f"Nothing to roll back: {subject} the same {when}. Choose a moment before the change, which "
+        "raftkv history shows"
+    )
 
 
 def _quoted(key: bytes | None) -> str:

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from raftkv.base.text import counted
+from raftkv.base.text import counted, size_text
 from raftkv.cli.options import output_option
 from raftkv.cli.output import Failure, print_json, start_errors_reported
 
@@ -82,7 +82,7 @@ def _print_report(document: Mapping[str, Any]) -> None:
     click.echo(f"node {document['node']}, cluster {document['cluster_id']}, started {starts}")
     sizes = (
         f"{counted(document['batches'], 'batch', 'batches')}, {counted(document['records'], 'record')}, "
-        f"{document['total_bytes']:,} bytes"
+        f"{size_text(document['total_bytes'])}"
     )
     click.echo(f"{counted(document['segments'], 'segment')}, {sizes}")
     log = document["log"]
@@ -97,11 +97,11 @@ def _print_report(document: Mapping[str, Any]) -> None:
         if snapshot["damage"] is not None:
             click.secho(f"a snapshot that can't be used: {snapshot['damage']}", fg="yellow")
             continue
-        size = f"{counted(snapshot['chunks'], 'chunk')}, {snapshot['size_bytes']:,} bytes"
+        size = f"{counted(snapshot['chunks'], 'chunk')}, {size_text(snapshot['size_bytes'])}"
         use = "; a start restores it" if snapshot["used"] else ""
         click.echo(f"snapshot up to {snapshot['index']} of term {snapshot['term']}: {size}{use}")
     if document["torn_tail"]:
-        tail = f"{document['torn_tail_bytes']:,} bytes at the end were never acknowledged"
+        tail = f"{size_text(document['torn_tail_bytes'])} at the end were never acknowledged"
         click.echo(f"{tail}; the next start drops them: {document['torn_tail']}")
     if document["manifest_damage"]:
         click.secho(f"the next start replaces the manifest: {document['manifest_damage']}", fg="yellow")

@@ -202,9 +202,11 @@ class Schedule:
         key = self._run_key(state["runs"])
         if (run := stored.get(key)) is not None and run["status"] == "running":
             await self._end(leadership, key, run, "interrupted")
-        logger.info(
-            "The schedule %r is next due at %s", self._name, self._cron.local(self._cron.after(state["last"]))
-        )
+        if (due := self._cron.after(state["last"])) > now:
+            status = "is next due at"
+        else:
+            status = "was due at" if self._missed == "skip" else "is catching up from"
+        logger.info("The schedule %r %s %s", self._name, status, self._cron.local(due))
         return state, run
 
     async def _run(

@@ -103,7 +103,14 @@ def blocking(
     def call(self: Wrapper[Any], /, *args: Any, **kwargs: Any) -> Any:
         if starts:
             self._begin()
-        result = method(self._inner, *args, **kwargs)
+        try:
+            result = method(self._inner, *args, **kwargs)
+        except TypeError as error:
+            # Python's message about wrong arguments names the asynchronous class, which the caller never saw.
+            inner, outer = f"{method.__qualname__}()", f"{type(self).__name__}.{method.__name__}()"
+            if str(error).startswith(inner):
+                error.args = (outer + str(error).removeprefix(inner),)
+            raise
         if is_coroutine:
             result = self._runner.run(result)
         return result if convert is None else convert(self._runner, result)

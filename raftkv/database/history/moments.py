@@ -90,6 +90,6 @@ NOW = Moment()
 def of_another_history() -> RevisionCompacted:
     """The error for a pinned moment whose groups aren't those of this store."""
     return RevisionCompacted(
-        "that moment is of another store, or from before a restore or the removal of a group: give a time, "
+        "that moment is of another store, or from before a cluster was restored or removed: give a time, "
         "an age or a revision"
     )

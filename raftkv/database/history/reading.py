@@ -13,6 +13,7 @@ from msgspec import Meta, Struct
 from raftkv.archive.archive import Archive
 from raftkv.archive.records import Former, Gap, Record
 from raftkv.base.moments import as_text
+from raftkv.base.text import format_duration
 from raftkv.database.consistency import check_reached
 from raftkv.database.history.moments import Moment, Pin, Revision, of_another_history
 from raftkv.database.sharding.sharding import Sharding
@@ -288,10 +289,10 @@ def _check_doubt(pin: Pin, former: Former) -> None:
         return
     for record in former.records:
         if record.wall_ms <= pin.latest_ms:
-            seconds, key = (pin.latest_ms - pin.earliest_ms) / 1000, key_text(record.key[:200])
+            doubt, key = format_duration(pin.latest_ms - pin.earliest_ms), key_text(record.key[:200])
             raise RevisionCompacted(
-                f"the cluster's clocks were set back, so that moment is only known to within {seconds:,.0f} "
-                f"s, in which the key {key!r} has changed. Give a revision, which raftkv history shows"
+                f"the cluster's clocks were set back, so that moment is only known to within {doubt}, "
+                f"in which the key {key!r} has changed. Give a revision, which raftkv history shows"
             )
 
 

@@ -85,10 +85,10 @@ class HostMachine(KvMachine):
         except ValueError as error:
             return Malformed(str(error))
         if result is not None and not isinstance(result, bytes | str | int):
-            raise TypeError(f"a guest's result must be bytes, str, int, bool or None, not {result!r}")
+            raise TypeError(f"a state machine's result must be bytes, str, int, bool or None, not {result!r}")
         # A larger number couldn't be stored for retries.
         if isinstance(result, int) and abs(result) > _MAX_RESULT:
-            raise TypeError(f"a guest's result must be an int of 64 bits at most, not {result!r}")
+            raise TypeError(f"a state machine's result must be an int of 64 bits at most, not {result!r}")
         return CustomResult(result)
 
     def export(self) -> Export:
@@ -158,7 +158,7 @@ class _HostRestore(Restore[KvMachine]):
         self._guest = guest
         self._pieces: list[bytes] = []
         self._now_ms = 0
-        # How much of the guest's snapshot is still missing. It is None before the first piece.
+        # How much of the custom state machine's snapshot is still missing. It is None before the first piece.
         self._left_bytes: int | None = None
 
     def feed(self, chunk: bytes) -> None:
@@ -176,15 +176,17 @@ class _HostRestore(Restore[KvMachine]):
             case [mark, int(now_ms), int(left), bytes(piece)] if mark == _MARK and left >= 0 <= now_ms:
                 expected = left if self._left_bytes is None else self._left_bytes - len(piece)
                 if left != expected or (left and not piece):
-                    raise ValueError("a piece of the guest's snapshot is missing")
+                    raise ValueError("a piece of the custom state machine's snapshot is missing")
                 self._left_bytes, self._now_ms = left, now_ms
                 self._pieces.append(piece)
             case _:
-                raise ValueError("the snapshot has no guest: it was written by a node without one")
+                raise ValueError(
+                    "the snapshot has no custom state machine: it was written by a node without one"
+                )
 
     def finish(self) -> KvMachine:
         if self._left_bytes != 0:
-            raise ValueError("the guest's snapshot is incomplete")
+            raise ValueError("the custom state machine's snapshot is incomplete")
         machine = super().finish()
         assert isinstance(machine, HostMachine)
         machine._now_ms = self._now_ms

@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import assert_never
 
+from raftkv.base.text import size_text
 from raftkv.kv.commands.compare import range_holds, row_holds
 from raftkv.kv.commands.cost import (
     CHANGED,
@@ -389,7 +390,7 @@ class OpenTxn:
     def _take_room(self, size_bytes: int) -> None:
         self._work.left_bytes -= size_bytes
         if self._work.left_bytes < 0:
-            detail = f"more than {MAX_READ_BYTES} bytes would be read at once"
+            detail = f"more than {size_text(MAX_READ_BYTES)} would be read at once"
             raise TxnFailed(self._rejected(Reason.ANSWER_TOO_LARGE, detail))
 
     def _rejected(self, reason: Reason, detail: str) -> Rejected:

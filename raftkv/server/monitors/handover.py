@@ -12,6 +12,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftkv.archive.archive import KEPT_SHARE, Archive
+from raftkv.base.text import size_text
 from raftkv.consensus.membership import with_promoted
 from raftkv.consensus.types import Membership, NodeId, Obstacle
 from raftkv.replica.interfaces import PeerView
@@ -49,7 +50,7 @@ def obstacle(leaving: NodeId, held: Holding, staying: Mapping[NodeId, Holding | 
         return None
     if not roomy:
         return Obstacle(
-            f"no other working member has room for the history of {leaving} ({held.size_bytes:,} bytes). "
+            f"no other working member has room for the history of {leaving} ({size_text(held.size_bytes)}). "
             "Raise --archive-bytes on one of them, or free its disk, or use --force to give up that history",
             is_lasting=True,
         )

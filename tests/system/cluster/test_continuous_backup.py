@@ -62,12 +62,12 @@ class Following:
             return ""
 
     def lags_s(self) -> dict[str, float]:
-        found = re.findall(r'raftkv_backup_lag_seconds\{group="(.+)"\} (.+)', self.metrics())
+        found = re.findall(r'(?m)^raftkv_backup_lag_seconds(?:\{group="(.+)"\})? (.+)', self.metrics())
         return {group: float(lag) for group, lag in found}
 
     def catch_up(self, *groups: str) -> None:
         """Until all that has happened so far can be restored."""
-        block_until(lambda: self.lags_s().keys() == set(groups))
+        block_until(lambda: self.lags_s().keys() == (set(groups) or {""}))
         begun_s = time.monotonic() + CLOCKS_S
         block_until(lambda: time.monotonic() - begun_s > max(self.lags_s().values()))
 
@@ -99,8 +99,9 @@ def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
         following(path, cluster.endpoints) as backup,
     ):
         client.put("a", "first")
-        backup.catch_up("g1")
+        backup.catch_up()
         assert "raftkv_backup_failures_total 0.0" in backup.metrics()
+        assert "group" not in backup.metrics()
         client.put("b", "second")
         moment_s = time.time() + CLOCKS_S
         block_until(lambda: time.time() > moment_s + CLOCKS_S)
@@ -140,11 +141,11 @@ def test_a_backup_heals_and_says_when_its_cluster_is_replaced(
             block_until(lambda: has_leader(client, node))
             client.put("a", "first")
         backup = stack.enter_context(following(path, node.url, "--timeout", "3s", exit_code=1))
-        backup.catch_up("g1")
+        backup.catch_up()
         for each in path.iterdir():
             each.unlink()
         block_until(lambda: has_said("Storing a new snapshot"))
-        backup.catch_up("g1")
+        backup.catch_up()
         assert "raftkv_backup_losses_total 0.0" not in backup.metrics()
 
         kill_all(nodes)
@@ -276,7 +277,7 @@ def test_a_store_that_loses_all_disks_is_restored_from_s3(
             home = urls(groups["g1"])
             access = ("--endpoints", home)
             backup = stack.enter_context(following(url, home, "--every", "3s", exit_code=1))
-            backup.catch_up("g1")
+            backup.catch_up()
             run("shards", "add", "g2", urls(groups["g2"]), *access)
             run("role", "set", "shop", "read,write:*", *access)
             run("user", "set", "shop", "--role", "shop", *access)

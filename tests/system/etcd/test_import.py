@@ -119,7 +119,7 @@ def test_a_key_that_is_too_long_is_named(tmp_path: Path) -> None:
         old.call("kv/put", key=b"long/" + b"k" * 5_000)
         refused = run_import(new, "etcd", old.url)
         assert refused.returncode == 1
-        assert "5005 bytes, which begins with 'long/kkk" in refused.stderr
+        assert "909 bytes over the limit of 4.0 KiB. It begins with 'long/kkk" in refused.stderr
         assert "--max-key-bytes" in refused.stderr
 
 

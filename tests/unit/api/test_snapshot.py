@@ -202,7 +202,7 @@ def test_a_reader_that_takes_nothing_is_cut_off(limited: Callable[..., RestNode]
         node.wait_for_no_connections()
         assert not node.store._open_snapshots
         cut_off(answer)
-    assert reasons(log_lines) == ["the client accepted nothing for 50 ms"]
+    assert reasons(log_lines) == ["the client accepted nothing for 50ms"]
 
 
 def test_a_reader_too_slow_for_what_is_written_is_cut_off(
@@ -216,7 +216,7 @@ def test_a_reader_too_slow_for_what_is_written_is_cut_off(
             client.request("PUT", f"/v1/kv/k{number:06d}", body=b"changed")
         cut_off(answer)
     (reason,) = reasons(log_lines)
-    assert "bytes of old rows are kept for it" in reason
+    assert "of old values are kept for it" in reason
     assert not node.store._open_snapshots
 
 

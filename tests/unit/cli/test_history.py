@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import time
 from base64 import b64encode
@@ -121,6 +122,40 @@ def test_a_rollback_asks_and_can_be_undone(shell: Shell, mistake: str) -> None:
     assert shell.store.values() == BEFORE
     shell.run(suggested(done), "y\n")
     assert shell.store.values() == AFTER
+
+
+@single
+@pytest.mark.parametrize("keys", ["c/a", "--prefix c/"])
+def test_a_rollback_that_changes_nothing_says_why(store: Store, keys: str) -> None:
+    shell = Shell(store)
+    with shell.client() as client:
+        written = client.put("c/a", "1").revision
+        assert (
+            f"revision {written} is the change" in shell.run(f"rollback {keys} --to {written} --yes").stderr
+        )
+        client.delete("c/a")
+        later = client.put("other", "1").revision
+    for option in ("", "--yes", "--dry-run"):
+        said = shell.run(f"rollback {keys} --to {written + 1} {option}").stderr
+        assert f"revision {written + 1} is the deletion. To undo it, use --to {written}" in said
+    for moment in (later, "0s"):
+        assert "the same as at that moment" in shell.run(f"rollback {keys} --to {moment} --yes").stderr
+    assert not shell.run(f"rollback {keys} --to {written} --yes").stderr
+
+
+@single
+def test_a_store_without_shards_never_mentions_groups(store: Store, tmp_path: Path) -> None:
+    shell, file = Shell(store), tmp_path / "one.snap"
+    works = (
+        *("put a 1", "put a 2 --replicated all", "put b 1 --ttl 1h", "get a", "list", "du", "history a"),
+        *("diff a --from 1", "rollback a --to 1 --yes", "delete a", "history --deleted a", "purge a"),
+        *("export", "lease list", "queue list", "members", "status", "user list", f"backup {file}"),
+        f"snapshot verify {file}",
+        f"restore {file} --id n1 --cluster n1=127.0.0.1:9001 --data-dir {tmp_path / 'new'} --dry-run",
+    )
+    fails = ("get a", "get a --at 999", "history never", "lease get 7", f"backup {file}", f"get {'k' * 5000}")
+    said = [shell.run(line).output for line in works] + [shell.run(line, code=1).output for line in fails]
+    assert not re.findall(r"(?i).*(?:group|shard).*", "".join(said).replace(str(tmp_path), ""))
 
 
 def test_a_change_during_the_question_stays(

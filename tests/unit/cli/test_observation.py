@@ -176,6 +176,21 @@ def test_the_summary_says_how_many_more_may_be_lost(down: tuple[str, ...], expec
     assert summary([view]).plain == expected
 
 
+@pytest.mark.parametrize(
+    ("voters", "outgoing", "down", "expected"),
+    [
+        ("n1 n2 n3", "", "", "5 of 5 nodes up: tolerates 1 more failure"),
+        ("n1 n2 n3", "", "n4 n5", "3 of 5 nodes up: tolerates 1 more failure"),
+        ("n1 n2 n3", "", "n2 n3", "3 of 5 nodes up: no quorum"),
+        ("n1 n2 n4", "n1 n2 n3", "n3", "4 of 5 nodes up: no further failure is tolerated"),
+    ],
+)
+def test_only_voters_count_for_the_quorum(voters: str, outgoing: str, down: str, expected: str) -> None:
+    links = {node: {"connected": node not in down} for node in ("n2", "n3", "n4", "n5")}
+    status = report("n1", "leader", 3, "n1", links=links, voters=voters.split(), outgoing=outgoing.split())
+    assert summary([NodeView("http://a", "n1", status, None, 0.0)]).plain.endswith(expected)
+
+
 def test_strange_reports_are_shown_not_believed() -> None:
     observer = ClusterObserver(["e"], 0.0)
     observer.answered("e", {"term": "x", "links": 7, "role": None, "commit_index": None}, 1.0)

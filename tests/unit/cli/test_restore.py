@@ -164,11 +164,10 @@ def test_a_revision_has_its_bound(file: Path, tmp_path: Path, bump: int) -> None
 
 def test_verify_says_what_a_file_holds(file: Path, tmp_path: Path) -> None:
     result = run("snapshot", "verify", file)
-    assert (result.exit_code, result.output.splitlines()[:3]) == (
+    assert (result.exit_code, result.output.splitlines()[:2]) == (
         0,
         [
             "3,000 keys at revision 3000",
-            "up to entry 7 of term 2",
             "from node n1 of cluster 0123456789abcdef",
         ],
     )

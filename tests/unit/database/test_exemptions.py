@@ -135,7 +135,7 @@ async def test_accounts_have_a_reserve_and_can_always_be_reduced() -> None:
     permissions = [Permission(frozenset({Action.READ}), b"%d%b" % (each, LONG * 5)) for each in range(10)]
     for number in range(4):
         await accounts.put_role(f"r{number}", permissions, deadline=inf)
-    with pytest.raises(QuotaExceeded, match="reserve of 838860 bytes for accounts"):
+    with pytest.raises(QuotaExceeded, match=r"reserve of 819\.2 KiB for accounts"):
         await accounts.put_role("more", permissions, deadline=inf)
     service.machine.store.put(b"c", b"v" * 10 * PERCENT, None)
     await accounts.put_role("r0", permissions[:1], deadline=inf)

@@ -75,7 +75,7 @@ def test_a_result_that_could_not_be_kept_is_a_bug(result: Any) -> None:
         def apply(self, time_ms: int, command: bytes) -> int:
             return result  # type: ignore[no-any-return]
 
-    with pytest.raises(TypeError, match="a guest's result must be"):
+    with pytest.raises(TypeError, match="a state machine's result must be"):
         Host(Bad()).do(encode_custom(b"one"))
 
 
@@ -110,7 +110,7 @@ def test_what_is_applied_while_a_snapshot_is_read_is_not_in_it() -> None:
 def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
     host, plain = Host(Words()), KvMachine()
     host.do(encode_put(b"k", b"v"))
-    with pytest.raises(ValueError, match="no guest"):
+    with pytest.raises(ValueError, match="no custom state machine"):
         HostMachine(Words()).restorer().feed(next(plain.export()))
     with pytest.raises(ValueError, match="first chunk"):
         plain.restorer().feed(next(host.machine.export()))
