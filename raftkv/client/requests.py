@@ -222,8 +222,11 @@ def freshness(
     consistency: Consistency | None = None,
     max_staleness: Duration | None = None,
     min_revision: int | None = None,
+    **unknown: object,
 ) -> Query:
     """Returns the query that says how recent a read must be. ``ReadOptions`` describes the arguments."""
+    if unknown:
+        raise TypeError(f"a read got an unexpected keyword argument {next(iter(unknown))!r}")
     staleness = None if max_staleness is None else duration_text(max_staleness)
     return query_of(
         revision=revision,

@@ -22,7 +22,7 @@ def test_a_read_goes_on_and_a_write_is_unknown(thread: LoopThread, fault: Fault)
 def test_a_large_body_refused_while_it_is_sent_is_no_unknown(thread: LoopThread) -> None:
     with faulty_nodes(thread, HASTY) as (node,):
         result = run_at(node.url, "put", "k", "-", stdin=b"x" * (32 << 20))
-    assert (result.exit_code, "at most" in result.stderr) == (1, True), result.stderr
+    assert (result.exit_code, "over the limit" in result.stderr) == (1, True), result.stderr
 
 
 def test_https_without_a_proxy(node: RestNode) -> None:

@@ -48,7 +48,7 @@ async def test_the_quota_is_that_of_the_smallest_member(tmp_path: Path) -> None:
         await cluster.until_serving(n1)
         refused = await cluster.put(n1, "k", "v" * MIB)
         assert (refused.status, refused.body["code"]) == (507, "quota_exceeded")
-        assert "restart n3" in refused.body["detail"]
+        assert "give n3 more memory" in refused.body["detail"]
 
         start_with(n3, 1000)
         await until_quota(cluster, n1, n3, 1000)

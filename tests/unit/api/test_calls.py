@@ -169,6 +169,8 @@ def test_a_call_without_a_route_fails_the_request_before_anything_is_done(node: 
 
 def test_the_number_of_calls_is_limited(node: RestNode) -> None:
     assert [send(node, [GET] * count).status for count in (0, 256, 257)] == [400, 200, 400]
+    details = [send(node, [GET] * count).json["detail"] for count in (0, 257)]
+    assert details == ["calls must have at least 1 item", "calls must have at most 256 items"]
 
 
 # -- reads, and failures of the cluster ----------------------------------------------------------------------

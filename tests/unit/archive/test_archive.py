@@ -124,6 +124,8 @@ async def test_changes_expire_by_cluster_time_and_not_by_the_clock(node: Archive
     node.time_ms += 2 * DAY_MS
     await node.archive.make_room()
     assert await node.values(2) == {b"k": b"2"}
+    with pytest.raises(RevisionCompacted, match=r"the oldest is 2\..* after 7d.* 1\.0 GiB.* --archive-bytes"):
+        await node.archive.require(1, NEVER)
     with pytest.raises(RevisionCompacted):
         await node.values(1)
     with pytest.raises(RevisionCompacted, match="it begins at 2027-01-15T08:00:02"):

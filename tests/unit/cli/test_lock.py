@@ -201,9 +201,7 @@ def test_leases(node: RestNode) -> None:
     assert run(node, "lease", "get", "7").output == "lease 7: at most 30s of 30s left\na\\n\n"
     node.service.leads, node.service.time_ms = True, 10_000
     assert run(node, "lease", "keepalive", "7").output == "renewed lease 7 for 30s\n"
-    assert run(node, "lease", "list").output == (
-        "LEASE  TTL       REMAINING\n1      30s  20000 ms\n7      30s  30s\n"
-    )
+    assert run(node, "lease", "list").output == ("LEASE  TTL  REMAINING\n1      30s  20s\n7      30s  30s\n")
     listed = json.loads(run(node, "lease", "list", "--output", "json").output)
     assert [each["lease"] for each in listed] == [1, 7]
     result = run(node, "lease", "revoke", "7")

@@ -168,3 +168,11 @@ def test_the_clients_have_every_operation_of_the_state_machine() -> None:
     offered = get_args(client_operations.Operation)
     assert {each.__name__ for each in offered} == {each.__name__ for each in get_args(operations.Operation)}
     assert set(offered) <= set(CLASSES)
+
+
+def test_the_error_for_a_wrong_argument_names_nothing_internal() -> None:
+    with raftkv.Client("127.0.0.1:1") as client:
+        with pytest.raises(TypeError, match=r"^Queue\.put\(\) got an unexpected"):
+            client.queue("q").put("job", colour="red")  # type: ignore[call-arg]
+        with pytest.raises(TypeError, match=r"^a read got an unexpected keyword argument 'colour'"):
+            client.get("k", colour="red")  # type: ignore[call-arg]

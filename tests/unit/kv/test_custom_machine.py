@@ -134,7 +134,7 @@ def test_a_guest_that_is_not_whole_is_refused(chunks: list[object]) -> None:
     *before, last = map(msgpack.packb, chunks)
     for chunk in before:
         restoring.feed(chunk)
-    with pytest.raises(ValueError, match="guest"):
+    with pytest.raises(ValueError, match="custom state machine"):
         restoring.feed(last)
     assert words.words == ["before"]
 

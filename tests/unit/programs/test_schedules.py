@@ -79,12 +79,17 @@ async def until_due(offset_s: float) -> float:
 
 @pytest.mark.parametrize(("missed", "offsets_s"), [("once", [120]), ("all", [0, 120]), ("skip", [])])
 @without_faults
-async def test_missed_instants(sim: Sim, missed: Missed, offsets_s: list[int]) -> None:
+async def test_missed_instants(
+    sim: Sim, missed: Missed, offsets_s: list[int], caplog: pytest.LogCaptureFixture
+) -> None:
     """A restart keeps the due time. APScheduler's ``replace_existing`` loses the missed run."""
     due = await until_due(-5)
     assert await run_for(sim, 2) == []
     await asyncio.sleep(200)
-    assert await run_for(sim, 5, missed=missed) == [due + each for each in offsets_s]
+    caplog.clear()
+    with caplog.at_level("INFO", "raftkv.client"):
+        assert await run_for(sim, 5, missed=missed) == [due + each for each in offsets_s]
+    assert ("was due at" if missed == "skip" else "is catching up from") in caplog.text
 
 
 @pytest.mark.parametrize("retry", [False, True])

@@ -133,7 +133,7 @@ async def check_lists(client: AsyncClient) -> None:
 async def check_operations(client: AsyncClient) -> None:
     assert keys_of([await client.get(key) for key in KEYS]) == KEYS
     assert (await client.put(bytes(4096), "")).document["key"] == "\0" * 4096
-    with pytest.raises(TooLarge, match="4097"):
+    with pytest.raises(TooLarge, match="1 byte over the limit"):
         await client.put(bytes(4097), "")
     prefix, key = "\0{t}/", "\0{t}/a"
     lease = (await client.grant(TTL_S, key=key)).lease
