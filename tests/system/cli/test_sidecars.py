@@ -48,7 +48,7 @@ def test_a_command_that_has_reloaded_on_sighup_is_still_restarted(node: RestNode
 def test_exec_refuses_more_than_a_program_can_get(node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
     run(node, "put", "config/a", "x" * 100)
     monkeypatch.setattr(os, "sysconf", lambda name: 200)
-    assert "at most 100" in run(node, "exec", "--prefix", "config/", "--", "true").stderr
+    assert "over the limit of 100 bytes" in run(node, "exec", "--prefix", "config/", "--", "true").stderr
 
 
 @pytest.mark.parametrize(
