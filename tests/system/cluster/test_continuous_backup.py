@@ -101,7 +101,13 @@ def test_a_mistake_is_undone_from_a_directory(tmp_path: Path) -> None:
         client.put("a", "first")
         backup.catch_up()
         assert "raftkv_backup_failures_total 0.0" in backup.metrics()
-        assert "group" not in backup.metrics()
+        said = [backup.metrics(), run("snapshot", "list", path).output]
+        for command in ("status", "members", "snapshot take"):
+            said.append(run(*command.split(), "--endpoints", cluster.endpoints).output)
+        with urlopen(f"{cluster.nodes[0].url}/metrics") as response:
+            # The backup asks for this route, to learn whether the store has shards.
+            said.append(response.read().decode().replace("/v1/shards", ""))
+        assert not re.findall(r"(?i).*(?:group|shard).*", "".join(said))
         client.put("b", "second")
         moment_s = time.time() + CLOCKS_S
         block_until(lambda: time.time() > moment_s + CLOCKS_S)

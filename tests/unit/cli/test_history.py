@@ -149,7 +149,7 @@ def test_a_store_without_shards_never_mentions_groups(store: Store, tmp_path: Pa
     works = (
         *("put a 1", "put a 2 --replicated all", "put b 1 --ttl 1h", "get a", "list", "du", "history a"),
         *("diff a --from 1", "rollback a --to 1 --yes", "delete a", "history --deleted a", "purge a"),
-        *("export", "lease list", "queue list", "status", "user list", f"backup {file}"),
+        *("export", "lease list", "queue list", "user list", f"backup {file}"),
         f"snapshot verify {file}",
         f"restore {file} --id n1 --cluster n1=127.0.0.1:9001 --data-dir {tmp_path / 'new'} --dry-run",
     )
