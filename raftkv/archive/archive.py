@@ -463,7 +463,7 @@ class Archive:
             reason = (
                 f"Changes are removed after {format_duration(self._max_age_ms)}, and earlier if the disk is "
                 f"full or they exceed {size_text(self._max_bytes)}. To keep more, raise --archive-bytes or "
-                "--archive-ms"
+                "--archive-retention"
             )
         return RevisionCompacted(f"{problem}. {reason}", extra={"oldest": oldest})
 

@@ -148,7 +148,7 @@ def _status_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
         yield _gauge("archive_bytes", "Size of the history on disk.", archive["bytes"])
         yield _counter("archive_failures", "Failures of the archive's file.", archive["failures"])
         yield _gauge("history_reach_seconds", "How far back undo reaches.", archive["reach_ms"] / 1000)
-        meaning = "1 if lack of space has removed changes that are younger than --archive-ms."
+        meaning = "1 if lack of space has removed changes that are younger than --archive-retention."
         yield _gauge("history_cut_short", meaning, archive["cut_short_ms"] is not None)
     waiting = {**status["waiting"], "disk": status["disk"]["waiting"]}
     yield _gauge("waiting", "Pending requests and changes, by kind.", waiting, by="kind")
