@@ -119,7 +119,19 @@ nav:
       - Options of raftkv serve: reference/serve.md
       - Python API:
           - Clients: reference/python/clients.md
-          - Operations and results: reference/python/types.md
+          - Keys: reference/python/keys.md
+          - Transactions and batches: reference/python/transactions.md
+          - Watches and views: reference/python/watches.md
+          - History and undo: reference/python/history.md
+          - Leases: reference/python/leases.md
+          - Locks and semaphores: reference/python/locks.md
+          - Elections: reference/python/elections.md
+          - Services: reference/python/services.md
+          - Queues: reference/python/queues.md
+          - Schedules, rate limiters, barriers and partitions: reference/python/coordination.md
+          - Members and shards: reference/python/cluster.md
+          - Users, roles and tokens: reference/python/accounts.md
+          - Snapshots and imports: reference/python/snapshots.md
           - Errors: reference/python/errors.md
           - Embedded nodes: reference/python/node.md
           - raftkv.backup: reference/python/backup.md

@@ -4,11 +4,16 @@ In the repository, each page of the API's reference has a table of its names ins
 ``<!-- names of PACKAGE: begin -->`` and ``<!-- names of PACKAGE: end -->``.
 """
 
+import json
+import pkgutil
 import re
+from collections.abc import Iterator
 from pathlib import Path
 
 from mkdocs.config.defaults import MkDocsConfig
 from mkdocs.structure.files import File, Files
+
+from raftkv import RaftkvError
 
 _ICON = Path(__file__).parents[1] / "raftkv/dashboard/static/icon.svg"
 _NAMES = re.compile(r"<!-- names of (\S+): begin -->(.*?)<!-- names of \1: end -->", re.DOTALL)
@@ -22,9 +27,29 @@ def on_files(files: Files, config: MkDocsConfig) -> Files:
 
 def on_page_markdown(markdown: str, **_: object) -> str:
     """Replace each table of names with instructions for mkdocstrings to describe these names."""
+    return _NAMES.sub(lambda tables: "\n".join(_instructions(tables[1], tables[2])), markdown)
 
-    def instructions(table: re.Match[str]) -> str:
-        names = re.findall(r"^\| \[`(\w+)`\]", table[2], re.MULTILINE)
-        return "\n".join(f"::: {table[1]}.{name}\n" for name in names)
 
-    return _NAMES.sub(instructions, markdown)
+def _instructions(package: str, tables: str) -> Iterator[str]:
+    """Keep the headings between the tables, and turn each row into an instruction."""
+    level = 2
+    for heading, name in re.findall(r"^(## .*)|^\| \[`([\w.]+)`\]", tables, re.MULTILINE):
+        if heading:
+            level = 3
+            yield f"{heading}\n"
+            continue
+        options: dict[str, object] = {"heading": name, "toc_label": name, "heading_level": level}
+
+        # The clients' methods have rows of their own, on the pages of their subjects.
+        if name in ("Client", "AsyncClient"):
+            options["members"] = False
+
+        # Otherwise, each error would repeat the members of its base class.
+        if _is_derived_error(package, name):
+            options |= {"inherited_members": False, "filters": ["!^_", "!^(code|status|title)$"]}
+        yield f"::: {package}.{name}\n    options: {json.dumps(options)}\n"
+
+
+def _is_derived_error(package: str, name: str) -> bool:
+    value = pkgutil.resolve_name(f"{package}:{name}")
+    return isinstance(value, type) and RaftkvError in value.__mro__[1:]

@@ -1,4 +1,4 @@
-"""An extension of Griffe that lets the reference show the methods of the blocking client.
+"""Extensions of Griffe that let the reference show the blocking client's methods, and examples as code.
 
 Griffe only reads the source, where ``get = blocking(AsyncClient.get)`` is an attribute without a docstring.
 """
@@ -6,10 +6,14 @@ Griffe only reads the source, where ``get = blocking(AsyncClient.get)`` is an at
 import ast
 import inspect
 import pkgutil
+import re
+import textwrap
 from collections.abc import Callable
 from typing import Any
 
 import griffe
+
+_LITERAL_BLOCK = re.compile(r"::\n\n((?:    .*\n?|\n)+)")
 
 
 class WrappedMethods(griffe.Extension):
@@ -29,6 +33,17 @@ class WrappedMethods(griffe.Extension):
                     parser=loader.docstring_parser,
                     parser_options=loader.docstring_options,
                 )
+
+
+class LiteralBlocks(griffe.Extension):
+    """Turns the examples in docstrings, which follow ``::`` as in reStructuredText, into Markdown."""
+
+    def on_object(self, *, obj: griffe.Object, **_: Any) -> None:
+        if obj.docstring:
+            obj.docstring.value = _LITERAL_BLOCK.sub(
+                lambda block: f":\n\n```python\n{textwrap.dedent(block[1]).strip()}\n```\n\n",
+                obj.docstring.value,
+            )
 
 
 def _function(cls: griffe.Class, name: str, method: Callable[..., Any]) -> griffe.Function:

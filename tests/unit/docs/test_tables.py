@@ -13,6 +13,7 @@ from collections.abc import Callable, Iterator
 from functools import partial
 from importlib.util import resolve_name
 from pathlib import Path
+from typing import Any
 
 import click
 import pytest
@@ -101,34 +102,95 @@ def exports(package: str) -> dict[str, str]:
     return {name: origins.get(name, package) for name in sorted(public, key=str.casefold)}
 
 
-def page_of(name: str, module: str) -> str:
-    """The page of the reference for a name that ``raftkv`` exports."""
-    if name in ("Client", "AsyncClient"):
-        return "clients"
+# For each page on the clients: their methods and the types that it describes. A type includes its Async twin.
+SUBJECTS = {
+    "clients": """Client ConnectionState
+        ready stop stopping close state on_state_change endpoints with_endpoints cluster_id timeout_s""",
+    "keys": """get read put increment delete delete_prefix delete_range scan page
+        Item ReadResult PutResult IncrementResult DeleteResult Page Listing Result ReadOptions""",
+    "transactions": """txn commit batch TxnBuilder Txn TxnResult BatchResult RangeResult
+        absent exists Value Version CreateRevision ModRevision LeaseOf Compare
+        Get GetRange Put Increment Delete DeleteRange Claim""",
+    "watches": "watch view poll Watch Event View Steps StreamOptions",
+    "history": "compact History KeyHistory KeyVersion DeletedKeys DeletedKey Diff Difference RollbackResult",
+    "leases": "kept_lease grant keep_alive revoke lease leases KeptLease LeaseInfo",
+    "locks": "lock semaphore read_write_lock lock_info Lock ReadWriteLock LockInfo Holder Locks",
+    "elections": "run_as_leader campaign leader observe Leadership Elections",
+    "services": """register instances follow_instances services add_instance deregister
+        Registration Instance""",
+    "queues": "queue Queue Job DeadLetter QueueStats",
+    "coordination": """schedule schedule_runs rate_limiter barrier partitions partition_table
+        Run RunRecord RateLimiter Barrier Partitions PartitionChange PartitionTable""",
+    "cluster": """status cluster members add_member promote_member replace_member move_member remove_member
+        transfer NodeStatus ClusterView Members Member TransferResult Nodes Probe
+        Shards ShardTable Shard Group""",
+    "accounts": "Users User Roles Role Permission Tokens AccessToken CredentialsRule AccountDeletion",
+    "snapshots": """backup take_snapshot
+        SnapshotTaken Snapshots SnapshotDownload LogExcerpt Imports ImportProgress""",
+}
+METHODS = {name for name in dir(raftkv.Client) if not name.startswith("_")}
+HEADER = "| Name | Summary |\n|---|---|"
+
+
+def row(name: str, source: Any, text: str) -> str:
+    """A row that links to the file in which ``source`` is defined. ``docs/hooks.py`` reads these rows."""
+    path = Path(inspect.getfile(source)).relative_to(ROOT)
+    return f"| [`{name}`](../../../{path.as_posix()}) | {text} |"
+
+
+def name_row(name: str, origin: str) -> str:
+    module = importlib.import_module(origin)
+    value = getattr(module, name)
+    if inspect.isfunction(value) or (inspect.isclass(value) and value.__name__ == name):
+        return row(name, module, summary(value))
+    (definition,) = re.findall(rf"^{name}\b.*? = (.+?)(?:  #.*)?$", inspect.getsource(module), re.MULTILINE)
+    return row(name, module, f"An alias of `{definition}`.".replace("|", r"\|"))
+
+
+def method_rows(name: str) -> Iterator[str]:
+    """The row of a method of ``Client``, and that of ``AsyncClient`` if its docstring is another one."""
+    described = None
+    for client in (raftkv.Client, raftkv.AsyncClient):
+        member = getattr(client, name)
+        function = inspect.unwrap(member.fget if isinstance(member, property) else member)
+        if inspect.getdoc(member) != described:
+            yield row(f"{client.__name__}.{name}", function, summary(member))
+        described = inspect.getdoc(member)
+
+
+def page_of(module: str) -> str:
+    """The page of the reference for what ``raftkv`` exports from a module. "subjects" means ``SUBJECTS``."""
     if module.endswith(".errors"):
         return "errors"
-    return "types" if module.startswith("raftkv.client.") else "node"
+    return "subjects" if module.startswith("raftkv.client.") else "node"
 
 
 def names(package: str, page: str | None = None) -> Iterator[str]:
-    """The public names of ``package``, or those of one page. ``docs/hooks.py`` reads this table."""
+    """The public names of ``package``, or those of one page."""
     yield "Each name links to its source, which has the complete docstring.\n"
-    yield "| Name | Summary |\n|---|---|"
+    yield HEADER
     for name, origin in exports(package).items():
-        if page in (None, page_of(name, origin)):
-            module = importlib.import_module(origin)
-            value, path = getattr(module, name), Path(inspect.getfile(module)).relative_to(ROOT)
-            text = summary(value) if inspect.isclass(value) or inspect.isfunction(value) else "A type alias."
-            yield f"| [`{name}`](../../../{path.as_posix()}) | {text} |"
+        if page in (None, page_of(origin)):
+            yield name_row(name, origin)
 
 
-def clients() -> Iterator[str]:
-    yield from names("raftkv", "clients")
-    yield "\nThe clients have these methods and properties:\n"
-    yield "| Name | Summary |\n|---|---|"
-    for name, member in inspect.getmembers(raftkv.AsyncClient):
-        if not name.startswith("_") and hasattr(raftkv.Client, name):
-            yield f"| `{name}` | {summary(member)} |"
+def subject(page: str) -> Iterator[str]:
+    """The clients' methods and types for one of ``SUBJECTS``."""
+    listed, origins = SUBJECTS[page].split(), exports("raftkv")
+    methods = [line for name in listed if name in METHODS for line in method_rows(name)]
+    twins = [twin for name in listed if name not in METHODS for twin in (name, f"Async{name}")]
+    types = [name_row(name, origins[name]) for name in twins if name in origins]
+    tables = [("Methods of the clients", methods), ("Types", types)]
+    yield "Each name links to its source, which has the complete docstring."
+    for heading, rows in reversed(tables) if page == "clients" else tables:
+        if rows:
+            yield from (f"\n## {heading}\n", HEADER, *rows)
+
+
+def test_each_name_of_the_clients_is_on_one_page() -> None:
+    types = {name for name, origin in exports("raftkv").items() if page_of(origin) == "subjects"}
+    expected = METHODS | {name.removeprefix("Async") for name in types}
+    assert sorted(" ".join(SUBJECTS.values()).split()) == sorted(expected)
 
 
 # For each page: the name in the comments around its table, and the table's lines.
@@ -136,8 +198,7 @@ TABLES: dict[str, tuple[str, Callable[[], Iterator[str]]]] = {
     "decisions/index.md": ("decisions", decisions),
     "reference/serve.md": ("options", serve_options),
     "reference/rest.md": ("error codes", error_codes),
-    "reference/python/clients.md": ("names of raftkv", clients),
-    "reference/python/types.md": ("names of raftkv", partial(names, "raftkv", "types")),
+    **{f"reference/python/{page}.md": ("names of raftkv", partial(subject, page)) for page in SUBJECTS},
     "reference/python/errors.md": ("names of raftkv", partial(names, "raftkv", "errors")),
     "reference/python/node.md": ("names of raftkv", partial(names, "raftkv", "node")),
     "reference/python/backup.md": ("names of raftkv.backup", partial(names, "raftkv.backup")),
