@@ -102,8 +102,8 @@ def exports(package: str) -> dict[str, str]:
     return {name: origins.get(name, package) for name in sorted(public, key=str.casefold)}
 
 
-# For each page on the clients: their methods and the types that it describes. A type includes its Async twin.
-SUBJECTS = {
+# The methods and types of the clients that each page describes. A type includes its Async twin.
+CLIENT_PAGES = {
     "clients": """Client ConnectionState
         ready stop stopping close state on_state_change endpoints with_endpoints cluster_id timeout_s""",
     "keys": """get read put increment delete delete_prefix delete_range scan page
@@ -159,10 +159,10 @@ def method_rows(name: str) -> Iterator[str]:
 
 
 def page_of(module: str) -> str:
-    """The page of the reference for what ``raftkv`` exports from a module. "subjects" means ``SUBJECTS``."""
+    """The page for the names that ``raftkv`` exports from a module. "clients" means ``CLIENT_PAGES``."""
     if module.endswith(".errors"):
         return "errors"
-    return "subjects" if module.startswith("raftkv.client.") else "node"
+    return "clients" if module.startswith("raftkv.client.") else "node"
 
 
 def names(package: str, page: str | None = None) -> Iterator[str]:
@@ -175,8 +175,8 @@ def names(package: str, page: str | None = None) -> Iterator[str]:
 
 
 def subject(page: str) -> Iterator[str]:
-    """The clients' methods and types for one of ``SUBJECTS``."""
-    listed, origins = SUBJECTS[page].split(), exports("raftkv")
+    """The clients' methods and types for one of ``CLIENT_PAGES``."""
+    listed, origins = CLIENT_PAGES[page].split(), exports("raftkv")
     methods = [line for name in listed if name in METHODS for line in method_rows(name)]
     twins = [twin for name in listed if name not in METHODS for twin in (name, f"Async{name}")]
     types = [name_row(name, origins[name]) for name in twins if name in origins]
@@ -188,9 +188,9 @@ def subject(page: str) -> Iterator[str]:
 
 
 def test_each_name_of_the_clients_is_on_one_page() -> None:
-    types = {name for name, origin in exports("raftkv").items() if page_of(origin) == "subjects"}
+    types = {name for name, origin in exports("raftkv").items() if page_of(origin) == "clients"}
     expected = METHODS | {name.removeprefix("Async") for name in types}
-    assert sorted(" ".join(SUBJECTS.values()).split()) == sorted(expected)
+    assert sorted(" ".join(CLIENT_PAGES.values()).split()) == sorted(expected)
 
 
 # For each page: the name in the comments around its table, and the table's lines.
@@ -198,7 +198,7 @@ TABLES: dict[str, tuple[str, Callable[[], Iterator[str]]]] = {
     "decisions/index.md": ("decisions", decisions),
     "reference/serve.md": ("options", serve_options),
     "reference/rest.md": ("error codes", error_codes),
-    **{f"reference/python/{page}.md": ("names of raftkv", partial(subject, page)) for page in SUBJECTS},
+    **{f"reference/python/{page}.md": ("names of raftkv", partial(subject, page)) for page in CLIENT_PAGES},
     "reference/python/errors.md": ("names of raftkv", partial(names, "raftkv", "errors")),
     "reference/python/node.md": ("names of raftkv", partial(names, "raftkv", "node")),
     "reference/python/backup.md": ("names of raftkv.backup", partial(names, "raftkv.backup")),
