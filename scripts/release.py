@@ -1,5 +1,8 @@
 #!/usr/bin/env python3
-"""Make a release: set the version, date the changelog, commit and tag. Nothing is pushed."""
+"""Make a release: set the version, date the changelog, save samples of the file formats, commit and tag.
+
+Nothing is pushed.
+"""
 
 from __future__ import annotations
 
@@ -7,12 +10,19 @@ import argparse
 import re
 import subprocess
 import sys
+from collections.abc import Callable
 from datetime import UTC, datetime
 from difflib import unified_diff
 from pathlib import Path
 
 REPOSITORY = Path(__file__).resolve().parents[1]
-VERSION = "raftkv/__init__.py"
+# For each file that has the version, this is a pattern of what precedes it on its line.
+VERSIONED = {
+    "raftkv/__init__.py": '__version__ = "',
+    "deploy/chart/Chart.yaml": "version: |appVersion: ",
+    "deploy/chart/values.yaml": "image: raftkv:",
+}
+SAMPLES = "tests/releases"
 CHANGELOG = "CHANGELOG.md"
 UNRELEASED = "## Unreleased\n"
 
@@ -22,32 +32,55 @@ class ReleaseError(Exception):
 
 
 def number(version: str) -> tuple[int, ...]:
-    """For comparisons. Raises ``ReleaseError``."""
+    """Return the numbers of a version, for comparisons. Raises ``ReleaseError``."""
     if re.fullmatch(r"\d+\.\d+\.\d+", version) is None:
         raise ReleaseError(f"a version is three numbers, such as 0.2.0, not {version!r}")
     return tuple(map(int, version.split(".")))
 
 
 def released(repository: Path) -> list[str]:
-    """The versions with a tag, oldest first."""
-    tags = git(repository, "tag", "--list", "v*").split()
-    return sorted((tag[1:] for tag in tags if re.fullmatch(r"v\d+\.\d+\.\d+", tag)), key=number)
+    """Return the versions that have a section in the changelog or a tag, oldest first."""
+    logged = re.findall(r"^## (\d+\.\d+\.\d+) - ", (repository / CHANGELOG).read_text("utf-8"), re.MULTILINE)
+    tagged = re.findall(r"^v(\d+\.\d+\.\d+)$", git(repository, "tag", "--list"), re.MULTILINE)
+    return sorted({*logged, *tagged}, key=number)
+
+
+def last_release_commit(repository: Path) -> str | None:
+    """Return the commit that added the last release to the changelog. A checkout may lack its tag."""
+    if not (versions := released(repository)):
+        return None
+    commits = git(repository, "log", "--format=%H", f"-S## {versions[-1]} - ", "--", CHANGELOG).split()
+    return commits[-1] if commits else None
 
 
 def changes(repository: Path, version: str, day: str) -> dict[str, tuple[str, str]]:
-    """The old and new text of each file that the release changes. Raises ``ReleaseError``."""
-    source, log = ((repository / name).read_text("utf-8") for name in (VERSION, CHANGELOG))
-    notes = log.partition(UNRELEASED)[2].split("\n## ")[0].strip()
-    if not notes:
+    """Return the old and new text of each file that the release changes. Raises ``ReleaseError``."""
+    log = (repository / CHANGELOG).read_text("utf-8")
+    if not log.partition(UNRELEASED)[2].split("\n## ")[0].strip():
         raise ReleaseError(f"{CHANGELOG} has nothing under Unreleased: say what users and operators notice")
-    return {
-        VERSION: (source, re.sub(r'__version__ = ".*"', f'__version__ = "{version}"', source)),
-        CHANGELOG: (log, log.replace(UNRELEASED, f"{UNRELEASED}\n## {version} - {day}\n", 1)),
-    }
+    edits = {CHANGELOG: (log, log.replace(UNRELEASED, f"{UNRELEASED}\n## {version} - {day}\n", 1))}
+    for name, before in VERSIONED.items():
+        old = (repository / name).read_text("utf-8")
+        new, count = re.subn(rf"^({before})\d[\w.]*", rf"\g<1>{version}", old, flags=re.MULTILINE)
+        if not count:
+            raise ReleaseError(f"{name} has no version where this script expects one")
+        edits[name] = old, new
+    return edits
 
 
-def release(repository: Path, version: str, *, dry_run: bool) -> None:
-    """Raises ``ReleaseError`` if the release can't be made. Then nothing was changed."""
+def run_nodes(repository: Path, directory: Path) -> None:
+    """Let the checkout's build write a sample of each file format to ``directory``."""
+    script = '. scripts/venv.sh; ensure_venv dev; run_python -m tools.release_files "$1"'
+    if subprocess.run(
+        ["bash", "-c", script, "release.py", directory], cwd=repository, check=False
+    ).returncode:
+        raise ReleaseError("the samples of the file formats can't be written, see above. Nothing was changed")
+
+
+def release(
+    repository: Path, version: str, *, dry_run: bool, write_samples: Callable[[Path, Path], None] = run_nodes
+) -> None:
+    """Make the release. Raises ``ReleaseError`` if it can't be made."""
     wanted, before = number(version), released(repository)
     if before and wanted <= number(before[-1]):
         raise ReleaseError(f"{version} must be above the last release, {before[-1]}")
@@ -57,11 +90,20 @@ def release(repository: Path, version: str, *, dry_run: bool) -> None:
     for name, (old, new) in edits.items():
         if old != new:
             print("".join(unified_diff(old.splitlines(True), new.splitlines(True), name, name, n=1)))
+    samples = f"{SAMPLES}/{version}"
     if dry_run:
-        print(f"Dry run: nothing was changed. The tag would be v{version}.")
+        print(f"Dry run: nothing was changed. The release would write {samples}, and be tagged v{version}.")
         return
-    for name, (_, new) in edits.items():
-        (repository / name).write_text(new, "utf-8")
+    try:
+        for name, (_, new) in edits.items():
+            (repository / name).write_text(new, "utf-8")
+        write_samples(repository, repository / samples)
+    except BaseException:
+        git(repository, "restore", "--", *edits)
+        raise
+
+    # Without --force, a rule that ignores files such as *.log would leave out samples.
+    git(repository, "add", "--all", "--force", "--", samples)
     git(repository, "commit", "--quiet", "--all", "--message", f"Release {version}")
     git(repository, "tag", "--annotate", f"v{version}", "--message", f"raftkv {version}")
     print(f"Tagged v{version}. Build it with ./scripts/e2e packages, and push the commit and the tag.")

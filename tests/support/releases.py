@@ -1,27 +1,28 @@
-"""The files that earlier releases have written, and the keys in them.
+"""The files that the releases have written.
 
-Each directory of ``tests/releases`` has the data directory of a node, and a backup, from the release that it
-is named after. Never change them. When a release changes a format, add what it writes. ``older`` is from a
-build before 0.1.
+Each directory of ``tests/releases`` was written by ``tools/release_files.py``, with the release that it is
+named after. Never change the files of a release. ``older`` is from a build before 0.1.
 """
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raftkv.kv.store.row import Item
+_ROOT = Path(__file__).parents[1] / "releases"
+OLDER = _ROOT / "older"
 
-RELEASES = sorted((Path(__file__).parents[1] / "releases").glob("[0-9]*"))
-OLDER = Path(__file__).parents[1] / "releases" / "older"
-REVISION = 10
-ITEMS = {
-    b"a/2": Item(b"2", 9, 9, 1, None),
-    b"b": Item(b"3", 9, 9, 1, None),
-    b"count": Item(b"3", 6, 8, 3, None),
-    b"leased": Item(b"\x00\xff", 2, 2, 1, None, 1),
-    b"once": Item(b"1", 3, 3, 1, None),
-    b"text": Item("grüße".encode(), 1, 1, 1, "text/plain"),
-}
-releases = pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.name)
+
+def stores(*names: str) -> pytest.MarkDecorator:
+    """Run a test with ``store`` set to each of these directories of each release."""
+    found = [release / name for release in sorted(_ROOT.glob("[0-9]*")) for name in names]
+    assert found, "tests/releases has no release"
+    return pytest.mark.parametrize("store", found, ids=lambda path: f"{path.parent.name}-{path.name}")
+
+
+def expected(store: Path) -> dict[str, Any]:
+    """Return what the release's own client has read from the store."""
+    return json.loads((store / "expected.json").read_text())

@@ -172,7 +172,10 @@ RULES: list[tuple[Rule, tuple[str, ...]]] = [
     (impurities, ("raftkv",)),
     (prints, ("raftkv",)),
     (files_without_tests, ("tests",)),
-    (dead_links, ("docs", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "findings/README.md")),
+    (
+        dead_links,
+        ("docs", "README.md", "CHANGELOG.md", "CONTRIBUTING.md", "SECURITY.md", "findings/README.md"),
+    ),
     (sleeps, ("tests",)),
     (imported_tests, ("tests", "tools")),
 ]

@@ -13,6 +13,7 @@ import json
 import os
 import re
 import secrets
+import shlex
 import shutil
 import socket
 import subprocess
@@ -58,7 +59,6 @@ class Shell:
         self.directory = directory
         self.examples: dict[str, str] = {}
         """For each example on the page, such as an image, the text that replaces it."""
-        (directory / "deploy").symlink_to(ROOT / "deploy")
         self._env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
         self.run("umask 077; kubectl config view --raw --flatten --minify >kubeconfig")
         self._env["KUBECONFIG"] = str(directory / "kubeconfig")
@@ -310,6 +310,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
     parser.add_argument("steps", nargs="*", metavar="STEP", help=f"by default all: {', '.join(STEPS)}")
     parser.add_argument("--image", required=True, help="an image of this checkout that the cluster can use")
     parser.add_argument("--new-image", required=True, help="the image to update to; another tag is enough")
+    parser.add_argument(
+        "--chart", type=Path, default=ROOT / "deploy/chart", help="the chart, such as the .tgz file in dist/"
+    )
     parser.add_argument("--namespace", default="raftkv-e2e", help="the namespace to use")
     options = parser.parse_args(arguments)
     if unknown := set(options.steps) - set(STEPS):
@@ -322,6 +325,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         stack.callback(shutil.rmtree, directory)
         shell = Shell(directory, options.namespace)
         shell.examples = {
+            "deploy/chart": shlex.quote(str(options.chart.resolve())),
             "registry.example.com/raftkv:0.1.0": options.image,
             "registry.example.com/raftkv:0.1.1": options.new_image,
             "raftkv.default.svc": f"raftkv.{options.namespace}.svc",

@@ -20,7 +20,7 @@ from pathlib import Path
 import aiohttp
 
 from raftkv.launcher import PROGRAM
-from scripts.release import REPOSITORY, released
+from scripts.release import REPOSITORY, last_release_commit
 from tests.support.cluster.harness import Node
 from tests.support.cluster.load import ReconnectingLoad, Writes
 from tools.bench.common.harness import (
@@ -35,7 +35,7 @@ from tools.bench.common.harness import (
 from tools.bench.common.old_build import build_revision
 from tools.e2e.rolling_restart import restart
 
-# Until there is a release: the formats of this commit are those of 0.1.
+# This commit is the older build if the history has no release. Its formats are those of 0.1.
 OLDEST_REVISION = "51c9a21c"
 PREFIX = "upgrade/"
 ACKS_PER_STEP = 50  # of every writer
@@ -158,7 +158,7 @@ def main(arguments: Sequence[str] | None) -> int:
         "--consensus", choices=("raft", "paxos"), help="option of the upgraded nodes (default: raft)"
     )
     options = parser.parse_args(arguments)
-    revision = options.revision or next((f"v{each}" for each in released(REPOSITORY)[-1:]), OLDEST_REVISION)
+    revision = options.revision or last_release_commit(REPOSITORY) or OLDEST_REVISION
     build = Path(tempfile.mkdtemp(prefix="raftkv-old-build-", dir=options.directory))
     try:
         return asyncio.run(run(options, build_revision(revision, build)))

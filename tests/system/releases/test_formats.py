@@ -1,32 +1,133 @@
-"""A node starts with the data directory of every release since 0.1."""
+"""This build reads the files of every release. The tests work on copies, which nodes may change."""
 
 from __future__ import annotations
 
+import json
 import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 
-from raftkv import Node, node_config
-from raftkv.launcher import free_ports
-from tests.support.releases import ITEMS, releases
+import pytest
+
+from raftkv import Client, Permission, PermissionDenied, backup
+from raftkv.archive.file import ArchiveFile
+from raftkv.client.recipes.view_cache import ViewCache
+from raftkv.kv.store.row import item_of
+from raftkv.launcher import PROGRAM
+from raftkv.testing import LocalCluster
+from tests.support.releases import expected, stores
 from tests.support.waiting import DEADLINE_S
+from tools.release_files import describe_keys
+
+backups = pytest.mark.parametrize("name", ["backup.snap", "continuous"])
 
 
-@releases
-async def test_a_node_starts_with_its_data(release: Path, tmp_path: Path) -> None:
-    shutil.copytree(release / "n1", tmp_path / "n1")
-    port, peer_port = free_ports(2)
-    config = node_config(
-        "n1",
-        tmp_path / "n1",
-        listen=f"127.0.0.1:{port}",
-        peer_listen=f"127.0.0.1:{peer_port}",
-        cluster=f"n1=127.0.0.1:{peer_port}",
-    )
-    async with Node(config) as node, node.client() as client:
-        await client.ready(timeout=DEADLINE_S)
-        found = {item.key.encode(): item async for item in client.scan(timeout=DEADLINE_S)}
-        assert {key: (item.value, item.mod_revision) for key, item in found.items()} == {
-            key: (item.value, item.mod_revision) for key, item in ITEMS.items()
-        }
-        again = await client.put("once", "1", idempotency_key="payment 1", timeout=DEADLINE_S)
-        assert again.revision == ITEMS[b"once"].mod_revision, "the idempotency key is known"
+@contextmanager
+def running(cluster: LocalCluster) -> Iterator[Client]:
+    with cluster, cluster.client(timeout=DEADLINE_S) as client:
+        yield client
+
+
+def exported(source: Path) -> list[tuple[str, str]]:
+    output = subprocess.check_output([*PROGRAM, "export", "--backup", source])
+    return sorted((each["key"], each["value"]) for each in map(json.loads, output.splitlines()))
+
+
+def check_store(client: Client, store: Path) -> None:
+    """Check the keys, the lease, the lock, the schedule and the queue."""
+    facts = expected(store)
+    assert describe_keys(client) == facts["keys"]
+    assert client.lease(client.get("leased").lease).lease
+    assert client.lock_info("report").holder.fencing_token == facts["fencing_token"]
+    assert [run.status for run in client.schedule_runs("report")] == ["succeeded"]
+
+    queue = client.queue("mail")
+    assert [(each.id, each.error) for each in queue.dead_letters()] == [("job-1", "no such address")]
+    with queue.get(wait=DEADLINE_S) as job:
+        assert (job.id, job.value) == ("job-2", b"waiting")
+
+
+def check_accounts(client: Client, store: Path) -> None:
+    """Check the users' credentials and permissions. Afterwards, ``client`` has no access."""
+    facts = expected(store)
+    assert {"ada", "bob"} <= {user.name for user in client.users.list()}
+    client.roles.set("operator", [Permission(("admin",))])
+    client.users.set("operator", roles=["operator"], password="for this test")
+    with Client(client.endpoints, timeout=DEADLINE_S, user="operator", password="for this test") as operator:
+        operator.users.require_credentials()
+    for credentials in ({"token": facts["token"]}, {"user": "ada", "password": facts["password"]}):
+        with Client(client.endpoints, timeout=DEADLINE_S, **credentials) as ada:
+            assert ada.get("config/color").text == "blue"
+            with pytest.raises(PermissionDenied):
+                ada.put("config/color", "black")
+
+
+@stores("raft", "paxos")
+def test_a_node_starts_with_its_data(store: Path, tmp_path: Path) -> None:
+    shutil.copytree(store / "n1", tmp_path / "n1")
+    options = ("--consensus", store.name, "--no-repair")
+    with running(LocalCluster(1, directory=tmp_path, options=options)) as client:
+        check_store(client, store)
+        again = client.put("once", "1", idempotency_key="payment 1")
+        assert again.revision == client.get("once").mod_revision == expected(store)["keys"]["once"][1]
+        versions = client.history.versions("config/color").versions
+        assert [each.item.text for each in versions] == ["blue", "green", "red"]
+        check_accounts(client, store)
+
+
+@stores("raft", "paxos")
+def test_the_archive_is_read(store: Path, tmp_path: Path) -> None:
+    """A node would silently replace an archive that it can't read, so this test opens the file itself."""
+    data = shutil.copytree(store / "n1", tmp_path / "n1")
+    cluster_id = json.loads((data / "IDENTITY").read_text())["identity"]["cluster_id"]
+    (path,) = data.glob("*.sqlite")
+    with closing(ArchiveFile(path, cluster_id)) as archive:
+        changes = archive.of_key(b"config/color", before=1_000, limit=10)
+    assert [each.old and item_of(each.old).value for each in changes] == [b"green", b"red", None]
+
+
+@backups
+@stores("paxos")
+def test_a_backup_is_verified(store: Path, name: str, tmp_path: Path) -> None:
+    backup.verify(shutil.copytree(store, tmp_path / "store") / name)
+
+
+@backups
+@stores("raft")
+def test_a_backup_is_restored(store: Path, name: str, tmp_path: Path) -> None:
+    source = shutil.copytree(store, tmp_path / "store") / name
+    cluster = LocalCluster(1, directory=tmp_path)
+    node = cluster.node("n1")
+    backup.restore(source, node.data_dir, node_id="n1", cluster=node.cluster)
+    with running(cluster) as client:
+        check_store(client, store)
+        check_accounts(client, store)
+
+
+@backups
+@stores("sharded")
+def test_a_sharded_backup_has_all_groups(store: Path, name: str, tmp_path: Path) -> None:
+    source = shutil.copytree(store, tmp_path / "store") / name
+    for group in ("g1", "g2"):
+        backup.restore(source, tmp_path / group, node_id="n1", cluster="n1=127.0.0.1:9001", group=group)
+    keys = expected(store)["keys"]
+    assert exported(source) == [(key, bytes.fromhex(keys[key][0]).decode()) for key in sorted(keys)]
+
+
+@stores("raft")
+def test_an_export_is_imported(store: Path) -> None:
+    with running(LocalCluster(1)) as client:
+        command = [*PROGRAM, "import", "keys", store / "export.jsonl", "--endpoints", client.endpoints[0]]
+        subprocess.run(command, check=True)
+        found, keys = describe_keys(client), expected(store)["keys"]
+    assert {"config/text", "count"} <= found.keys()
+    for key, (value, _, content_type) in found.items():
+        assert (value, content_type) == (keys[key][0], keys[key][2])
+
+
+@stores("raft")
+def test_the_cache_of_a_view_is_read(store: Path) -> None:
+    items = ViewCache(store / "view.json", "config/").read().items
+    assert {key: item.text for key, item in items.items()} == {"config/color": "blue", "config/text": "grüße"}

@@ -2,19 +2,34 @@
 
 from __future__ import annotations
 
+import shutil
+from functools import partial
 from pathlib import Path
 
 import pytest
 
-from scripts.release import CHANGELOG, VERSION, ReleaseError, git, release, released
+from scripts import release as script
+from scripts.release import CHANGELOG, REPOSITORY, VERSIONED, ReleaseError, git, last_release_commit, released
 
 LOG = "# Changelog\n\n## Unreleased\n\n### Added\n\n- Locks.\n"
+VERSION = "raftkv/__init__.py"
+
+
+def write_samples(repository: Path, directory: Path) -> None:
+    """Stand in for the nodes. The sample shows which version they would have had."""
+    directory.mkdir(parents=True)
+    shutil.copy(repository / VERSION, directory / "wal.log")
+
+
+release = partial(script.release, write_samples=write_samples)
 
 
 @pytest.fixture
 def repository(tmp_path: Path) -> Path:
-    (tmp_path / "raftkv").mkdir()
-    (tmp_path / VERSION).write_text('"""raftkv"""\n\n__version__ = "0.1.0"\n')
+    for name in VERSIONED:
+        (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(REPOSITORY / name, tmp_path / name)
+    (tmp_path / ".gitignore").write_text("*.log\n")
     (tmp_path / CHANGELOG).write_text(LOG)
     git(tmp_path, "init", "--quiet")
     git(tmp_path, "config", "user.name", "Ada")
@@ -51,3 +66,30 @@ def test_uncommitted_changes_are_refused(repository: Path) -> None:
     with pytest.raises(ReleaseError, match=r"notes\.txt"):
         release(repository, "0.2.0", dry_run=False)
     assert released(repository) == []
+
+
+def test_all_packages_and_the_samples_get_the_version(repository: Path) -> None:
+    release(repository, "7.8.9", dry_run=False)
+    assert "version: 7.8.9\nappVersion: 7.8.9\n" in git(repository, "show", "HEAD:deploy/chart/Chart.yaml")
+    assert "\nimage: raftkv:7.8.9\n" in git(repository, "show", "HEAD:deploy/chart/values.yaml")
+    assert '__version__ = "7.8.9"' in git(repository, "show", "HEAD:tests/releases/7.8.9/wal.log")
+
+
+def test_a_release_is_known_without_its_tag(repository: Path) -> None:
+    assert last_release_commit(repository) is None
+    release(repository, "0.1.0", dry_run=False)
+    commit = git(repository, "rev-parse", "HEAD")
+    git(repository, "tag", "--delete", "v0.1.0")
+    log = repository / CHANGELOG
+    log.write_text(log.read_text().replace("## Unreleased\n", "## Unreleased\n\n- Leases.\n"))
+    git(repository, "commit", "--quiet", "--all", "--message", "Second")
+    assert last_release_commit(repository) == commit
+    with pytest.raises(ReleaseError, match="above the last release"):
+        release(repository, "0.1.0", dry_run=False)
+
+
+def test_nothing_changes_if_the_samples_fail(repository: Path) -> None:
+    # The repository has no scripts to run nodes with.
+    with pytest.raises(ReleaseError, match="samples"):
+        script.release(repository, "7.8.9", dry_run=False)
+    assert (git(repository, "status", "--porcelain"), released(repository)) == ("", [])

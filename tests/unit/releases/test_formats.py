@@ -1,4 +1,4 @@
-"""The backups of all releases since 0.1 can be restored, and older files are refused."""
+"""Files from before 0.1 are refused. tests/system/releases reads the files of the releases."""
 
 from __future__ import annotations
 
@@ -10,17 +10,7 @@ import pytest
 from raftkv.storage.segment import StartError
 from tests.support.backup.commands import run
 from tests.support.backup.files import started
-from tests.support.kv.dump import seen
-from tests.support.releases import ITEMS, OLDER, REVISION, releases
-
-
-@releases
-def test_a_backup_can_be_restored(release: Path, tmp_path: Path) -> None:
-    options = ("--id", "n1", "--cluster", "n1=127.0.0.1:9001", "--bump-revision", 0)
-    result = run("restore", release / "backup.snap", "--data-dir", tmp_path / "n1", *options)
-    assert result.exit_code == 0, result.output
-    revision, items = seen(started(tmp_path / "n1").machine)
-    assert (revision, dict(items)) == (REVISION, ITEMS)
+from tests.support.releases import OLDER
 
 
 def test_the_data_of_an_older_build_is_refused_and_left_untouched(tmp_path: Path) -> None:

@@ -1,0 +1,24 @@
+# All checks are in .ci/run, so that they also run on any other machine.
+name: CI
+
+on:
+  push:
+    branches: [main]
+  pull_request:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # Tests of upgrades build earlier commits.
+          fetch-depth: 0
+          persist-credentials: false
+      # As root, the script can install the programs that tests need, and cut networks.
+      - run: sudo env "PATH=$PATH" bash .ci/run

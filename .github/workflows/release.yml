@@ -1,0 +1,31 @@
+# For a tag of scripts/release.py: run CI, then build and try the packages, and attach them to this run.
+# Nothing is published.
+name: Release
+
+on:
+  push:
+    tags: ["v*"]
+
+permissions:
+  contents: read
+
+jobs:
+  ci:
+    uses: ./.github/workflows/ci.yml
+
+  packages:
+    needs: ci
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          persist-credentials: false
+      - run: ./scripts/e2e packages
+      - name: Check that the tag names the version that was built
+        run: test -f "dist/raftkv-${GITHUB_REF_NAME#v}.tar.gz"
+      - uses: actions/upload-artifact@v4
+        with:
+          name: raftkv-${{ github.ref_name }}
+          path: dist/
+          if-no-files-found: error
