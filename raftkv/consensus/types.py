@@ -370,7 +370,7 @@ class Timing:
         if not 0 <= self.lease_ms <= self.election_timeout_min_ms:
             raise ValueError(
                 "lease_ms must be from 0 (no leases) to the election timeout min "
-                f"({self.election_timeout_min_ms}), got {self.lease_ms}"
+                f"({self.election_timeout_min_ms:g} ms), got {self.lease_ms:g} ms"
             )
         if not 0 <= self.max_clock_drift < 1:
             raise ValueError(f"max_clock_drift must be from 0 to below 1, got {self.max_clock_drift}")

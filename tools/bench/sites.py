@@ -26,8 +26,8 @@ PAGE = BENCHMARKS.parents[1] / "operations" / "sites.md"
 LAYOUTS = {"three": (0, 1, 2), "two": (0, 0, 1)}
 # The options that the page recommends, by the round trip in milliseconds.
 SETTINGS = {
-    30: "--lease-ms 250",
-    150: "--election-timeout-min-ms 500 --election-timeout-max-ms 1500 --lease-ms 500",
+    30: "--leader-lease 250ms",
+    150: "--election-timeout-min 500ms --election-timeout-max 1500ms --leader-lease 500ms",
 }
 LARGE_REQUESTS = 3
 BUSY_PER_S = 100

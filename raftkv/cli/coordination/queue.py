@@ -27,13 +27,13 @@ from raftkv.cli.options import (
     ParentCommand,
     connect,
     once_option,
-    parse_duration,
     raw_bytes,
     read_options,
     ttl_option,
     write_options,
 )
 from raftkv.cli.output import Failure, print_json, print_rows, printable, show
+from raftkv.cli.units import parse_duration
 from raftkv.client.encoding import field, key_bytes
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.queue_keys import MAX_ATTEMPTS, checked_delay_s, checked_id

@@ -230,6 +230,16 @@ def serve(ctx: click.Context, /, **options: Any) -> None:
     _serve(options, ctx.meta[END_IF_TOLD])
 
 
+def _config(options: dict[str, Any]) -> Config:
+    """Return the configuration. Raises ``StartError``, which names options instead of fields."""
+    try:
+        return Config(**options)
+    except StartError as error:
+        names = "|".join(name for name in _FIELDS if "_" in name)
+        text = re.sub(rf"(?<!\S)({names})(?=[ ,])", lambda name: _flag(name[0]), str(error))
+        raise StartError(text, error.exit_code) from None
+
+
 def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
     try:
         advertised, cluster = options["advertise_peer"], parse_cluster(options["cluster"])
@@ -249,7 +259,7 @@ def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
             allow_origin=parse_allowed(options["allow_origin"]),
             advertise_peer=Address.parse(advertised, "--advertise-peer") if advertised else None,
         )
-        config = Config(**options)
+        config = _config(options)
         from raftkv.server import process  # noqa: I001, PLC0415 - first, because it says what isn't installed
         from raftkv.base import logs  # noqa: PLC0415
 

@@ -55,7 +55,7 @@ def obstacle(leaving: NodeId, held: Holding, staying: Mapping[NodeId, Holding | 
             is_lasting=True,
         )
 
-    # Members that have finished fetching with less history have a shorter --archive-ms, or could get no more.
+    # Members that have finished fetching with less history have a shorter retention, or could get no more.
     fetching = [node for node, each in roomy.items() if each is None or each.is_fetching]
     return Obstacle(f"{fetching[0]} is still fetching history that only {leaving} has") if fetching else None
 

@@ -84,6 +84,11 @@ def test_both_names_of_a_duration_follow_the_usual_precedence(
     assert (served[0].quota_bytes, served[0].memory_bytes) == (1 << 30, 2 << 20)
 
 
+def test_an_error_names_the_option_and_not_the_field() -> None:
+    result = CliRunner().invoke(main, ["serve", "--data-dir", "unused", "--drain-timeout", "0"])
+    assert (result.exit_code, "--drain-timeout must be positive" in result.stderr) == (78, True)
+
+
 def test_each_option_has_one_subject() -> None:
     listed = " ".join(SUBJECTS.values()).split()
     assert sorted(listed) == sorted(field.name for field in fields(Config) if field.init)
