@@ -1,4 +1,4 @@
-"""``raftkv completion``: click's scripts by which a shell completes commands and options."""
+"""``raftkv completion``: prints click's script with which a shell completes commands and options."""
 
 from __future__ import annotations
 

@@ -1,8 +1,10 @@
-"""The missing revisions, which no answered write has, and the unknown writes that may have them.
+"""Explains the gaps in the revisions of a recorded history by writes whose outcome is unknown.
 
-An unknown write can have a revision only if it was called before any response with that revision or a later
-revision. So each missing revision has a *deadline*, and deadlines grow with revisions. If a response shows
-that a key's ``mod_revision`` is missing, a put of that key has that revision.
+A revision is *missing* if no answered write has it. An *unknown write* is a write of which the client didn't
+learn whether it was applied. It can have a revision only if it was called before any response with that
+revision or a later revision. So each missing revision has a *deadline* for the call, and deadlines grow with
+revisions. If a response shows a key whose ``mod_revision`` is a missing revision, a put of that key has that
+revision.
 """
 
 from __future__ import annotations
@@ -19,7 +21,10 @@ from raftkv.verify.verdict import Contradiction
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """An unanswered put that a later response shows. It must have been called by ``deadline_s``."""
+    """A put of unknown outcome whose effect the response of the operation ``source`` shows.
+
+    The put must have been called by ``deadline_s``.
+    """
 
     key: bytes
     item: Item
@@ -74,7 +79,7 @@ def assign(
     for key, item, operation in _items(answered):
         mod = item.mod_revision
         if mod is None or mod in writes:
-            # The replay in ``revisions`` compares this item with its write.
+            # The module ``revisions`` compares this item with its write, when it replays the writes.
             continue
         if mod in others:
             raise Contradiction(f"key {key!r} has revision {mod}, which is another client's", operation)

@@ -54,7 +54,7 @@ class AuditRecord:
     path: str  # percent-encoded
     query: str = ""
 
-    # This is the user's view of the database, or None if the request has no valid credentials.
+    # ``database`` is the user's view of the database, or None if the request has no valid credentials.
     database: Database | None = None
     commands: list[UserCommand] = field(default_factory=list)
     is_written: bool = False
@@ -70,7 +70,8 @@ class AuditLog:
         self._waiting_bytes = 0
         self._lost = 0
 
-        # This counts the records without valid credentials in the second that began at ``_since_s``.
+        # ``_anonymous_records`` counts the records without valid credentials in the second that began at
+        # ``_since_s``.
         self._anonymous_records = 0
         self._since_s = 0.0
         self._writing: asyncio.Task[None] | None = None

@@ -1,4 +1,4 @@
-"""A request and its response, with what REST and etcd's gateway both need to know about them."""
+"""The state of one HTTP request and its response, as both the REST API and etcd's JSON gateway need it."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ class Exchange:
         # These headers are added to the response, even to an error.
         self.extra_headers: Headers = {}
 
-        # This is the error that the response reports.
+        # ``error`` is set if the response reports an error.
         self.error: RaftkvError | None = None
         self._held_bytes = 0
 
@@ -73,13 +73,16 @@ class Exchange:
             self.connection.open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
 
     def hold(self, size_bytes: int, user: str = NO_USER) -> None:
-        """Count ``size_bytes`` of the request, which is ``user``'s. Raises as ``ByteBudget.hold``."""
+        """Count ``size_bytes`` of this request towards the node's memory budget and ``user``'s share of it.
+
+        Raises ``Overloaded`` if the budget is used up, and ``UserLimit`` if the user's share is.
+        """
         self.budget.hold(user, size_bytes)
         self._holder = user
         self._held_bytes += size_bytes
 
     def release(self) -> None:
-        """Stop counting what the request holds."""
+        """Return the bytes that ``hold`` has counted to the memory budget."""
         if self._held_bytes:
             self.budget.release(self._holder, self._held_bytes)
             self._held_bytes = 0
@@ -109,11 +112,16 @@ class Exchange:
         return response
 
     async def begin(self, response: web.StreamResponse) -> None:
-        """Send the headers. Raises ``ConnectionError``, and ``ValueError`` if one has a control character."""
+        """Send the headers.
+
+        Raises ``ConnectionError`` if the client is gone, and ``ValueError`` if a header has a control
+        character.
+        """
         headers, http = response.headers, self.http
         headers.extend(self.extra_headers)
 
-        # A cache copies the headers of a 304 to the response that it has stored, also for other clients.
+        # The headers of a 304 aren't packed into one header: a cache copies them to the response that it has
+        # stored, and also serves that response to clients that can't unpack them.
         may_pack = PREFER in http.headers and response.status != HTTPStatus.NOT_MODIFIED
         if may_pack and is_preferred(http.headers.getall(PREFER)):
             packed = pack(headers.items(), http.method)
@@ -122,7 +130,8 @@ class Exchange:
         await response.prepare(http)
 
     async def send(self, response: web.StreamResponse) -> None:
-        """Send ``response``, or its end if it has begun. Raises as ``begin``."""
+        """Send ``response``, or only its end if its headers were sent. Raises the same errors as ``begin``.
+        """
         large, self._pieces = self._pieces, None
         if self._reservation is not None and self._reservation.size_bytes:
             self._reservation.resize(response.content_length or 0)

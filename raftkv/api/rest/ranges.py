@@ -57,18 +57,18 @@ _MAX_PAGE_ITEMS = 1_000
 
 
 class _Part(NamedTuple):
-    """A page, or one group's part of it."""
+    """A page of keys, or the part of a page that one group of a sharded store contributes."""
 
     found: Listing
 
-    # This is the number of keys in the whole range, if the request asks for it.
+    # ``keys`` is the number of keys in the whole range, if the request asks for it.
     keys: int
     revision: int
 
-    # This says whether the next page can be read at the same revision.
+    # ``is_kept`` says whether the cursor keeps ``revision``, so that the next page is read at that revision.
     is_kept: bool
 
-    # The next page is read at these moments.
+    # In a listing of the history, the cursor keeps these moments, at which the next page is read too.
     moments: tuple[Moment, ...] = ()
 
 

@@ -1,8 +1,8 @@
 """Shares the terminal with a command that runs in its own process group.
 
 A shell gives the terminal to our process group, which may have other members (``raftkv lock ... | less``). So
-the command gets it only when it reads from it or changes its mode: the kernel stops the command then. From
-that moment, only the command receives Ctrl-C and Ctrl-Z.
+the command gets the terminal only when it tries to read from the terminal or to change its mode. We notice
+that because the kernel then stops the command. From that moment, only the command receives Ctrl-C and Ctrl-Z.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Records of the log and their commands, for ``raftkv wal dump``: as JSON, and in words."""
+"""Formats the log's records and their commands for ``raftkv wal dump``, as JSON or in words."""
 
 from __future__ import annotations
 
@@ -101,7 +101,7 @@ def _words(command: Mapping[str, Any]) -> Iterator[str]:
         yield f"unknown {command['command']}"
         return
 
-    # A user or an idempotency key only wraps the command that matters.
+    # A command that only adds a user or an idempotency key is shown as a prefix of the command that it wraps.
     if "command" in command:
         wrapper = f"as {printable(str(command['user']).encode())}" if "user" in command else "once"
         yield f"{wrapper}: {in_words([command['command']])}"

@@ -29,15 +29,16 @@ _TIMEOUT_S = 2.0
 # Forwarded requests cause the table of shards to be read at most once in this time.
 _PAUSE_S = 5.0
 
-# The limit is generous, because each group has its own checksum.
+# At most this many checksums of member lists are remembered. The limit is generous, because each group of a
+# sharded store has its own checksum.
 _KEPT_CHECKSUMS = 1000
 
 
 class _Shards(NamedTuple):
     """Where to send the requests for each shard.
 
-    ``owners`` has the endpoints of each shard's group. The id of a lease tells its shard if the id is at
-    least ``first_lease``.
+    ``owners`` has the endpoints of each shard's group. A lease whose id is at least ``first_lease`` belongs
+    to the shard ``id % len(owners)``. The shard of a lease with a lower id is unknown.
     """
 
     owners: Sequence[Endpoints]
@@ -65,7 +66,7 @@ class EndpointDiscovery:
         self._is_closed = False
         self._is_sharded = False
         self._shards: _Shards | None = None
-        # This is when the table of shards was last read.
+        # ``_read_s`` is when the table of shards was last read.
         self._read_s = float("-inf")
         # These are the checksums of the members that responses have shown.
         self._checksums: set[str] = set()
@@ -79,7 +80,7 @@ class EndpointDiscovery:
         return self._endpoints if shards is None or shard is None else shards.owners[shard]
 
     def begin(self) -> None:
-        """Learn the members, unless that has begun before."""
+        """Start to learn the members in the background, unless that was started before."""
         learning = self._learning
         if learning is not None and not self._runtime.owns(learning):
             learning, self._read_s = None, float("-inf")
@@ -124,7 +125,10 @@ class EndpointDiscovery:
             await self._learn_once()
 
     def _sources(self, informed: str | None) -> Iterable[str]:
-        """Returns the nodes to ask. Other groups come last, for when all known members were replaced."""
+        """Returns the nodes to ask, beginning with ``informed``, which has reported a change of the members.
+
+        The nodes of other groups come last. They are needed if all known members were replaced.
+        """
         known, groups = self._endpoints.all, () if self._shards is None else self._shards.owners
         first = (informed,) if informed is not None and informed in known else ()
         return dict.fromkeys(chain(first, known, *(each.all for each in dict.fromkeys(groups))))

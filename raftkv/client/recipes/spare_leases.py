@@ -1,8 +1,9 @@
-"""Saves a commit for locks that a client takes again and again (decision 74).
+"""Spare leases, which save one request each time that a client takes the same lock again (decision 74).
 
-Each acquisition needs a lease of its own: once that is revoked, no delayed copy of a request can take the
-lock again. So the request that revokes it also gets the lease for the next acquisition, a *spare* one. It has
-no keys and isn't renewed, so it ends by itself if it isn't used.
+Each acquisition needs a lease of its own: once that lease is revoked, no delayed copy of a request can take
+the lock again. To avoid a separate request for each new lease, the request that revokes a lease also gets the
+lease for the next acquisition. This *spare lease* has no keys and isn't renewed, so it expires if it isn't
+used.
 """
 
 from __future__ import annotations
@@ -18,13 +19,14 @@ from raftkv.client.http.caller import Caller
 from raftkv.client.native import native_lock
 from raftkv.client.requests import Request, query_of
 
-# The limit is per client, and includes leases that are too old to be used but haven't expired yet.
+# A client has at most this many spare leases, including those that are too old to use but haven't expired.
 MAX_SPARES = 64
 
 # Longer TTLs get no spare lease, so that many short programs don't fill the cluster's table of leases.
 MAX_TTL_S = 60.0
 
-# After a longer pause, saving a request isn't worth a lease that may go unused.
+# A lock gets a spare lease only if it is released twice within this time, and the lease is only used within
+# this time. After a longer pause, saving a request isn't worth a lease that may go unused.
 SOON_S = 1.0
 _REMEMBERED_NAMES = 64
 
@@ -56,7 +58,7 @@ class SpareLeases:
         """Forgets all spare leases, because two processes with the same lease would both hold the lock."""
         self._lock = native_lock()
         self._spares: list[Spare] = []
-        # This has the time of each lock's last release, ordered from the oldest to the latest.
+        # ``_released_s`` has the time of each lock's last release, ordered from the oldest to the latest.
         self._released_s: dict[str, float] = {}
 
     def note_release(self, name: str, ttl_s: float) -> bool:
@@ -88,7 +90,7 @@ class SpareLeases:
 
 
 class LockLease(AsyncKeptLease):
-    """The lease of one acquisition of the lock ``name``: the ``spare`` one, or else a new one."""
+    """The lease of one acquisition of the lock ``name``. It is ``spare`` if given, or else newly granted."""
 
     def __init__(
         self,

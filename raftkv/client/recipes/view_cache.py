@@ -65,7 +65,7 @@ def _replace(path: Path, content: bytes) -> None:
     """Replaces a file atomically, even if the machine crashes. Only the owner can read the new file."""
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     try:
-        # The file is unbuffered, because a fork would copy the buffer.
+        # The file is unbuffered, because a forked process would inherit the buffer and might write it again.
         with os.fdopen(descriptor, "wb", buffering=0) as file:
             rest = memoryview(content)
             while rest:

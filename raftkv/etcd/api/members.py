@@ -1,4 +1,8 @@
-"""The service Cluster. A member's name is its node's id, and its number is derived from that."""
+"""Implements etcd's gRPC service ``Cluster``, which lists and changes the members, and ``MoveLeader``.
+
+What etcd calls a member's name is the node's id in raftkv. etcd's numeric member ID is a hash of the
+cluster's id and the node's id.
+"""
 
 from __future__ import annotations
 

@@ -25,9 +25,10 @@ from raftkv.kv.store.store import Store
 
 __all__ = ["Change", "Compacted", "Hub", "Pulled", "Watcher"]
 
-# A check examines at most this many changes one by one, which takes about a millisecond.
+# ``Hub.look`` examines at most this many changes one by one, which takes about a millisecond.
 _MAX_EXAMINED = 2_000
-# A check compares changes with the lengths of prefixes at most this often, which takes some milliseconds.
+# ``Hub.look`` looks up each changed key once for each length of watched prefixes. It makes at most this many
+# lookups, which takes some milliseconds.
 _MAX_COMPARISONS = 20_000
 # A pull scans about this many changes.
 _SCANNED_PER_PULL = 2_000
@@ -46,8 +47,10 @@ class Pulled(NamedTuple):
 
 @dataclass(slots=True)
 class _LargeRevision:
-    """A revision that is searched in parts. Its watchers share the smallest and largest key of each part, so
-    that most of them needn't look at any change: the keys of a large deletion are in order.
+    """A revision with so many changes that watchers search it in parts.
+
+    The smallest and largest key of each part are computed once, for all watchers. The keys of a large
+    deletion are in order, so most watchers can skip most parts without looking at their changes.
     """
 
     revision: int
@@ -183,7 +186,7 @@ class Watcher:
 
 @dataclass(slots=True)
 class _Noted:
-    """The key that ``Hub.note`` observes, and the callback for its changes."""
+    """The key that was given to ``Hub.note``, and the callback that is called when that key changes."""
 
     key: bytes = b""
     # The revision at which the key was last changed.
@@ -207,7 +210,8 @@ class Hub:
         # The last large revision that was searched, until it is compacted.
         self.large: _LargeRevision | None = None
         self.beats = 0
-        # The number of watchers for requests that wait for locks. They have a limit of their own.
+        # ``for_locks`` counts the watchers of requests that wait for locks. The limit on watches excludes
+        # them, because such requests have a limit of their own.
         self.for_locks = 0
         self.is_closed = False
         self._watchers: dict[Watcher, None] = {}
@@ -240,7 +244,7 @@ class Hub:
     def watch_range(
         self, start: bytes, end: bytes | None, after: int | None, wake: Callable[[], None]
     ) -> Watcher:
-        """Like ``watch_key``, for a range. Each different range costs a bisection per check."""
+        """Like ``watch_key``, for a range. Each different range costs a binary search in every ``look``."""
         return self._add(self._ranges.setdefault((start, end), {}), start, end, after, wake)
 
     def _add(

@@ -58,35 +58,36 @@ class Checks:
         self.forced: set[NodeId] = set()
         self.on_election: Callable[[NodeId], None] = lambda leader: None
 
-        # This is called with the first node that commits an entry.
+        # ``on_commit`` is called with the first node that commits an entry.
         self.on_commit: Callable[[NodeId], None] = lambda node: None
         self.committed = committed
 
         # ``batches[i]`` is the number of batches in the log up to index i.
         self.batches: list[int] = [0]
 
-        # Item i - 1 is the term of the node that first committed index i.
+        # ``_commit_terms[i - 1]`` is the term of the node that first committed index i.
         self._commit_terms: list[Term] = []
 
-        # In each half of the membership, a majority must have all committed entries.
+        # ``_halves`` has the set of voters, or the old and the new set during a joint consensus. In each set,
+        # a majority must have all committed entries.
         self._halves = initial.halves
         self._leaders: dict[Term, NodeId] = {}
 
-        # This maps (index, term) to the entry and the term of its predecessor.
+        # ``_entries`` maps (index, term) to the entry and the term of its predecessor.
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
         self._paxos = PaxosChecks(world, self._entries)
         self._votes: dict[tuple[Term, NodeId], NodeId] = {}
 
-        # These nodes were sent a TimeoutNow, by the term of the leader that sent it.
+        # ``_timeout_now`` maps a term to the nodes to which its leader has sent a TimeoutNow.
         self._timeout_now: dict[Term, set[NodeId]] = {}
         # The remaining fields hold what was last seen of each node.
         self._commits: dict[NodeId, Index] = {}
 
-        # The node's log begins after this boundary.
+        # Each node's log begins after the entry that ``_boundaries`` has for the node.
         self._boundaries: dict[NodeId, SnapshotMeta] = {}
         self._memberships: dict[NodeId, Membership] = {}
 
-        # This is the node's leadership transfer in progress, with the last index of its log.
+        # ``_transfers`` has each leader's leadership transfer in progress, with the last index of its log.
         self._transfers: dict[NodeId, tuple[Transfer, Index]] = {}
 
     @property
@@ -106,7 +107,11 @@ class Checks:
         self._votes = {vote: candidate for vote, candidate in self._votes.items() if vote[1] != name}
 
     def admitted(self, name: NodeId, identity: NodeIdentity, *, joins: bool) -> None:
-        """Checks a disk's first start: there must be one cluster, and the disk must be the member's."""
+        """Checks the first start of a node from a disk.
+
+        All disks must belong to one cluster. Unless the node ``joins`` later, its data directory must be the
+        one that the first entry of the log records for this member.
+        """
         own = self._disks[name]
         own.cluster_id, own.directory = identity.cluster_id, identity.directory
         if len({disk.cluster_id for disk in self._disks.values() if disk.cluster_id}) > 1:
@@ -142,7 +147,7 @@ class Checks:
         durable.incarnation, durable.unconfirmed = incarnation, []
         durable.covered = snapshot.index if snapshot else Index(0)
 
-        # The node has to guess where its log begins only if its previous start was interrupted.
+        # Snapshots before the beginning of the log on disk can't be used for later starts.
         durable.floor = begin.log_begins.index
         self._commits.pop(name, None)
         self._memberships.pop(name, None)
@@ -233,7 +238,8 @@ class Checks:
         votes = {voter: self._votes.get((term, voter)) for voter in self._disks}
         # The leader's own vote is read from its disk, because a single node sends no messages.
         votes[name] = self._disks[name].hard_state.voted_for
-        # A Paxos candidate may have learned of these voters in this very turn.
+        # The voters are taken from the log before the leader's first entry, not from the previous turn: a
+        # Paxos candidate may have learned of them in the turn in which it wins.
         check_elected(name, node.membership_at(Index(leader.term_start - 1)), votes)
         # An election may be won late, after later terms have committed more entries. The winner needn't have
         # those entries.
@@ -307,7 +313,8 @@ class Checks:
             self._world.note(f"{name}@{node.current_term} commits {after}")
             if self._world.has_details:
                 self._world.tell(name, f"commits entry {after}")
-            # A committed entry may change the membership in this same turn.
+            # The voters of the node's previous turn count, because the commit may have changed its membership
+            # in this turn.
             self._halves = self._memberships.get(name, node.membership).halves
             if isinstance(node.role, Leader):
                 disk = self._disks[name].entries
@@ -395,9 +402,10 @@ def check_changes(
 
 
 def check_elected(leader: NodeId, membership: Membership, votes: Mapping[NodeId, NodeId | None]) -> None:
-    """Checks that a majority of each half of the membership has voted for ``leader``.
+    """Checks that a majority of the voters has voted for ``leader``.
 
-    ``votes`` has the candidate for which each node voted in the leader's term.
+    During a joint consensus, that must hold for both the old and the new voters. ``votes`` has the candidate
+    for which each node voted in the leader's term.
     """
     for half in membership.halves:
         given = [voter for voter in half if votes[voter] == leader]

@@ -93,7 +93,7 @@ class ModelLease(NamedTuple):
     ttl_ms: int
     expires_ms: int
 
-    # An own lease belongs to one key, and ends with that key.
+    # ``own`` is true for a lease that a put with a TTL has created. Such a lease ends with its key.
     own: bool
     user: str
 
@@ -109,7 +109,7 @@ class ModelSummary(NamedTuple):
     next_lease: int = 1
     leases: Mapping[int, ModelLease] = {}
 
-    # This is the number of stored idempotency keys.
+    # ``idempotency_keys`` counts the stored idempotency keys.
     idempotency_keys: int = 0
     clients: Mapping[str, ClientResults] = {}
 
@@ -129,7 +129,7 @@ class StoreModel:
         self.keys = KeyHistory()
         self.known = KnownResults()
 
-        # This is called when a lease has expired.
+        # ``on_lease_end`` is called with the id of each lease that has expired.
         self.on_lease_end: Callable[[int], None] = lambda lease: None
         self._level, self._time_ms, self._log_ms, self._compacted = 1, 0, 0, 0
         self._next_lease = 1
@@ -137,7 +137,7 @@ class StoreModel:
         # NB: Summaries share this dict, so it is copied before each change.
         self._leases: dict[int, ModelLease] = {}
 
-        # These are all values that were ever put.
+        # ``_values`` has all values that were ever put, to detect a put that is applied twice.
         self._values: set[bytes] = set()
         # The remaining fields describe the current entry and command.
         self._limit = 0  # steps per command
@@ -161,7 +161,10 @@ class StoreModel:
         )
 
     def wrote(self, value: bytes) -> bool:
-        """Whether ``value`` was ever put. All values differ, except for incremented numbers."""
+        """Whether ``value`` was ever put. Simulated clients never put the same value twice.
+
+        The numbers that increments write can repeat, and aren't recorded.
+        """
         return value in self._values
 
     def begin_entry(self, time_ms: int, work_limit: int) -> None:
@@ -283,7 +286,7 @@ class StoreModel:
             self._values.add(value)
         if pending:
             self.keys.change(pending)
-        # A key's own lease ends with the key.
+        # A lease that a put with a TTL has created ends as soon as no key uses it.
         if any(row.own for row in self._leases.values()):
             used = {each.lease for each in self.keys.now.values()}
             self._leases = {lease: row for lease, row in self._leases.items() if lease in used or not row.own}

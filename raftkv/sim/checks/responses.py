@@ -30,7 +30,8 @@ from raftkv.sim.checks.reference import Reference
 from raftkv.sim.world.plan import Plan
 from raftkv.sim.world.world import World
 
-# Cluster time is in whole milliseconds, and a response may be a turn late.
+# A lease may seem to end this much too early, because cluster time is in whole milliseconds, and a response
+# may be sent one turn of the node's loop late.
 LEASE_SLACK_MS = 3.0
 
 
@@ -41,7 +42,7 @@ class Responses:
         self._reference = reference
         self._commands = commands
 
-        # This is the earliest time at which each lease may end.
+        # ``_lease_until_ms`` has the earliest time at which each lease may end.
         self._lease_until_ms: dict[int, float] = {}
         self._lease_ended_ms: dict[int, float] = {}
         reference.model.on_lease_end = self._lease_ended
@@ -76,7 +77,10 @@ class Responses:
         return int(revision)
 
     def _check_changes(self, command: Command, part: UserCommand, result: Any) -> None:
-        """Checks that the revision in ``result`` has the changes of ``part``, which takes at most one."""
+        """Checks that the revision in ``result`` has all changes of ``part``.
+
+        ``part`` is the command itself, or one command of its batch. It creates at most one revision.
+        """
         if isinstance(result, Malformed):
             raise InvariantBroken("not a result of this operation")
         if isinstance(result, Rejected):
@@ -163,7 +167,10 @@ def _add_changes(changed: dict[bytes, bytes | None], command: UserCommand, resul
 
 
 def _agree(one: Any, other: Any) -> bool:
-    """Whether both may be results of the same command. Large results aren't kept for retries."""
+    """Whether two results may belong to the same command.
+
+    A retry may lack the results of the single operations, because the store doesn't keep large results.
+    """
     are_sequences = all(isinstance(each, TxnResult | BatchResult) for each in (one, other))
     if are_sequences and None in (one.results, other.results):
         one, other = replace(one, results=None), replace(other, results=None)

@@ -1,7 +1,7 @@
-"""The disk of the log in virtual time, with a real ``Wal``.
+"""Simulates the thread that writes a node's log, in virtual time and with a real ``Wal``.
 
-It does what ``storage/disk.py`` does in a thread: all waiting writes become one batch, which is written and
-synced together. On a full disk, it waits for space.
+As in ``storage/disk.py``, all waiting writes become one batch, which is written and synced together. On a
+full disk, the writes wait for space.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class SimDisk:
         self._path = wal.path
         self._on_failure = on_failure
 
-        # This is called when the node has learned that a write is durable.
+        # ``on_durable`` is called when the node has learned that a write is durable.
         self.on_durable: Call = lambda: None
         self._queue: deque[tuple[Write | Index, Call]] = deque()
         self._syncing: tuple[list[Call], Index | None] | None = None
@@ -50,7 +50,7 @@ class SimDisk:
         # A failure also closes the disk.
         self._closed = False
 
-        # This is only set by an orderly stop.
+        # ``is_stopped`` becomes true only if the log was closed in an orderly way, not by a crash or failure.
         self.is_stopped = False
         self._is_full = False
 
@@ -97,7 +97,8 @@ class SimDisk:
         try:
             self._is_full = not self._wait_for_space()
             if self._is_full:
-                # The real thread waits within its call, which isn't possible here.
+                # The real thread blocks until there is space. A simulated thread can't block, so it tries
+                # again later. While the disk is being closed, it gives up instead.
                 if then_sync:
                     self._host.in_thread(FULL_RETRY_MS, self._begin)
                 else:

@@ -43,7 +43,8 @@ _IO_EVENTS = {
     **dict.fromkeys(("sqlite3.connect", "socket.getaddrinfo", "socket.gethostbyname", "builtins.input"), 0),
     **dict.fromkeys(("socket.connect", "socket.bind", "socket.sendto"), 1),
 }
-# These read source code or write diagnostics, which doesn't affect the program.
+# I/O by these packages is allowed: they read source code or write diagnostics, which doesn't affect the
+# simulated program.
 _TOOLS = frozenset(
     {
         "importlib",
@@ -172,13 +173,18 @@ def _start(thread: threading.Thread, real: Callable[[threading.Thread], None]) -
 
 
 def _loop_of(shared: object, real: Callable[[object], object]) -> object:
-    """Lets the test and its processes share an ``asyncio.Event`` or ``Queue``."""
+    """Replaces asyncio's check that an ``Event`` or ``Queue`` is used by only one event loop, so that the
+    test and its simulated processes can share such objects.
+    """
     loop = running_loop()
     return loop if isinstance(loop, HostLoop) else real(shared)
 
 
 def _pid(loop: HostLoop) -> int:
-    """Returns a simulated process id. Libraries get the real id, as they would take a change for a fork."""
+    """Returns a simulated process id.
+
+    Libraries get the real id, because they would conclude from a changed id that the process has forked.
+    """
     is_shown = is_users(_caller()) or _caller().startswith(_PACKAGE)
     return 100 + run_of(loop).loops.index(loop) if is_shown else _real_pid()
 
@@ -197,7 +203,10 @@ class _LikeDatetime(type):
 
 
 class _Datetime(datetime.datetime, metaclass=_LikeDatetime):
-    """Creates ordinary datetimes. The real class can't be changed, and reads the real clock."""
+    """Replaces ``datetime.datetime`` in users' code, so that ``now`` reads the simulated clock.
+
+    The real class can't be patched. The instances that this class creates are ordinary datetimes.
+    """
 
     def __new__(cls, *args: Any, **options: Any) -> Any:
         return datetime.datetime.__new__(datetime.datetime if cls is _Datetime else cls, *args, **options)
@@ -226,7 +235,8 @@ _SIMULATED: dict[Any, Callable[..., Any]] = {
     os.urandom: lambda loop, size: run_of(loop).entropy.randbytes(size),
     os.getpid: _pid,
     socket.gethostname: lambda loop: loop.name,
-    # A collection would defeat ``internals.discard_coroutines``.
+    # ``gc.collect`` does nothing, because ``internals.discard_coroutines`` finds only the coroutines that
+    # were created since the last garbage collection.
     gc.collect: lambda loop, generation=2: 0,
 }
 _DATETIME_MODULE = ModuleType("datetime")
@@ -254,7 +264,10 @@ def _audit(event: str, arguments: tuple[Any, ...]) -> None:
 
 
 def _reads_time_zone(path: object, mode: object) -> bool:
-    """Time zones are constant data, like modules. ``ZoneInfo`` opens them in C, unseen by ``_is_tool``."""
+    """Whether an ``open`` reads a time zone's file, which is allowed because it is constant data.
+
+    ``_is_tool`` can't detect this case, because ``ZoneInfo`` opens the file in C, without a Python frame.
+    """
     if mode != "r" or not isinstance(path, str):
         return False
     return any(Path(os.path.normpath(path)).is_relative_to(folder) for folder in zoneinfo.TZPATH)

@@ -1,6 +1,7 @@
-"""A client that waits for the confirmation of all members, as a write with ``?replicated=all`` does.
+"""A simulated client that waits until all members confirm that they have applied an entry, as a write with
+``?replicated=all`` does.
 
-From a confirmation on, each of those members must have the entry whenever it would serve a stale read.
+It checks that from then on, each of those members has applied the entry whenever it would serve a stale read.
 """
 
 from __future__ import annotations
@@ -14,7 +15,8 @@ from raftkv.consensus.types import InvariantBroken, NodeId
 from raftkv.sim.node.context import Context
 from raftkv.sim.node.server import SimServer
 
-# Lower seeds have no such client, so that they keep the runs that the pages and the mutants refer to.
+# Only seeds from ``FIRST_SEED`` on have this client. Its random choices would change the runs of lower seeds,
+# which the documentation and tools/mutants refer to.
 FIRST_SEED = 1_000_000
 _PAUSE_MS = 20.0
 
