@@ -105,7 +105,8 @@ class State(NamedTuple):
     range_gaps: tuple[RangeGap, ...] = ()
     # This is the time of the earliest change that the file has ever had, or 0 if there was none.
     first_ms: int = 0
-    # This is the time of the last change that had no room, and was not meant to give way.
+    # ``cut_cluster_ms`` is the time of the last change that was lost for lack of room, although its key
+    # wasn't marked to give way (to lose its history first).
     cut_cluster_ms: int | None = None
 
     @property

@@ -13,7 +13,7 @@ from raftkv.archive.records import RangeGap
 from raftkv.kv.store.store import prefix_end
 
 RECIPE_PREFIXES = (b"barriers/{", b"partitions/{", b"queues/{", b"rate-limiters/{", b"schedules/{")
-# This sorts after any key.
+# ``LAST_KEY`` sorts after any real key.
 LAST_KEY = b"\xff" * (16 << 10)
 # A longer key is remembered as a prefix of this length.
 KEPT_KEY_BYTES = 128

@@ -16,16 +16,16 @@ class Record(NamedTuple):
 
     revision: int
     key: bytes
-    # This is None if the key was created.
+    # ``old`` is None if the change has created the key.
     old: bytes | None
     is_deletion: bool
     wall_ms: int
     cluster_ms: int
-    # This is "" if there was no user, as without access control, or if a lease has ended.
+    # ``user`` is "" if no user made the change: without access control, or when a lease has ended.
     user: str
     # The position orders the changes of a revision, in the same way on all members.
     position: int
-    # This is true if the key had a lease or didn't exist, both before and after the change.
+    # ``is_leased`` is true if the key had a lease or didn't exist, both before and after the change.
     is_leased: bool = False
 
 

@@ -37,7 +37,7 @@ from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
 from raftkv.storage.disk import OsFiles
 
-# The limit on attempts to get parts that cover a sharded store.
+# At most this many attempts are made to get parts that together have all shards of a store.
 ATTEMPTS = 10
 
 _PIECE_BYTES = 1 << 20

@@ -30,7 +30,7 @@ SENDER = "Raftkv-Sender"
 # A request has the identity of the group that it is for.
 RECEIVER = "Raftkv-Receiver"
 NODE_TOKEN = "Raftkv-Node-Token"  # noqa: S105 - proves that a node forwards the request. It gives no rights
-# This is the name in the client certificate that the forwarding node has verified.
+# This header has the name in the client's certificate, which the forwarding node has verified.
 CERTIFIED = "Raftkv-Certified"
 # This id is the same in each attempt of a request that waits.
 REQUEST_ID = "Raftkv-Request-Id"

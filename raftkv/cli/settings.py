@@ -51,7 +51,7 @@ def _take_defaults(ctx: click.Context, parameter: click.Parameter, path: Path | 
     ctx.meta[CONFIG_META] = path
     root = ctx.find_root()
     defaults = _Reader(path, root).defaults()
-    # These are the defaults of all commands: find those of the command whose --config this is.
+    # ``defaults`` is nested by command. Descend to the command that was given this --config.
     for name in ctx.command_path.removeprefix(root.command_path).split():
         defaults = defaults.get(name, {})
     ctx.default_map = defaults

@@ -53,7 +53,10 @@ class Resignation:
         return not self._transfers.begin_to_fitter(leader) and is_stalled
 
     def _others_can_go_on(self, leader: Leader) -> bool:
-        """Whether the members with working disks form a majority, in each half of the membership."""
+        """Whether the members with working disks form a majority of the voters.
+
+        During a joint consensus, that must hold for both the old and the new voters.
+        """
         core = self._core
 
         def works(progress: Progress) -> int:

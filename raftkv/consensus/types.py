@@ -130,7 +130,7 @@ class Learner:
     promote: bool = False
     replaces: NodeId | None = None
 
-    # This is set only together with ``promote`` and ``replaces``.
+    # ``is_forced`` is only set together with ``promote`` and ``replaces``.
     is_forced: bool = False
 
 

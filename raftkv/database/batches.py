@@ -84,8 +84,8 @@ async def apply_batch(
     """Apply ``parts`` one after the other, so that other requests are served in between.
 
     Returns their results together; ``results`` is None if those of a repeated part were too large to store.
-    Raises as ``Database.execute``. If earlier parts were applied, the error's outcome is "unknown", and its
-    detail says how many operations that were.
+    Raises the same errors as ``Database.execute``. If earlier parts were applied, the error's outcome is
+    "unknown", and its detail says how many operations were applied.
     """
     if len(parts) > 1:
         # Authorize all parts before the first is applied.
@@ -125,9 +125,9 @@ async def apply_batch(
 
 
 async def read_batch(database: Database, operations: Sequence[Read], *, deadline: float) -> BatchResult:
-    """The results of operations that only read, without the log. Each is linearizable by itself.
+    """Return the results of operations that only read, without using the log. Each is linearizable by itself.
 
-    Raises as ``Database.refresh``, and ``PermissionDenied``.
+    Raises ``PermissionDenied``, and the errors of ``Database.refresh``.
     """
     await database.refresh(LINEARIZABLE, deadline)
     results: list[OperationResult | Failure] = []

@@ -25,7 +25,7 @@ class Consistency(NamedTuple):
     level: Level = "linearizable"
     # The read waits until this node has applied this revision.
     min_revision: int = 0
-    # This applies only to the level ``stale``.
+    # ``max_staleness_ms`` applies only to the level ``stale``.
     max_staleness_ms: float | None = None
 
 
@@ -45,8 +45,8 @@ async def wait_until_fresh(
 ) -> Freshness:
     """Return once this node's state is as fresh as ``consistency`` requires.
 
-    Raises as ``NodeInterface.barrier`` and ``NodeInterface.reached`` do, ``NoQuorum``, ``TooStale`` and
-    ``RevisionCompacted``.
+    Raises ``NoQuorum``, ``TooStale``, ``RevisionCompacted``, and the errors of ``NodeInterface.barrier`` and
+    ``NodeInterface.reached``.
     """
     level, min_revision, max_staleness_ms = consistency
     if level != "stale":

@@ -79,9 +79,9 @@ class Exemptions:
 
     def __init__(self, store: Store, quota: Quota) -> None:
         self._store, self._quota = store, quota
-        # This is the smallest size that was seen since the store became full.
+        # ``_full_bytes`` is the store's smallest size since it became full.
         self._full_bytes: int | None = None
-        # This is the growth of the writes in progress.
+        # The writes in progress will add this many bytes to the store.
         self._pending_bytes = 0
         self._credited: set[bytes] = set()
 

@@ -120,7 +120,10 @@ class Database(Executor, Protocol):
     async def get(
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
     ) -> Item | None:
-        """Returns the key's item, or None if it doesn't exist. Raises as ``refresh`` and ``item`` do."""
+        """Returns the key's item, or None if it doesn't exist.
+
+        Raises the errors of ``refresh`` and ``item``.
+        """
         ...
 
     def refresh(self, consistency: Consistency, deadline: float) -> Awaitable[Freshness]:
@@ -170,11 +173,17 @@ class Database(Executor, Protocol):
         ...
 
     async def history_page(self, question: PageQuestion, deadline: float) -> HistoryPage:
-        """This group's part of some keys at earlier moments. Raises as ``HistoryReader.page``."""
+        """Returns the keys that this group had in a range at earlier moments, as one page.
+
+        Raises the same errors as ``HistoryReader.page``.
+        """
         ...
 
     async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
-        """This group's part of a key's history. Raises as ``HistoryReader.key_changes``."""
+        """Returns this group's part of a key's history.
+
+        Raises the same errors as ``HistoryReader.key_changes``.
+        """
         ...
 
     # -- watches -------------------------------------------------------------------------------------------
@@ -252,7 +261,7 @@ class Database(Executor, Protocol):
     async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
         """Waits until ``adds_bytes`` of a shard that moves here may be written.
 
-        Raises as a write does, but at a lower limit: the rest of the quota is for clients, whose writes must
-        not fail because of a move.
+        Raises the same errors as a write, but at a lower limit: the rest of the quota is for clients, whose
+        writes must not fail because of a move.
         """
         ...

@@ -96,7 +96,7 @@ class AcquireRequest:
     lease: int = 0
     ttl_ms: int = 0
     idempotency_key: str | None = None
-    # This needs a ``lease``.
+    # ``keeps_entry`` can only be used with a ``lease``.
     keeps_entry: bool = False
     user: str = NO_USER
     check: Callable[[], None] = lambda: None

@@ -131,11 +131,11 @@ class NodeInterface(Protocol):
         ...
 
     def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
-        """An encoded ``replica.excerpt.Excerpt`` with the committed entries after the index ``after``: all
-        that were acknowledged before the call, or the first few MiB of them.
+        """Returns an encoded ``replica.excerpt.Excerpt`` with the committed entries after the index
+        ``after``: all that were acknowledged before the call, or the first few MiB of them.
 
-        Raises as ``barrier``, ``RevisionCompacted`` if this node no longer has them, and ``BadRequest`` if
-        there is no such index, or the node has a program's own state machine.
+        Raises ``RevisionCompacted`` if this node no longer has these entries, and ``BadRequest`` if there is
+        no such index, or the node has a program's own state machine. Also raises the errors of ``barrier``.
         """
         ...
 

@@ -26,9 +26,9 @@ class Quota:
     """How much the store may hold. The node keeps it up to date (``server/monitors/memory.py``)."""
 
     limit_bytes: float = inf
-    # The limit follows from this member's memory. If this is None, it comes from ``--quota-bytes``.
+    # ``member`` is the member whose memory determines the limit, or None if ``--quota-bytes`` sets it.
     member: str | None = None
-    # This counts in addition to the keys and rows.
+    # ``overhead_bytes`` counts towards the limit in addition to the keys and rows.
     overhead_bytes: int = 0
     # If this is set, writes that add data must wait until a member has finished its snapshot.
     is_log_full: bool = False

@@ -34,7 +34,7 @@ class Watch:
         self._archive = archive if start >= FIRST_KEY else None
         self._uses_archive = False
         self._loaded: tuple[list[Change], int] | Compacted | None = None
-        # This is the last purge before the changes in ``_loaded`` were read.
+        # ``_purged`` identifies the last purge before the changes in ``_loaded`` were read.
         self._purged = 0
         self._check: Callable[[], None] = lambda: None
         self.start, self.end = start, end

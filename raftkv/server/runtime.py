@@ -74,7 +74,6 @@ class NodeRuntime:
     ) -> None:
         self._config, self._environment, self._intervals = config, environment, intervals
 
-        # This is the first start in the node's current cluster.
         self._is_first_start = len(begin.identity.runs) == 1
 
         self._failure: StartError | None = None

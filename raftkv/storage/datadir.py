@@ -16,7 +16,7 @@ from raftkv.storage.segment import EXIT_UNUSABLE
 _NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
 _MAX_DISK_SHARE = 32
-# The limit on the size of the whole reserve.
+# The whole reserve takes at most this many bytes.
 _MAX_BYTES = 32 << 20
 _PIECES = 8
 _MIN_PIECE_BYTES = 8192

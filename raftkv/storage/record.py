@@ -306,7 +306,7 @@ def sparse_sectors(batch: bytes, offset: int) -> int:
     the result is 0 unless a value was made to defeat it. Recovery needs the number in that case (scan.py).
     """
     if len(batch) < SECTOR_BYTES or _HALF_SECTOR_OF_ZEROS not in batch:
-        # This is nearly always the case. A sparse sector, with 511 zeros, would include a run of 256.
+        # Nearly all batches end here: a sparse sector has 511 zeros, so it would include a run of 256 zeros.
         return 0
     starts = range(-offset % SECTOR_BYTES, len(batch) - SECTOR_BYTES + 1, SECTOR_BYTES)
     return sum(batch.count(0, at, at + SECTOR_BYTES) >= SECTOR_BYTES - 1 for at in starts)

@@ -73,7 +73,7 @@ class SnapshotFiles:
         return self.read(self._path(meta))
 
     def read(self, path: Path) -> SnapshotReader:
-        """Open one of ``paths``. Raises like ``SnapshotReader``."""
+        """Open one of ``paths``. Raises the same errors as ``SnapshotReader``."""
         with disk_errors(path, "reading a snapshot"):
             file = self._files.open(path)
         return SnapshotReader(file, path, self._owner, checks_name=True)

@@ -174,6 +174,6 @@ class LocalCluster:
 
 
 def is_ready(node: NodeProcess) -> bool:
-    """Whether it responds, and knows a leader that has a majority."""
+    """Whether ``node`` responds, and knows a leader that has a majority."""
     with Client(node.url, timeout=2.0) as client:
         return client.nodes.health(node.url, ready=True).ok

@@ -52,9 +52,9 @@ class KnownPeer:
 
     # This is the sender's last run in the log, or None if it never started as a member.
     registered: Run | None = None
-    # This is its last run that has connected to this process.
+    # ``heard`` is the sender's last run that has connected to this process.
     heard: Run | None = None
-    # This is the highest committed log index that it has acknowledged to this process.
+    # ``acknowledged`` is the highest committed log index that the sender has acknowledged to this process.
     acknowledged: int = 0
     # This later run connected while the registered run was alive, so it was started from a copy.
     copy: Run | None = None

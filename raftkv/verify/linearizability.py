@@ -181,7 +181,8 @@ class _Search:
         self._model = model
         self._deadline_s = deadline_s
         self._max_cached = max(1, cache_bytes // (_ENTRY_BYTES + len(self.unknown) // 8))
-        # This is the earliest call from each place on. If it is too late, the walk through the list can stop.
+        # ``_earliest_call[i]`` is the earliest call among ``known[i:]``. If that call is too late, a walk
+        # through the list can stop at i.
         calls = accumulate((o.call for o in reversed(self.known)), min)
         self._earliest_call = [*calls][::-1]
         # The chain has the answered operations with revisions, ordered by revision.

@@ -201,7 +201,7 @@ def _given(state: KeyState, condition: Condition | None) -> KeyState | None:
     if state.mod >= 0 or condition.kind in (ConditionKind.EXISTS, ConditionKind.ABSENT):
         return state if condition.holds(state.mod) else None
     if condition.kind is ConditionKind.REVISION_NOT_IN:
-        # This is lenient, because the state doesn't remember the excluded revisions.
+        # The state is kept as it is, which is lenient: a state can't remember which revisions are excluded.
         return state
     possible = [revision for revision in condition.revisions if _may_be(state.mod, revision)]
     if len(possible) == 1:

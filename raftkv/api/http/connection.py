@@ -109,7 +109,7 @@ class Connection(asyncio.Protocol):
 
         # If the connection's user has limits, this counts what the user consumes.
         self.usage: Usage | None = None
-        # This is the session of the last correct password that its client has sent.
+        # ``login`` is the session of the last correct password that was sent on this connection.
         self.login: object = None
         # The client has left or the node is stopping, so no request may wait any more.
         self.has_ended = False
@@ -118,7 +118,7 @@ class Connection(asyncio.Protocol):
         self.may_pause = False
         self.is_websocket = False
 
-        # This is only true if the node requires a certificate.
+        # ``lacks_certificate`` can only be true if the node requires client certificates.
         self.lacks_certificate = False
         self.queued_bytes = 0
         self.unread_bytes = 0

@@ -78,7 +78,7 @@ class ClientConnection(Protocol):
 
     @property
     def may_pause(self) -> bool:
-        """Whether it has streams that must outlast a client that doesn't read."""
+        """Whether the connection has streams that must outlast a client that doesn't read."""
         ...
 
     @property

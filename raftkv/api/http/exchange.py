@@ -130,8 +130,7 @@ class Exchange:
         await response.prepare(http)
 
     async def send(self, response: web.StreamResponse) -> None:
-        """Send ``response``, or only its end if its headers were sent. Raises the same errors as ``begin``.
-        """
+        """Send ``response``, or only its end if it has begun. Raises the same errors as ``begin``."""
         large, self._pieces = self._pieces, None
         if self._reservation is not None and self._reservation.size_bytes:
             self._reservation.resize(response.content_length or 0)

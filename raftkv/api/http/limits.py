@@ -43,7 +43,7 @@ class ApiLimits:
     # This limits the compares and operations of all branches, because they are parsed without a pause.
     max_txn_operations: int = 500
 
-    # This limits the items of all ranges that a transaction or batch reads.
+    # All ranges that a transaction or batch reads may together have at most this many items.
     max_read_items: int = 2_000
     max_batch_operations: int = 10_000
 

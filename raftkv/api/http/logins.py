@@ -78,7 +78,7 @@ class Logins:
     ) -> UserDatabase:
         """Catch up with the changes of users and tokens if necessary, and then ``find`` the user's database.
 
-        Raises as ``find`` and ``catch_up``. ``Route`` describes the options.
+        Raises the errors of ``find`` and ``catch_up``. ``Route`` describes the options.
         """
         is_write = http.method not in ("GET", "HEAD", "OPTIONS") and not may_only_read
         if not self._database.accounts.are_known(for_write=is_write) and self._depends_on_accounts(http):
@@ -173,9 +173,10 @@ class Logins:
             connection.login = session
 
     async def log_in(self, source: Source, password: str, timeout_s: float) -> tuple[str, UserDatabase]:
-        """Log in to etcd's API, and return a token and the user's database. Raises as ``find``.
+        """Log in to etcd's API, and return a token and the user's database.
 
-        If ``password`` is itself a token of the user, that token is returned.
+        If ``password`` is itself a token of the user, that token is returned. Raises the same errors as
+        ``find``.
         """
         if (session := self._authentication.by_token_of(source[1], password)) is not None:
             return password, UserDatabase(self._database, session)

@@ -118,7 +118,8 @@ class Context:
 
     # This many backups are being sent.
     backups: int = 0
-    # These are requests and joined calls. A connection with one is never closed to make room.
+    # ``in_progress`` counts the requests and joined calls in progress. A connection that has any of them is
+    # never closed to make room.
     in_progress: FairShares = field(default_factory=FairShares)
 
     def take_share(self, user: str) -> None:
@@ -288,8 +289,9 @@ class Request:
     # -- reading -------------------------------------------------------------------------------------------
 
     async def refresh(self) -> Freshness:
-        """Return once this node's state is as fresh as the parameters ``READ`` require. Raises as
-        ``Database.refresh``.
+        """Return once this node's state is as fresh as the parameters ``READ`` require.
+
+        Raises the same errors as ``Database.refresh``.
         """
         level, max_staleness_ms = self[CONSISTENCY], self[MAX_STALENESS]
         if max_staleness_ms is not None and level != "stale":
@@ -338,7 +340,7 @@ class Request:
         self.exchange.reservation.require(size_bytes)
 
     def reserve_from_groups(self, size_bytes: int) -> None:
-        """As ``reserve``, for a part of this size from each group that the request may ask."""
+        """Like ``reserve``, but reserves ``size_bytes`` for each group that the request may ask."""
         table = self.database.sharding.table
         self.reserve(size_bytes * (1 if table is None or self.is_forwarded else len(table.groups)))
 

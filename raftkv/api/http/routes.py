@@ -138,7 +138,7 @@ class Match(Struct, frozen=True):
     # Requests for the path are counted under this label in the metrics.
     label: str
 
-    # This is empty if the path is unknown.
+    # ``methods`` is empty if the path is unknown.
     methods: Mapping[str, Route]
 
     # These parts of the path stand in the place of the route's parameters.

@@ -55,10 +55,10 @@ _MOVING = "shards are moving, and some are served by no group at the moment"
 
 
 class Applied(NamedTuple):
-    # This includes conditions and nested operations.
+    # ``operations`` also counts conditions and nested operations.
     operations: int
 
-    # This is only set in a response to another group. See ``ShardedBatch.moved``.
+    # ``moved`` is only set in a response to another group. See ``ShardedBatch.moved``.
     moved: list[int] | None
     has_writes: bool
     # In a sharded store, these groups have applied a part of the batch.
@@ -68,7 +68,7 @@ class Applied(NamedTuple):
 async def apply_operations(
     request: Request, operations: Sequence[OneOperation], idempotency_key: str | None, limits: ApiLimits
 ) -> tuple[BatchResult, Applied]:
-    """Check and apply a batch, with or without shards. Raises as ``Parser`` and ``apply_batch``."""
+    """Check and apply a batch, with or without shards. Raises the errors of ``Parser`` and ``apply_batch``."""
     parser = Parser(limits)
     parts: list[BatchPart] = []
     size_bytes, only_reads = 0, bool(operations)

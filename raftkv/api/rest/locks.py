@@ -198,7 +198,7 @@ class NamedQueue(Document):
     shared: bool | UnsetType = UNSET
 
 
-# This is a list of locks, and whether there are more.
+# A ``_Listed`` is a list of locks, and whether there are more.
 _Listed = tuple[list[NamedQueue], bool]
 
 

@@ -32,7 +32,7 @@ from raftkv.kv.store.ring import SHARDS
 from raftkv.replica.excerpt import meta_of, stamp_of
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 
-# The limit on attempts to find a moment that can be restored, or parts that have all shards.
+# At most this many attempts are made to find a moment that can be restored, or parts that have all shards.
 _ATTEMPTS = 50
 
 _NO_EARLIER = "No earlier moment can be restored"
@@ -100,7 +100,10 @@ def backup_at(
 
 
 def restorable_periods(bucket: Bucket, progress: Progress | None) -> list[Period]:
-    """Return the periods for which all objects are listed, oldest first. Raises as ``backup_at`` does."""
+    """Return the periods for which all objects are listed, oldest first.
+
+    Raises the same errors as ``backup_at``.
+    """
     with ExitStack() as files, os_errors_translated("the backup can't be written to TMPDIR"):
         return _Replay(bucket, files, progress).periods()
 

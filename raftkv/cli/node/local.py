@@ -173,8 +173,8 @@ def plan_nodes(
         node.tls, node.group = access.tls, group
         if config is not None:
             node.program = (*node.program, "--config", str(config))
-        # These are passed as arguments, because an option in the environment or the file applies to all
-        # nodes.
+        # A node's own options are passed as arguments, because an option in the environment or the
+        # configuration file would apply to all nodes.
         node.options = (f"--advertise={node.url}",)
         node.options += (f"--consensus={consensus}",) if consensus else ()
         node.options += access.options

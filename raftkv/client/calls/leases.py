@@ -59,7 +59,7 @@ class AsyncKeptLease(Background):
         key: Key | None = None,
         *,
         survives_outages: bool = False,
-        # This is called before each renewal. It returns why to give up the lease, or "" to renew it.
+        # ``why_give_up`` is called before each renewal. It returns a reason to give up, or "" to renew.
         why_give_up: Callable[[], str] = lambda: "",
     ) -> None:
         super().__init__(runtime)

@@ -19,7 +19,7 @@ MAX_WAIT_S = 5.0
 # In the first round of all nodes, a request is hedged after this much silence. Each round doubles the time.
 _FIRST_HEDGE_AFTER_S = 2.0
 
-# The limit prevents an overflow, because a watch may retry for days.
+# The time before hedging doubles at most this often. A watch may retry for days, so it would overflow.
 _MAX_DOUBLINGS = 20
 _LARGE_BYTES = 64 << 10
 _SLOW_LINK_BYTES_PER_S = 125_000  # 1 Mbit/s

@@ -68,7 +68,7 @@ class EndpointDiscovery:
         self._shards: _Shards | None = None
         # ``_read_s`` is when the table of shards was last read.
         self._read_s = float("-inf")
-        # These are the checksums of the members that responses have shown.
+        # ``_checksums`` has the checksums of the members that responses have shown.
         self._checksums: set[str] = set()
         # This endpoint has shown a new checksum, and is the first to be asked for the members.
         self._informed: str | None = None

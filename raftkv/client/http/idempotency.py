@@ -38,7 +38,7 @@ class WriteKeys:
     def _begin(self) -> None:
         self._client = self._draw_id()
         self._next = 1
-        # These are the numbers of the unsettled writes, in ascending order.
+        # ``_open`` has the numbers of the writes that may still be sent again, in ascending order.
         self._open: dict[int, None] = {}
 
     def after_fork(self) -> None:

@@ -98,7 +98,8 @@ class _Party:
         self.size_bytes = 0
         self.is_closed = False
         self.task: Task[None] | None = None
-        # These are set when the request leaves. The client may have moved on to another node by then.
+        # The endpoint and its cluster are recorded when the request is sent. The client may have moved on to
+        # another node by then.
         self.endpoint = self.cluster_id = ""
 
     def close(self) -> None:

@@ -180,7 +180,10 @@ class _Socket:
 
     @property
     def is_reusable(self) -> bool:
-        """Whether it can carry another request. If there is something to read, the node has closed it."""
+        """Whether the connection can carry another request.
+
+        If there is something to read, the node has closed the connection.
+        """
         if self._unsent or (self._used_s is not None and time.monotonic() - self._used_s >= MAX_IDLE_S):
             return False
 

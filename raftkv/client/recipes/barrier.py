@@ -28,7 +28,7 @@ from raftkv.client.results import Item
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import BadRequest, RaftkvError
 
-# The limit is low, because parties that arrive at once conflict, and must repeat their writes.
+# A barrier allows only this many parties: those that arrive at once conflict, and must repeat their writes.
 MAX_PARTIES = 100
 _KEPT_BREAKS = 16
 

@@ -89,7 +89,7 @@ class Held:
 
     @property
     def lost(self) -> bool:
-        """Whether it isn't held, or no longer, as far as this process can know."""
+        """Whether the lock isn't held, or no longer, as far as this process can know."""
         return self._token is None or self._kept is None or self._kept.lost
 
     @property
@@ -217,7 +217,7 @@ class Held:
         return self._token
 
     async def release(self) -> None:
-        """Release it, so that the next client gets it. If no node responds, that happens after the TTL."""
+        """Release the lock for the next client. If no node responds, it is released after the TTL."""
         self._note_loss()
         kept, self._kept, self._token = self._kept, None, None
         if kept is not None:

@@ -62,7 +62,7 @@ class AsyncRegistration(Background):
 
     @property
     def listed(self) -> bool:
-        """Whether it is registered, as far as this process can know."""
+        """Whether the instance is registered, as far as this process can know."""
         kept = self._kept
         return kept is not None and not kept.lost
 

@@ -30,7 +30,7 @@ async def _happens_within(
 class _Renewed(ContextWrapper[K]):
     @property
     def lost(self) -> bool:
-        """Whether it isn't held, or no longer, as far as this process can know."""
+        """Whether the lock isn't held, or no longer, as far as this process can know."""
         return self._belongs_to_parent or self._inner.lost
 
     def wait_lost(self, timeout: Duration | None = None) -> bool:

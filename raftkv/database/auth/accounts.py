@@ -89,7 +89,7 @@ class Accounts:
         self.required = True
         # Whether it is certain that clients needn't authenticate.
         self.is_open = False
-        # This grows with every change of the accounts or the root tokens.
+        # ``version`` grows with every change of the accounts or the root tokens.
         self.version = 0
         self._is_settled = False
         self._executor = executor
@@ -126,12 +126,15 @@ class Accounts:
         return self._is_settled
 
     async def settle(self, deadline: float) -> None:
-        """Waits until ``settles`` is true. Raises as ``NodeInterface.barrier``."""
+        """Waits until ``settles`` is true. Raises the same errors as ``NodeInterface.barrier``."""
         if not self.settles():
             await self.catch_up(deadline)
 
     async def catch_up(self, deadline: float) -> None:
-        """Return once this node knows all changes before the call. Raises as ``NodeInterface.barrier``."""
+        """Return once this node knows all changes that were made before the call.
+
+        Raises the same errors as ``NodeInterface.barrier``.
+        """
         try:
             await self._executor.service.barrier(deadline)
         except NoQuorum as error:

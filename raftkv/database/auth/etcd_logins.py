@@ -45,7 +45,7 @@ class EtcdLogins:
 
     async def create(self, session: Session, deadline: float) -> str:
         """Returns a token for a user whose password was just checked."""
-        # This raises if the password changed while it was being checked.
+        # Reading ``access`` raises an error if the password changed while it was being checked.
         _ = session.access
         user, password, now_s = session.user, self._password(session.user), asyncio.get_running_loop().time()
         issued = self._latest.get(user)

@@ -31,7 +31,7 @@ class Session:
     _accounts: Accounts
     user: str
     credential: str
-    # This returns whether the credentials are still valid.
+    # ``_holds`` returns whether the credentials are still valid.
     _holds: Callable[[], bool]
     _: KW_ONLY
     expires_s: float = float("inf")  # Unix time
@@ -79,7 +79,7 @@ class Session:
     # -- checks: each raises ``PermissionDenied`` ----------------------------------------------------------
 
     def require_key(self, action: Action, key: bytes) -> None:
-        # This repeats the property ``access``, to save a call.
+        # The check of the property ``access`` is repeated here, to save a call.
         if self._version != self._accounts.version or self.expires_s <= time():
             self._renew()
         if not self._access.permits_key(action, key):
@@ -144,7 +144,7 @@ class Authentication:
             expires_s=token.expires_s or float("inf"),
         )
 
-        # This raises if the token has expired.
+        # Reading ``access`` raises an error if the token has expired.
         _ = session.access
         return session
 

@@ -50,8 +50,8 @@ class GroupState(NamedTuple):
     # This is the result of ``Shards.encode``, or b"" if the cluster has no shards.
     held: bytes
     restored_revision: int
-    # These are the versions of its copies of the table and the accounts. They are ``NO_COPY`` if it has no
-    # copies from the home cluster that it obeys.
+    # ``version`` and ``accounts_version`` are the versions of the group's copies of the table and the
+    # accounts. They are ``NO_COPY`` if the group has no copies from the home cluster that it obeys.
     version: int
     accounts_version: int
 

@@ -126,7 +126,10 @@ class ShardAdmin:
         return table
 
     async def _check_new(self, name: str, urls: Sequence[str], deadline: float) -> Found:
-        """Returns the cluster at ``urls`` if it can be added. Raises as ``add``, and changes nothing."""
+        """Returns the cluster at ``urls`` if it can be added.
+
+        Changes nothing, and raises the same errors as ``add``.
+        """
         own, where = self._host.service, ", ".join(urls)
         await own.barrier(deadline)
         self._host.sharding.require_member()

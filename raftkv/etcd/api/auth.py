@@ -1,5 +1,6 @@
-"""The service Auth, over raftkv's own users and roles. etcd's READ is ``read`` and ``watch``, and its role
-root is ``admin``.
+"""Implements etcd's gRPC service ``Auth`` with raftkv's own users and roles.
+
+etcd's permission READ means ``read`` and ``watch``, and its role root means ``admin``.
 """
 
 from __future__ import annotations

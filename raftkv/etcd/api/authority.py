@@ -11,7 +11,7 @@ import re
 
 import hpack
 
-# This is also the size of the largest frame.
+# The limit on the size of a request's headers is also the size of the largest HTTP/2 frame.
 MAX_HEADERS_BYTES = 16 << 10
 
 # See RFC 9113, sections 3.4 and 4.1.

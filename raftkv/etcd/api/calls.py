@@ -51,7 +51,7 @@ PART_BYTES = 512 << 10
 # A message keeps its encoded pieces up to an eighth of the byte budget.
 _KEPT_SHARE = 8
 
-# This limits the waiting requests of one stream.
+# The waiting requests of one stream may take at most this many bytes.
 _MAX_WAITING_BYTES = 8 << 20
 # A transport accepts this much of a stream before its handler waits.
 QUEUED_BYTES = 64 << 10
@@ -132,7 +132,7 @@ class CallContext:
         # This limit keeps an incomplete message small, however long its stream stays open.
         self.max_stream_message_bytes = 2 * self.limits.max_key_bytes + _FIELDS_BYTES
         self.events = SharedEvents[bytes]()
-        # This limits the calls that read the whole store.
+        # ``whole_store`` limits how many calls read the whole store at the same time.
         self.whole_store = asyncio.Semaphore(self.limits.max_backups)
         self.health_watches = 0
         self.draining = asyncio.Event()
@@ -175,7 +175,7 @@ class EtcdCall:
     max_waiting_bytes = _MAX_WAITING_BYTES
     # This is why the call was aborted.
     failure: RaftkvError | None = None
-    # This is set while the handler runs.
+    # ``task`` is the task of the call's handler, while that handler runs.
     task: asyncio.Task[Any] | None = None
     # This is when the call arrived, by ``perf_counter``, once the server has counted it.
     began_s = 0.0

@@ -176,7 +176,7 @@ class _HttpCall(EtcdCall):
                 await asyncio.sleep(0)
             else:
                 body.rest += piece
-            # The limit is doubled to allow for base64.
+            # The body may be twice as large as a message, because base64 enlarges its keys and values.
             if len(body.rest) > 2 * self.max_message_bytes:
                 raise too_large((http.content_length or len(body.rest)) * 3 // 4, self.max_message_bytes)
             if len(body.rest) > most_bytes and not self.method.has_small_requests:
@@ -217,7 +217,7 @@ class _SocketCall(_HttpCall):
     _end = b"}"
 
     async def serve(self) -> web.StreamResponse:
-        # The limit is doubled to allow for base64.
+        # The body may be twice as large as a message, because base64 enlarges its keys and values.
         most_bytes = 2 * self.max_message_bytes
         self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
         if not self._socket.can_prepare(self._http):

@@ -48,7 +48,7 @@ _CALL_BYTES = 4 << 10
 _FEW_CALLS = 8
 _SETTINGS = {ngh2.Setting.MAX_CONCURRENT_STREAMS: 10_000, ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES}
 _CONFIGURATION = ngh2.Configuration(
-    # The limit is high, because clients end each watch with a reset.
+    # Many resets of streams are allowed, because clients end each watch with a reset.
     stream_reset_rate_limit=(20_000, 2_000),
     max_inbound_header_list_size=MAX_HEADERS_BYTES,
 )

@@ -1,4 +1,7 @@
-"""The service KV: checks requests as etcd does, and turns them into operations of ``kv.machine.etcd``."""
+"""Implements etcd's gRPC service ``KV``.
+
+Requests are checked as etcd does, and turned into operations of ``kv.machine.etcd``.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The service Lease. Its TTLs are in seconds."""
+"""Implements etcd's gRPC service ``Lease``, whose TTLs are in seconds."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The service Maintenance: status, alarms, checksums and snapshots."""
+"""Implements etcd's gRPC service ``Maintenance``: status, alarms, checksums and snapshots."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from raftkv.etcd.formats.messages import Fields, Message
 # Programs choose features by this version, and kubeadm rejects old versions.
 VERSION = "3.6.14"
 
-# This is the version of the cluster and its storage.
+# etcd's API reports ``MINOR_VERSION`` as the version of the cluster and of its storage.
 MINOR_VERSION = "3.6.0"
 _ACTIVATE, _DEACTIVATE = 1, 2
 _BLOB_BYTES = 32 << 10

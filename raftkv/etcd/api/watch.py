@@ -1,4 +1,4 @@
-"""The service Watch: one stream carries many watches.
+"""Implements etcd's gRPC service ``Watch``, in which one stream carries many watches.
 
 Rules:
 

@@ -46,7 +46,7 @@ _OVERLAY_SHIFT = 3
 
 # This many rows of a range are visited between two chances to end the slice.
 SCAN_ROWS = 32
-# The limit on the keys and values that a command returns. Every node has them in memory for a while.
+# A command returns at most this many bytes of keys and values. Every node has them in memory for a while.
 MAX_READ_BYTES = 8 << 20
 MAX_DELETED = 1_000  # keys per page of a range deletion
 

@@ -28,7 +28,7 @@ from raftkv.kv.store.fair_share import FairShares, share_used_up
 KEPT_MS = 600_000
 MAX_RETRY_MS = KEPT_MS // 2
 MAX_CLIENTS = 50_000
-# The limit on the stored results of all clients together.
+# The stored results of all clients together may take at most this many bytes.
 MAX_BYTES = 32 << 20
 # One call of ``_forget`` removes at most this many clients.
 _FORGOTTEN = 100

@@ -15,8 +15,8 @@ from raftkv.kv.store.row import ACCOUNTS
 
 MAX_ALARMS = 100
 MAX_LOGINS = 100_000
-# This is the last operation of a change of accounts. In older logs it has no value, and such changes took a
-# revision.
+# Each change of accounts ends with this operation. In older logs the operation has no value, and such changes
+# took a revision.
 ACCOUNTS_CHANGED = Put(ACCOUNTS + b"changed", b"1")
 
 

@@ -27,7 +27,7 @@ Change = tuple[int, bytes, bytes | None, bytes | None]
 
 BLOCK_BYTES = 256 << 10
 MAX_CHANGES = 100_000
-# This counts the keys and the new rows.
+# The keys and the new rows in the history may take at most this many bytes.
 MAX_BYTES = 64 << 20
 
 _REVISION, _OLD = itemgetter(0), itemgetter(2)

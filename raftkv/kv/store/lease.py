@@ -33,9 +33,11 @@ HELD_MS, HELD_WITHOUT_SHARD_MS = 1 << 62, 1 << 63
 MAX_TIME_MS = HELD_MS // 2
 # Only etcd's API uses this whole range of ids.
 MIN_ID, MAX_ID = -(1 << 63), (1 << 63) - 1
-# The limit for all other ids, which are thus exact even for JSON readers that only have floats.
+# Outside of etcd's API, ids are at most this large, so they are exact even for JSON readers that only have
+# floats.
 MAX_OWN_ID = (1 << 53) - 1
-# The limit for ids that clients choose. Automatic ids continue after a chosen id, and must not run out.
+# Ids that clients choose are at most this large. Automatic ids continue after a chosen id, and must not run
+# out.
 MAX_CHOSEN_ID = 1 << 52
 
 # The layout of a ``Lease``, without the shift of its shard. The name of its user follows.
@@ -46,7 +48,7 @@ _END = Struct(">QQ")
 
 class Lease(NamedTuple):
     ttl_ms: int
-    # This is a cluster time, unless the lease is held: see ``HELD_MS``.
+    # ``expires_ms`` is a cluster time, unless the lease is held: see ``HELD_MS``.
     expires_ms: int
     # Whether the lease was created for one key with a TTL. It is then removed with that key.
     own: bool
@@ -116,7 +118,7 @@ class Leases:
 
         ``lease`` is an unused id, or 0 to choose an id that belongs to ``shard``.
         """
-        # This is a loop, because a client of etcd's API may have taken the next id.
+        # Taken ids are skipped, because a client of etcd's API may have chosen the next id.
         while not lease or self.get(lease):
             is_sharded = self.first_sharded is not None
             lease = -(-self.next_id // SHARDS) * SHARDS + (shard or 0) if is_sharded else self.next_id

@@ -31,7 +31,7 @@ _RESTART_S = 30.0
 
 class Housekeeping:
     def __init__(self, core: NodeCore) -> None:
-        # This limits the history in memory. ``monitors/memory.py`` sets it.
+        # The history in memory may take this many bytes. ``monitors/memory.py`` sets the limit.
         self.max_history_bytes = float("inf")
 
         self._core = core
@@ -74,7 +74,7 @@ class Housekeeping:
         ``UpgradeUnfinished``.
         """
         if self._machine.level >= FEATURES[feature]:
-            # This is the usual case, which avoids the cost of a timeout.
+            # Returning at once is the usual case, and avoids the cost of a timeout.
             return
         try:
             async with asyncio.timeout_at(deadline):

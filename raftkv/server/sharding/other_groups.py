@@ -67,7 +67,7 @@ _DEADLINE_GRACE_S = 0.1
 # If less than this share of the timeout is left, no other node is tried.
 _MIN_SHARE_FOR_RETRY = 0.1
 
-# The limit on concurrent health checks. It isn't reached, because each node has at most one check.
+# At most this many health checks run at once. That is never reached, because each node has at most one check.
 _MAX_CHECKS = 1024
 
 # By default, nodes reject a longer timeout.

@@ -102,7 +102,7 @@ class Snapshots:
         # How much the log has grown since the newest snapshot.
         self.grown_bytes = 0
 
-        # The limit on the log in memory.
+        # The log in memory may take this many bytes.
         self._max_log_bytes = float("inf")
 
         # When the snapshot that is being taken last advanced.

@@ -76,7 +76,7 @@ class TimeChecks:
         # This is the term of the last commit.
         self._term = Term(0)
 
-        # This is the least by which cluster time was ahead of real time at any commit.
+        # ``_ahead_ms`` is the smallest lead of cluster time over real time at any commit so far.
         self._ahead_ms = float("inf")
 
     def started(self, name: NodeId) -> None:

@@ -57,7 +57,10 @@ async def exchange(server: SimServer, request: Forwarded, timeout_s: float) -> R
 
 
 async def listen(server: SimServer, request: Forwarded, for_s: float) -> Reply:
-    """Returns the part of a stream that ``server`` sends within ``for_s``. Raises as ``exchange`` does."""
+    """Returns the part of a stream that ``server`` sends within ``for_s``.
+
+    Raises the same errors as ``exchange``.
+    """
     front_end, sockets = _front_end_of(server), []
 
     def arrive() -> None:

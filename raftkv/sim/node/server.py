@@ -213,7 +213,7 @@ class SimServer:
         try:
             begin = read(config, self.files, identity, self.machine)
 
-            # This is set directly, because the limit may be less than the option allows.
+            # The limit is set on the machine directly, because it may be less than the option allows.
             self.machine.work_limit = work_limit
         except PowerCut:
             self.durable.start_interrupted(self.files.names(DIRECTORY), damage)

@@ -34,7 +34,7 @@ _KINDS = {
     "time": (*_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
     # A process takes a step when it makes a call or sleeps.
     "step": (*_PROCESS_FAULTS, *_PROCESS_FAULTS, *_NODE_FAULTS, "slow", "restart_all"),
-    # This is a step of a process that holds a lock or is a leader.
+    # "holding" is a step of a process that holds a lock or is a leader.
     "holding": _PROCESS_FAULTS,
     # The cluster commits an entry while a process waits for a write.
     "commit": ("kill_leader", "pause_leader", "outage", "isolate", "kill"),

@@ -19,7 +19,8 @@ class Sigterm:
         # Each function stops one running part, such as a worker.
         self._stops: list[Callable[[], None]] = []
 
-        # This is set once SIGTERM has told the parts to stop, and ends the process after them.
+        # ``_terminate`` is set once SIGTERM has told the running parts to stop. It ends the process when they
+        # have stopped.
         self._terminate: Callable[[], None] | None = None
 
     def deliver(self, terminate: Callable[[], None]) -> None:

@@ -17,7 +17,7 @@ from raftkv.verify.history import Operation
 
 C = TypeVar("C", bound=Check)
 
-# This is longer than outages last.
+# The client's timeout is longer than any simulated outage.
 _CLIENT_TIMEOUT_S = 600.0
 
 

@@ -31,7 +31,7 @@ from raftkv.sim.node.server import SimServer
 # A response may come a turn after its timeout.
 MAX_LATE_MS = 1.0
 
-# This is less than any round of heartbeats takes.
+# A read that is answered within this time has used the leader's lease: a round of heartbeats takes longer.
 IMMEDIATE_MS = 0.05
 
 
@@ -42,7 +42,7 @@ class ClientRequest:
     key: bytes
     is_read: bool
 
-    # This was the highest acknowledged revision when the request began.
+    # ``floor`` is the highest revision that was acknowledged when the request began.
     floor: int
 
     # This many entries were committed when the request began.

@@ -54,7 +54,7 @@ class _Request:
     # A read has an empty idempotency key.
     idempotency_key: str
 
-    # These were the key's value and revision when the request began.
+    # ``floor`` has the key's value and revision when the request began.
     floor: tuple[int, int]
     attempts: int = 0
     is_done: bool = False

@@ -227,7 +227,7 @@ class SimFiles:
         # This is the number of processes that have ended.
         self.process = 0
 
-        # This counts down with each change. -1 means that the power never fails.
+        # The power fails after this many further changes of files. -1 means that it never fails.
         self.calls_until_power_cut = -1
 
         # This many of the next syncs, writes and reads fail.
@@ -249,7 +249,7 @@ class SimFiles:
         self._names: dict[Path, Inode] = {}
         self._durable_names: dict[Path, Inode] = {}
 
-        # These are the names after each change that isn't synced yet.
+        # For each change of names that isn't synced yet, ``_changes`` has all names after that change.
         self._changes: list[dict[Path, Inode]] = []
 
     # -- faults --------------------------------------------------------------------------------------------

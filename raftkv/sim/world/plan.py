@@ -78,7 +78,7 @@ FAULTS = (
 class NetworkPlan:
     min_delay_ms: float = 0.2
 
-    # This is the mean of an exponential distribution, which is added to the minimum.
+    # A frame's delay is ``min_delay_ms`` plus an exponentially distributed time with this mean.
     mean_delay_ms: float = 0.3
     loss: float = 0.0  # share of frames
     duplication: float = 0.0

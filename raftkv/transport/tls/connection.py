@@ -191,7 +191,7 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         except ssl.SSLWantReadError:
             pass
         except ssl.SSLZeroReturnError:
-            # This is raised instead of an empty read if our direction was closed first.
+            # ``ssl`` raises this error instead of returning no data if our direction was closed first.
             self._has_ended = True
         return plain
 

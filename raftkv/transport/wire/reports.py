@@ -16,7 +16,7 @@ from msgspec.msgpack import Decoder
 from raftkv.consensus.types import Name, NodeId, Number, Run, WireStruct
 from raftkv.transport.wire.frames import MAX_FRAME_BYTES, WireError, decode, encode
 
-# This leaves room for the keys of later versions.
+# The size limit of a hello leaves room for the keys that later versions may add.
 MAX_HELLO_BYTES = 64 << 10
 MAX_STATUS_BYTES = 64 << 10
 MAX_STATUS_DEPTH = 8

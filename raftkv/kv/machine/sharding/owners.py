@@ -99,7 +99,7 @@ class Table(NamedTuple):
     lost_ms: int = 0
     # The home cluster's revision at that moment.
     lost_revision: int = 0
-    # That moment in the home cluster's history time.
+    # ``lost_history_ms`` is the same moment as ``lost_ms``, in the home cluster's history time.
     lost_history_ms: int = 0
 
     @property
