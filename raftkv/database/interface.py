@@ -173,7 +173,7 @@ class Database(Executor, Protocol):
         ...
 
     async def history_page(self, question: PageQuestion, deadline: float) -> HistoryPage:
-        """Returns the keys that this group had in a range at earlier moments, as one page.
+        """Returns this group's part of a page of keys at earlier moments, or of deleted keys.
 
         Raises the same errors as ``HistoryReader.page``.
         """

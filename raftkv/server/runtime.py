@@ -74,6 +74,7 @@ class NodeRuntime:
     ) -> None:
         self._config, self._environment, self._intervals = config, environment, intervals
 
+        # Only the starts in the node's current cluster count.
         self._is_first_start = len(begin.identity.runs) == 1
 
         self._failure: StartError | None = None

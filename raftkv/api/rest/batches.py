@@ -68,7 +68,10 @@ class Applied(NamedTuple):
 async def apply_operations(
     request: Request, operations: Sequence[OneOperation], idempotency_key: str | None, limits: ApiLimits
 ) -> tuple[BatchResult, Applied]:
-    """Check and apply a batch, with or without shards. Raises the errors of ``Parser`` and ``apply_batch``."""
+    """Check and apply a batch, with or without shards.
+
+    Raises the errors of ``Parser`` and ``apply_batch``.
+    """
     parser = Parser(limits)
     parts: list[BatchPart] = []
     size_bytes, only_reads = 0, bool(operations)

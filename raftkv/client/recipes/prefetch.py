@@ -88,8 +88,8 @@ class Prefetch:
         return self._task is not None and self._runtime.owns(self._task) and not self._task.done()
 
     async def _watch(self) -> None:
-        # The watch counts as a separate running part of the client, because the loop's own task may close the
-        # client without ending the loop.
+        # The watch registers itself separately as work that closing the client waits for, because the loop's
+        # own task may close the client without ending the loop.
         with self._life.part() as part:
             try:
                 while not self._is_closed:

@@ -20,7 +20,7 @@ _REFERENCE_BYTES = 16
 _ENCODED_BYTES = 2 << 20
 _RECOUNT_S = 1.0
 
-# The pause between recounts grows by this much for each page: about ten times as long as recounting it takes.
+# The pause between recounts is at least this long per page: about ten times as long as recounting a page.
 _RECOUNT_S_PER_PAGE = 0.002
 
 

@@ -73,7 +73,10 @@ class Compact(Keyless, frozen=True, tag=15):
 
 
 class Trim(Keyless, frozen=True, tag=21):
-    """Like ``Compact``, but only for the history in memory: the nodes' archives still serve those revisions."""
+    """Like ``Compact``, but only for the history in memory.
+
+    The nodes' archives still serve the discarded revisions.
+    """
 
     revision: int
 

@@ -147,7 +147,8 @@ class Checks:
         durable.incarnation, durable.unconfirmed = incarnation, []
         durable.covered = snapshot.index if snapshot else Index(0)
 
-        # Snapshots before the beginning of the log on disk can't be used for later starts.
+        # Snapshots before the beginning of the log on disk can't be used for later starts. ``floor`` may only
+        # be a guess so far, if the previous start was interrupted (see ``DurableState.start_interrupted``).
         durable.floor = begin.log_begins.index
         self._commits.pop(name, None)
         self._memberships.pop(name, None)
