@@ -254,7 +254,7 @@ class NodeRuntime:
             "watch_progress": self._send_progress,
             "exposure_warning": self._warn_if_exposed,
             "mover": self._move_shards,
-            "group_reports": self._report_group,
+            "cluster_reports": self._report_group,
             **self._history.background_work(),
         }
         if self._config.add_self:
