@@ -426,7 +426,7 @@ class Config:
         if self.memory_bytes > MAX_NUMBER:
             raise BadConfig(f"memory_bytes must be at most {MAX_NUMBER}")
         if self.segment_bytes < 4096:
-            raise BadConfig("segment_bytes must be at least 4096")
+            raise BadConfig("segment_bytes must be at least 4 KiB")
 
     @property
     def work_limit(self) -> int:

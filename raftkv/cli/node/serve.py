@@ -41,7 +41,13 @@ def ms(value: str | float) -> float:
     try:
         return float(value)
     except ValueError:
+        pass
+    try:
         return seconds(value) * 1000
+    except ValueError:
+        raise click.BadParameter(
+            f"{value!r} is not a duration: use milliseconds, or a number with one unit, such as 500ms or 30s"
+        ) from None
 
 
 def _memory(ctx: click.Context, parameter: click.Parameter, value: int) -> int:
@@ -236,7 +242,7 @@ def _config(options: dict[str, Any]) -> Config:
         return Config(**options)
     except StartError as error:
         names = "|".join(name for name in _FIELDS if "_" in name)
-        text = re.sub(rf"(?<!\S)({names})(?=[ ,])", lambda name: _flag(name[0]), str(error))
+        text = re.sub(rf"(?<!\S)({names})(?![^ ,])", lambda name: _flag(name[0]), str(error))
         raise StartError(text, error.exit_code) from None
 
 

@@ -89,6 +89,19 @@ def test_an_error_names_the_option_and_not_the_field() -> None:
     assert (result.exit_code, "--drain-timeout must be positive" in result.stderr) == (78, True)
 
 
+@pytest.mark.parametrize(
+    ("option", "ending"),
+    [
+        ("--request-timeout 2m", "--request-timeout must not be above --max-request-timeout"),
+        ("--segment-bytes 1KiB", "--segment-bytes must be at least 4 KiB"),
+        ("--drain-ms soon", "use milliseconds, or a number with one unit, such as 500ms or 30s"),
+    ],
+)
+def test_an_error_has_the_names_and_units_of_the_options(option: str, ending: str) -> None:
+    result = CliRunner().invoke(main, ["serve", "--data-dir", "unused", *option.split()])
+    assert result.stderr.endswith(f"{ending}\n")
+
+
 def test_each_option_has_one_subject() -> None:
     listed = " ".join(SUBJECTS.values()).split()
     assert sorted(listed) == sorted(field.name for field in fields(Config) if field.init)
