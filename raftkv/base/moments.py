@@ -42,7 +42,7 @@ def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
         if (age := parse_age(text)) is not None:
             return datetime.now(UTC) - age
         if zone is None and _TIME_OF_DAY.match(text):
-            clock = time.fromisoformat(text if text[2] == ":" else f"0{text}")
+            clock = time.fromisoformat(_padded(text))
             return datetime.combine(datetime.now(clock.tzinfo).date(), clock).astimezone(UTC)
         if _DATE.match(text):
             moment = datetime.fromisoformat(text)
@@ -55,10 +55,16 @@ def parse_moment(text: str, zone: tzinfo | None = None) -> datetime:
 def check_not_later_today(text: str) -> None:
     """Raises ``ValueError`` if ``text`` is a time of today that is still to come."""
     if _TIME_OF_DAY.match(text.strip()) and parse_moment(text) > (now := datetime.now(UTC).astimezone()):
+        yesterday = f"{now - timedelta(days=1):%Y-%m-%d} {_padded(text.strip())}"
         raise ValueError(
             f"{text} is in the future: it is {now:%H:%M} ({now:%Z}) on this machine. "
-            f"For an earlier day, add its date, as in '{now - timedelta(days=1):%Y-%m-%d} 09:20'"
+            f"For an earlier day, add its date, as in '{yesterday}'"
         )
+
+
+def _padded(time_of_day: str) -> str:
+    """Returns a time such as ``9:20`` with two digits for the hour, as ISO 8601 requires."""
+    return time_of_day if time_of_day[2] == ":" else f"0{time_of_day}"
 
 
 def as_text(wall_ms: int) -> str:

@@ -9,6 +9,7 @@ from collections.abc import Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from zoneinfo import ZoneInfo
 
 import click
 import pytest
@@ -151,12 +152,18 @@ def test_all_moments_take_the_same_forms() -> None:
 @pytest.mark.usefixtures("noon")
 def test_a_time_of_today_never_means_yesterday() -> None:
     for name, line in (("rollback", "a"), ("restore", "s3://b/p --id n1 --cluster c --data-dir d")):
-        with pytest.raises(click.UsageError, match="15:00 is in the future"):
+        with pytest.raises(click.UsageError, match=r"15:00 is in the future.* as in '[0-9-]{10} 15:00'"):
             parsed(name, f"{line} --to 15:00")
 
     # A node that was restored must still start on a later morning with the same options.
     addresses = {"listen": "127.0.0.1:1", "peer_listen": "127.0.0.1:2", "cluster": "n1=127.0.0.1:2"}
     assert node_config("n1", "unused", **addresses, restore_from="b", restore_at="15:00")
+
+
+def test_a_time_that_occurs_twice_means_the_first() -> None:
+    berlin = ZoneInfo("Europe/Berlin")
+    assert parse_moment("2026-10-25 02:30", berlin) == parse_moment("2026-10-25 00:30Z")
+    assert parse_moment("2026-10-25 02:30+01:00", berlin) == parse_moment("2026-10-25 01:30Z")
 
 
 def test_the_reference_lists_every_command() -> None:
