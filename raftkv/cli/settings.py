@@ -11,11 +11,14 @@ from pathlib import Path
 from typing import Any
 
 import click
+from click.core import ParameterSource
 
 from raftkv.base.text_files import decode_text
 
 CONFIG_META = "raftkv.config"
 """Key of the file's path in ``ctx.meta``, for a command that starts others."""
+
+_BY_PRECEDENCE = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT, ParameterSource.DEFAULT_MAP)
 
 
 class CommandLineOption(click.Option):
@@ -26,6 +29,16 @@ def option_word(option: click.Option) -> str:
     """Return the name of an option in files and in the environment: ``data_dir`` for ``--data-dir``."""
     long_names = [name for name in option.opts if name.startswith("--")]
     return (long_names[0] if long_names else option.opts[0]).lstrip("-").replace("-", "_")
+
+
+def overrides(ctx: click.Context, one: str, other: str) -> bool:
+    """Whether the parameter ``one`` was given in a place that takes precedence over that of ``other``."""
+
+    def rank(name: str) -> int:
+        source = ctx.get_parameter_source(name)
+        return _BY_PRECEDENCE.index(source) if source in _BY_PRECEDENCE else len(_BY_PRECEDENCE)
+
+    return rank(one) < rank(other)
 
 
 def config_option(*, from_environment: bool) -> click.Option:

@@ -8,9 +8,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 import click
-from click.core import ParameterSource
 
 from raftkv.cli.output import Failure, plain_columns
+from raftkv.cli.settings import overrides
 from raftkv.cli.units import parse_duration
 
 if TYPE_CHECKING:
@@ -47,10 +47,7 @@ def cert(
     If DIR has a CA already, it signs the new certificates. DIR/ca.key can sign more: keep it secret,
     and don't copy it to the nodes.
     """
-    if (
-        days is None
-        or click.get_current_context().get_parameter_source("valid_s") is ParameterSource.COMMANDLINE
-    ):
+    if days is None or not overrides(click.get_current_context(), "days", "valid_s"):
         days = valid_s / 86_400
     if not 1 <= days <= MAX_DAYS:
         raise click.UsageError(f"--valid-for must be from 1d to {MAX_DAYS}d.")

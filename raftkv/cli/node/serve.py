@@ -22,11 +22,11 @@ from pathlib import Path
 from typing import Any
 
 import click
-from click.core import ParameterSource
 
 from raftkv import config as config_module
 from raftkv.base.durations import seconds
 from raftkv.cli.group import END_IF_TOLD
+from raftkv.cli.settings import overrides
 from raftkv.cli.units import exact_duration, exact_size, parse_duration, size
 from raftkv.config import CHOICES, Address, Config, parse_allowed, parse_cluster, parse_join
 from raftkv.errors import StartError
@@ -115,8 +115,6 @@ SUBJECTS = {
 }
 """The headings of the help and of docs/reference/serve.md, each with the names of its fields."""
 
-_BY_PRECEDENCE = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT, ParameterSource.DEFAULT_MAP)
-
 
 def _option(field: Field[Any], description: str) -> click.Option:
     settings = {} if field.default is MISSING else {"default": field.default}
@@ -182,7 +180,7 @@ class _Serve(click.Command):
         rest = super().parse_args(ctx, args)
         for name in _FIELDS:
             old = ctx.params.pop(f"old_{name}", None)
-            if old is not None and _precedence(ctx, f"old_{name}") < _precedence(ctx, name):
+            if old is not None and overrides(ctx, f"old_{name}", name):
                 ctx.params[name] = old
         return rest
 
@@ -193,12 +191,6 @@ class _Serve(click.Command):
                 formatter.write_dl([left.pop(name) for name in names.split()])
         with formatter.section("Other options"):
             formatter.write_dl(list(left.values()))
-
-
-def _precedence(ctx: click.Context, name: str) -> int:
-    """Return 0 for an option from the command line, and more for each source that yields to it."""
-    source = ctx.get_parameter_source(name)
-    return _BY_PRECEDENCE.index(source) if source in _BY_PRECEDENCE else len(_BY_PRECEDENCE)
 
 
 @click.command(cls=_Serve, params=_options())

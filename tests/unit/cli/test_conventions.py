@@ -13,9 +13,11 @@ from zoneinfo import ZoneInfo
 
 import click
 import pytest
+from click.testing import CliRunner
 
 from raftkv import node_config
 from raftkv.base.moments import parse_moment
+from raftkv.cli import main
 from tests.support.api.node import RestNode
 from tests.support.cli.contexts import ALL
 from tests.support.cli.run_commands import run
@@ -164,6 +166,14 @@ def test_a_time_that_occurs_twice_means_the_first() -> None:
     berlin = ZoneInfo("Europe/Berlin")
     assert parse_moment("2026-10-25 02:30", berlin) == parse_moment("2026-10-25 00:30Z")
     assert parse_moment("2026-10-25 02:30+01:00", berlin) == parse_moment("2026-10-25 01:30Z")
+
+
+def test_the_environment_overrides_an_older_name_in_the_file(tmp_path: Path) -> None:
+    file = tmp_path / "raftkv.toml"
+    file.write_text("days = 30\n")
+    line = ["cert", str(tmp_path), "--config", str(file)]
+    result = CliRunner().invoke(main, line, env={"RAFTKV_VALID_FOR": "1h"})
+    assert "--valid-for must be from 1d" in result.stderr
 
 
 def test_the_reference_lists_every_command() -> None:
