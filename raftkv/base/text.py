@@ -24,11 +24,19 @@ def over_limit(size_bytes: int, limit_bytes: int) -> str:
 
 
 def format_duration(duration_ms: float) -> str:
-    """Return a duration such as "250ms", "1.5s", "90s" or "7d", in the form that commands accept."""
+    """Return a rounded duration such as "250ms", "1.5s", "90s" or "7d", in the form that commands accept."""
     for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000)):
         if duration_ms >= 2 * unit_ms or duration_ms == unit_ms:
             return f"{round(duration_ms / unit_ms, 1):g}{unit}"
     return f"{duration_ms:.0f}ms" if 0 < duration_ms < 1000 else f"{round(duration_ms / 1000, 1):g}s"
+
+
+def exact_duration(duration_ms: float) -> str:
+    """Return a duration as one would type it, such as 50ms or 7d. Nothing is rounded."""
+    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
+        if duration_ms >= unit_ms and duration_ms % unit_ms == 0:
+            return f"{duration_ms / unit_ms:.15g}{unit}"
+    return f"{duration_ms:.15g}ms" if duration_ms else "0s"
 
 
 def rough_age(age_ms: float) -> str:

@@ -38,11 +38,3 @@ def exact_size(size_bytes: int) -> str:
         if size_bytes >= unit_bytes and size_bytes % (unit_bytes // 2) == 0:
             return f"{size_bytes / unit_bytes:g}{unit}"
     return str(size_bytes)
-
-
-def exact_duration(duration_ms: float) -> str:
-    """Return a duration as one would type it, such as 50ms or 7d. Nothing is rounded."""
-    for unit, unit_ms in (("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000)):
-        if duration_ms >= unit_ms and duration_ms % unit_ms == 0:
-            return f"{duration_ms / unit_ms:g}{unit}"
-    return f"{duration_ms:g}ms" if duration_ms else "0s"

@@ -14,7 +14,7 @@ from typing import Any, Generic, Literal, TypeVar
 from raftkv.api.http.documents import KEY_SCHEMA, LEASE_SCHEMA, NODE_SCHEMA, Schema
 from raftkv.api.http.limits import ApiLimits
 from raftkv.base.durations import PATTERN, milliseconds
-from raftkv.base.text import format_duration, over_limit
+from raftkv.base.text import exact_duration, over_limit
 from raftkv.consensus.types import NodeId
 from raftkv.database.consistency import LEVELS
 from raftkv.database.history.moments import Moment
@@ -160,7 +160,7 @@ def duration_ms(value: object, name: str, low_ms: int, high_ms: int) -> int:
         raise BadRequest(f"{name}: {error}") from None
     if not low_ms <= found_ms <= high_ms:
         bound, limit_ms = ("at least", low_ms) if found_ms < low_ms else ("at most", high_ms)
-        raise BadRequest(f"{name} must be {bound} {format_duration(limit_ms)}, got {value!r}")
+        raise BadRequest(f"{name} must be {bound} {exact_duration(limit_ms)}, got {value!r}")
     return found_ms
 
 

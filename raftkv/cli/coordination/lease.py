@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from raftkv import Client
-from raftkv.base.text import counted, format_duration
+from raftkv.base.text import counted, exact_duration, format_duration
 from raftkv.cli.options import duration_text, raw_bytes, read_options, write_options
 from raftkv.cli.output import printable, show, show_rows
 from raftkv.client.encoding import key_bytes
@@ -47,7 +47,7 @@ def grant(ttl: str, wanted: int | None, key: bytes | None, client: Client, outpu
 def keepalive(lease_id: int, client: Client, output: str) -> None:
     """Renew LEASE, so that its TTL starts again."""
     done = client.keep_alive(lease_id)
-    show(done.document, output, f"renewed lease {lease_id} for {_duration(done.ttl_s)}")
+    show(done.document, output, f"renewed lease {lease_id} for {_ttl(done.ttl_s)}")
 
 
 @lease.command()
@@ -66,7 +66,7 @@ def get(lease_id: int, client: Client, output: str) -> None:
     """Show the remaining time of LEASE, and its keys."""
     found = client.lease(lease_id)
     keys = (printable(key_bytes(key)) for key in found.keys)
-    lines = (f"lease {lease_id}: {_left(found)} of {_duration(found.ttl_s)} left", *keys)
+    lines = (f"lease {lease_id}: {_left(found)} of {_ttl(found.ttl_s)} left", *keys)
     show(found.document, output, "\n".join(lines))
 
 
@@ -75,7 +75,7 @@ def get(lease_id: int, client: Client, output: str) -> None:
 def list_leases(client: Client, output: str) -> None:
     """List all leases."""
     found = client.leases()
-    rows = [(str(each.lease), _duration(each.ttl_s), _left(each)) for each in found]
+    rows = [(str(each.lease), _ttl(each.ttl_s), _left(each)) for each in found]
     show_rows(
         [each.document for each in found], output, ("lease", "ttl", "remaining"), rows, empty="no leases"
     )
@@ -83,8 +83,9 @@ def list_leases(client: Client, output: str) -> None:
 
 def _left(lease: LeaseInfo) -> str:
     """Format the remaining time. A node that isn't the leader only knows an upper limit."""
-    return f"{'' if lease.exact else 'at most '}{_duration(lease.remaining_s or 0.0)}"
+    left = format_duration(round((lease.remaining_s or 0.0) * 1000))
+    return left if lease.exact else f"at most {left}"
 
 
-def _duration(seconds: float) -> str:
-    return format_duration(round(seconds * 1000))
+def _ttl(ttl_s: float) -> str:
+    return exact_duration(round(ttl_s * 1000))

@@ -25,9 +25,10 @@ import click
 
 from raftkv import config as config_module
 from raftkv.base.durations import seconds
+from raftkv.base.text import exact_duration
 from raftkv.cli.group import END_IF_TOLD
 from raftkv.cli.settings import overrides
-from raftkv.cli.units import exact_duration, exact_size, parse_duration, size
+from raftkv.cli.units import exact_size, parse_duration, size
 from raftkv.config import CHOICES, Address, Config, parse_allowed, parse_cluster, parse_join
 from raftkv.errors import StartError
 

@@ -16,8 +16,11 @@ import pytest
 from click.testing import CliRunner
 
 from raftkv import node_config
+from raftkv.api.http.parameters import duration_ms
+from raftkv.base.durations import milliseconds
 from raftkv.base.moments import parse_moment
 from raftkv.cli import main
+from raftkv.errors import BadRequest
 from tests.support.api.node import RestNode
 from tests.support.cli.contexts import ALL
 from tests.support.cli.run_commands import run
@@ -174,6 +177,14 @@ def test_the_environment_overrides_an_older_name_in_the_file(tmp_path: Path) -> 
     line = ["cert", str(tmp_path), "--config", str(file)]
     result = CliRunner().invoke(main, line, env={"RAFTKV_VALID_FOR": "1h"})
     assert "--valid-for must be from 1d" in result.stderr
+
+
+@pytest.mark.parametrize("text", ["125s", "1250ms", "1234567ms"])
+def test_a_ttl_and_a_limit_are_not_rounded(node: RestNode, text: str) -> None:
+    lease = run(node, "lease", "grant", text).output.strip()
+    assert run(node, "lease", "keepalive", lease).output == f"renewed lease {lease} for {text}\n"
+    with pytest.raises(BadRequest, match=f"must be at most {text}, got"):
+        duration_ms("1h", "timeout", 1, milliseconds(text))
 
 
 def test_the_reference_lists_every_command() -> None:
