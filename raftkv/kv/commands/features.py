@@ -2,7 +2,8 @@
 
 An older state machine would ignore a command that it doesn't know, and the nodes' states would diverge. So a
 new command, or a new meaning of one, raises ``FEATURE_LEVEL`` and is listed in ``FEATURES`` with its level.
-It is used only when all members support that level (``server/monitors/housekeeping.py``).
+It is used only when all members support that level (``server/monitors/housekeeping.py``). An older release
+that finds a higher level in its log stops.
 """
 
 from __future__ import annotations

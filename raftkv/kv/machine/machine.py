@@ -9,6 +9,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol, TypeGuard, assert_never
 
+from raftkv.base.addresses import EXIT_CONFIG
+from raftkv.errors import StartError
 from raftkv.kv.commands.commands import (
     AsUser,
     Batch,
@@ -127,7 +129,10 @@ class KvMachine(State):
         return encode_batch(batch, commands, self.work_limit, self.wall_clock())
 
     def apply(self, time_ms: int, data: bytes) -> Applied | None:
-        """Applies a batch without pauses. This is for tools, which have nothing else to do meanwhile."""
+        """Applies a batch without pauses. This is for tools, which have nothing else to do meanwhile.
+
+        Raises ``StartError`` (78) if the batch turns on the features of a newer release.
+        """
         return at_once(self.apply_in_slices(time_ms, data))
 
     def apply_in_slices(self, time_ms: int, data: bytes) -> Sliced[Applied | None]:
@@ -424,8 +429,14 @@ class KvMachine(State):
         return RevokeResult(deleted, self.store.revision)
 
     def _raise_level(self, level: int) -> Result:
+        # Later entries may have commands that this release would skip, so that its state would diverge.
         if level > FEATURE_LEVEL:
-            return Malformed(f"this release doesn't have feature level {level}")
+            raise StartError(
+                f"the cluster uses features of a newer release of raftkv (feature level {level}; this "
+                f"release supports {FEATURE_LEVEL}). Use the newer release. To go back to this one, restore "
+                "a backup from before the upgrade",
+                EXIT_CONFIG,
+            )
         self.level = max(self.level, level)
         return Done(self.store.revision)
 

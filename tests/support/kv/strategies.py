@@ -2,10 +2,15 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import msgpack
+from hypothesis import reject
 from hypothesis import strategies as st
+
+from raftkv.errors import StartError
 
 SCALARS = (
     st.none()
@@ -35,3 +40,14 @@ COMMANDS = (
     | st.tuples(st.just(1), st.just(b"k") | VALUES, st.just(b"v") | VALUES, st.none() | VALUES, CONDITIONS)
     | st.tuples(st.just(2), st.just(b"k") | VALUES, CONDITIONS)
 )
+
+
+@contextmanager
+def unless_newer() -> Iterator[None]:
+    """Discard an example that happens to raise the feature level, at which a state machine must stop."""
+    try:
+        yield
+    except StartError as error:
+        if "features of a newer release" in str(error):
+            reject()
+        raise

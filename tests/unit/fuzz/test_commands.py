@@ -22,7 +22,7 @@ from raftkv.kv.machine.machine import KvMachine
 from raftkv.storage.disk import OsFiles
 from tests.support.fuzz.mutations import mutated
 from tests.support.kv.dump import seen
-from tests.support.kv.strategies import COMMANDS, SCALARS, VALUES
+from tests.support.kv.strategies import COMMANDS, SCALARS, VALUES, unless_newer
 from tests.support.scale import examples
 from tests.support.storage.samples import open_wal
 
@@ -54,7 +54,8 @@ def test_two_machines_stay_equal(entries: list[bytes]) -> None:
     one, other = KvMachine(), KvMachine()
     for time_ms, data in enumerate(entries):
         before = seen(one)
-        applied = one.apply(time_ms, data)
+        with unless_newer():
+            applied = one.apply(time_ms, data)
         assert applied == other.apply(0, data)
         if applied is None or applied.results is None:
             assert seen(one) == before

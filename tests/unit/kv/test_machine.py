@@ -17,7 +17,7 @@ from raftkv.kv.commands.results import Malformed, PutResult
 from raftkv.kv.machine.machine import KvMachine
 from tests.support.kv.dump import seen
 from tests.support.kv.encoded import encode_put, encode_step
-from tests.support.kv.strategies import COMMANDS, SCALARS, VALUES
+from tests.support.kv.strategies import COMMANDS, SCALARS, VALUES, unless_newer
 
 
 def started() -> KvMachine:
@@ -37,7 +37,8 @@ def check_agreement(data: bytes) -> None:
     """Two machines make the same of ``data``, at any time; nothing, if it is no batch; and both go on."""
     one, other = started(), started()
     before = seen(one)
-    result = one.apply(1, data)
+    with unless_newer():
+        result = one.apply(1, data)
     assert result == other.apply(2, data)
     assert seen(one) == seen(other)
     if result is None:
@@ -78,9 +79,9 @@ def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[
         seq = machine.store.revision + 1
         before = seen(machine)
         batch = BatchId("n2", seq, seq, 1)
-        applied = machine.apply(
-            0, machine.encode_batch(batch, [msgpack.packb(command), encode_put(b"s", b"")])
-        )
+        data = machine.encode_batch(batch, [msgpack.packb(command), encode_put(b"s", b"")])
+        with unless_newer():
+            applied = machine.apply(0, data)
         assert applied is not None
         assert applied.results is not None
         result, sound = applied.results

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftkv.errors import StartError
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.commands.results import (
     CompactResult,
@@ -194,9 +195,11 @@ def test_the_machine_does_what_the_model_does(seed: int, monkeypatch: pytest.Mon
     assert alone.checksum == driven.machine.checksum
 
 
-def test_a_level_that_this_release_lacks_is_not_entered() -> None:
+def test_a_level_that_this_release_lacks_stops_the_machine() -> None:
     driven = Driven()
-    assert isinstance(driven.do(encode_level(FEATURE_LEVEL + 1)), Malformed)
+    with pytest.raises(StartError, match="features of a newer release") as raised:
+        driven.do(encode_level(FEATURE_LEVEL + 1))
+    assert raised.value.exit_code == 78
     assert driven.machine.level == FEATURE_LEVEL
 
 

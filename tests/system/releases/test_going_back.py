@@ -1,0 +1,52 @@
+"""A node of this release stops if its log has the features of a newer release."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftkv import Client
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.launcher import PROGRAM, NodeProcess
+from tests.support.waiting import DEADLINE_S, block_until
+
+NEWER_RELEASE = f"""
+from raftkv.kv.commands import features
+features.FEATURE_LEVEL = {FEATURE_LEVEL + 1}
+from raftkv.cli import main
+main()
+"""
+
+
+@contextmanager
+def newer_release(node: NodeProcess, number: int) -> Iterator[Client]:
+    """Run the newer release, and kill it before it takes a snapshot. ``number`` counts these runs."""
+    node.program = (sys.executable, "-c", NEWER_RELEASE)
+    node.start()
+    try:
+        block_until(lambda: node.log_path.read_text().count("Node started") == number)
+        with Client(node.url, timeout=DEADLINE_S) as client:
+            yield client
+    finally:
+        node.kill()
+        assert node.process is not None
+        node.process.wait(DEADLINE_S)
+        node.program = PROGRAM
+
+
+def test_it_exits_and_the_newer_release_still_has_the_data(tmp_path: Path) -> None:
+    (node,) = NodeProcess.plan_cluster(tmp_path, 1)
+    with newer_release(node, 1) as client:
+        client.put("key", "kept")
+
+    done = subprocess.run(node.command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert done.returncode == 78
+    assert "features of a newer release" in done.stderr
+
+    with newer_release(node, 2) as client:
+        item = client.get("key")
+    assert item is not None
+    assert item.text == "kept"
