@@ -39,6 +39,10 @@ OPTIONS = (
     *("--snapshot-margin-bytes", str(MARGIN_BYTES)),
     *("--segment-bytes", str(SEGMENT_BYTES)),
 )
+
+# A snapshot contains the history that is in memory. If it is larger than SNAPSHOT_BYTES, a node waits for
+# more log before it takes the next one (docs/internals/snapshots.md), and the bound below doesn't apply.
+SHORT_HISTORY = ("--history-changes", "20000")
 MAX_SNAPSHOTS = 2
 # The log is kept from the older snapshot on: SNAPSHOT_BYTES up to the newer one, as much until the next one
 # is due, half of that while it is taken (at these rates), the margin, and a partial segment at both ends.
@@ -134,7 +138,7 @@ async def replace(cluster: Cluster, lost: Node, contact: Node) -> Node:
 
 
 async def run(options: argparse.Namespace) -> int:
-    async with running_cluster(options.directory, options=OPTIONS) as cluster:
+    async with running_cluster(options.directory, options=(*OPTIONS, *SHORT_HISTORY)) as cluster:
         writers = Writers(options.keys, options.writers)
         started = time.perf_counter()
         await writers.run(cluster.session, cluster.nodes, options.puts)
