@@ -92,10 +92,6 @@ class _Node:
     failure: str = "no response in time"
     check: asyncio.Task[None] | None = None
 
-    @property
-    def is_alive(self) -> bool:
-        return _now() - self.answered_s < _ALIVE_S
-
     def fail(self, reason: object) -> None:
         self.answered_s, self.failed_s, self.failure = -inf, _now(), str(reason)
 
@@ -260,17 +256,23 @@ class HttpGroups:
         """Return the first of ``nodes`` that answers, or None if none does. Each node gets ``patience_s``
         before the next node is checked, too.
         """
+        # The limit is fixed now, so that an answer still counts if this node is too busy to see it at once.
+        since_s = _now() - _ALIVE_S
+
+        def is_alive(node: _Node) -> bool:
+            return node.answered_s > since_s
+
         for asked in count(1):
             for node in nodes[asked - 1 : asked]:
-                if not node.is_alive and node.check is None:
+                if not is_alive(node) and node.check is None:
                     node.check = asyncio.create_task(self._check(node))
             checks = [node.check for node in nodes[:asked] if node.check is not None]
-            if checks and not any(node.is_alive for node in nodes[:asked]):
+            if checks and not any(map(is_alive, nodes[:asked])):
                 left_s = deadline - _now()
                 wait_s = min(left_s / 2, patience_s) if asked < len(nodes) else left_s
                 await asyncio.wait(checks, timeout=wait_s, return_when=asyncio.FIRST_COMPLETED)
             for at, node in enumerate(nodes[:asked]):
-                if node.is_alive:
+                if is_alive(node):
                     for slower in nodes[:at]:
                         slower.failed_s = _now()
                     return node

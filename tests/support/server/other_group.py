@@ -13,6 +13,7 @@ from raftkv.base.cluster_id import FORWARDED
 from raftkv.database.sharding.sharding import Forwarded
 from raftkv.errors import Outcome
 from raftkv.kv.machine.sharding.owners import GroupIdentity
+from tests.support.virtual_time import advance
 
 OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")
 OF_USER = {FORWARDED: "10.0.0.7", "Authorization": "Bearer of-a-user"}
@@ -30,6 +31,7 @@ class Node:
     status: int = 200
     outcome: Outcome = Outcome.NOT_APPLIED  # of an error
     hangs: bool = False
+    last_byte_delay_s: float = 0
     url: str = ""
     asked: list[str] = field(default_factory=list)  # the heads of requests, without health checks
     writers: list[asyncio.StreamWriter] = field(default_factory=list)
@@ -55,7 +57,12 @@ class Node:
             if not (self.status or is_check):
                 break
             if not self.hangs:
-                writer.write(self._response(200 if is_check else self.status, is_stream="/watch" in head))
+                response = self._response(200 if is_check else self.status, is_stream="/watch" in head)
+                if self.last_byte_delay_s:
+                    writer.write(response[:-1])
+                    await advance(self.last_byte_delay_s * 1000)
+                    response = response[-1:]
+                writer.write(response)
         writer.close()
 
     def _response(self, status: int, *, is_stream: bool) -> bytes:

@@ -70,6 +70,11 @@ async def test_requests_name_both_groups_and_only_calls_have_the_rights_of_the_n
     assert "Authorization" not in group.first.asked[-1]
 
 
+async def test_a_health_check_counts_even_if_its_result_is_seen_late(group: Group) -> None:
+    group.first.last_byte_delay_s = 2
+    assert await group.others.connect([group.first.url], THEIRS).call("state", deadline=now() + 60) == 7
+
+
 async def test_a_node_tries_all_its_tokens_while_they_are_replaced(group: Group) -> None:
     assert await group.status_of(PUT) == 200
     assert f"Raftkv-Node-Token: {ROOT_TOKEN} the-next-one\r\n" in group.first.asked[0]
