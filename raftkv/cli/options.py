@@ -184,7 +184,7 @@ def _moment(ctx: click.Context, parameter: click.Parameter, value: str | None) -
         check_not_later_today(value)
         return moment_text(value)
     except ValueError as error:
-        raise click.BadParameter(str(error)) from None
+        raise click.BadParameter(str(error).replace(TIME_FORMS, f"a revision, {TIME_FORMS}")) from None
 
 
 def moment_option(*names: str, what: str, required: bool = False) -> Callable[[Command], Command]:

@@ -245,7 +245,7 @@ def test_the_documented_limits_of_a_transaction(node: RestNode, rpc: Grpc) -> No
         node.store.put(b"k%d" % number, bytes(1 << 20), None)
     kept = [{"request_put": {"key": b"k%d" % number, "ignore_value": True}} for number in range(9)]
     assert rpc("Txn", success=kept[1:]).succeeded
-    with fails("INVALID_ARGUMENT", "8388608 bytes"):
+    with fails("INVALID_ARGUMENT", "more than 8.0 MiB"):
         rpc("Txn", success=kept)
     keys = {"key": b"k", "range_end": b"l"}
     both = [{"request_range": keys}, {"request_delete_range": keys | {"prev_kv": True}}]
