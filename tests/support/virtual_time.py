@@ -19,10 +19,10 @@ from math import inf
 from typing import Any, Generic, TypeVar, cast
 from weakref import WeakSet
 
-from raftkv.sim.programs.sockets import Sockets
-from raftkv.sim.programs.transport import SimulatedTransport
 from raftkv.sim.world.internals import running_loop, set_running_loop
 from raftkv.sim.world.loop import PASS_MS, VirtualLoop
+from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.transport import SimulatedTransport
 from raftkv.sim.world.world import World
 from raftkv.transport.tls.listener import TlsListener
 from raftkv.transport.tls.reloading import Certificates

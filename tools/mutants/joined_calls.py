@@ -14,8 +14,8 @@ from raftkv.kv.commands import results
 from raftkv.kv.idempotency.numbers import parse_numbered_key
 from raftkv.kv.machine import machine
 from raftkv.kv.store.slices import Sliced
-from raftkv.sim.shared_client.run import play
 from tools.mutants.mutant import Mutant, Patch
+from tools.shared_client.run import play
 
 # -- each write is applied once, and keeps its results -------------------------------------------------------
 

@@ -17,7 +17,6 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv import AsyncClient, Client
-from raftkv.sim.shared_client.workload import UNAVAILABLE, SharedClient
 from raftkv.verify.history import Operation, Outcome
 from tests.support.client.joined import JoinedRequests
 from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
@@ -25,6 +24,7 @@ from tools.nemesis.client import FAILURE_PAUSE_S
 from tools.nemesis.pause import pause
 from tools.nemesis.request_log import PREFIX, Recorder, Request, select
 from tools.nemesis.single_key import draw_key
+from tools.shared_client.workload import UNAVAILABLE, SharedClient
 
 PREFIXES = {kind: f"{PREFIX}shared/{{{kind}}}/" for kind in ("tasks", "threads")}
 # So many share each client. With fewer, a store of three groups has too few calls at a time for each group.

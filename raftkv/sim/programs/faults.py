@@ -22,8 +22,8 @@ from raftkv.sim.programs.cluster import SimCluster
 from raftkv.sim.programs.history import Call as ClientCall
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
-from raftkv.sim.programs.sockets import Manner, Proxy, Sockets
 from raftkv.sim.world.plan import ScheduledFault
+from raftkv.sim.world.sockets import Manner, Proxy, Sockets
 from raftkv.sim.world.world import Call, World
 
 _PROCESS_FAULTS = ("pause", "pause", "kill", "isolate")

@@ -11,10 +11,10 @@ from typing import Any, NoReturn, Protocol
 from raftkv.errors import RaftkvError
 from raftkv.sim.programs.conditions import Conditions
 from raftkv.sim.programs.sigterm import Sigterm
-from raftkv.sim.programs.sockets import Sockets
-from raftkv.sim.programs.transport import SimulatedTransport
 from raftkv.sim.world.internals import unretrieved_error
 from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.transport import SimulatedTransport
 from raftkv.sim.world.world import World
 
 # Stories use this name for the test function.

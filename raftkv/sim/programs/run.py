@@ -26,9 +26,9 @@ from raftkv.sim.programs.faults import ProgramFaults
 from raftkv.sim.programs.history import Call, CallHistory
 from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, is_crash
 from raftkv.sim.programs.processes import Process
-from raftkv.sim.programs.sockets import Sockets
 from raftkv.sim.report import gc_disabled
 from raftkv.sim.world.internals import discard_coroutines, running_loop, set_running_loop
+from raftkv.sim.world.sockets import Sockets
 from raftkv.sim.world.story import Story
 from raftkv.sim.world.world import World
 

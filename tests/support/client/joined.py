@@ -6,7 +6,7 @@ from typing import Any
 
 from raftkv.client.async_client import BaseClient
 from raftkv.client.requests import Reply, Request
-from raftkv.sim.shared_client.workload import has_joined_calls
+from tools.shared_client.workload import has_joined_calls
 
 
 class JoinedRequests:

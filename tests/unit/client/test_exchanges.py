@@ -11,7 +11,7 @@ from raftkv.client.http.exchanges import Exchanges
 from raftkv.client.http.transport import NoReply
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
-from raftkv.sim.programs.transport import SimulatedTransport
+from raftkv.sim.world.transport import SimulatedTransport
 from tests.support.client.stub import HANGS, Answer, Slow, Step, Stub
 
 

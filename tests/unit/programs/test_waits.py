@@ -10,7 +10,7 @@ from typing import get_args
 import pytest
 
 from raftkv import AsyncClient, LockHeld, NoQuorum, Unreachable
-from raftkv.sim.programs.sockets import Manner, Proxy
+from raftkv.sim.world.sockets import Manner, Proxy
 from raftkv.testing import Sim, SimulationFailed, simulate
 from tests.support.scale import scaled, spread_rows
 

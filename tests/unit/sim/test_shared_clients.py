@@ -7,8 +7,8 @@ from itertools import count
 
 import pytest
 
-from raftkv.sim.shared_client.run import PROBES, play
 from tests.support.scale import scaled
+from tools.shared_client.run import PROBES, play
 
 KINDS = ("open", "secured", "sharded", "sharded and secured")  # by seed
 

@@ -32,9 +32,9 @@ from raftkv.sim.history.run import HistoryRun
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import Report, report
 from raftkv.sim.sharding.group_clusters import GroupBackup
-from raftkv.sim.shared_client.transport import SimClient
-from raftkv.sim.shared_client.workload import UNAVAILABLE, SharedClient
 from raftkv.verify.history import Get, History, Operation, Outcome
+from tools.shared_client.transport import SimClient
+from tools.shared_client.workload import UNAVAILABLE, SharedClient
 
 T = TypeVar("T")
 

@@ -19,7 +19,7 @@ from raftkv.errors import NoQuorum, TimedOut
 from raftkv.sim.history.rest import exchange
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_calls import GroupNetwork
-from raftkv.sim.shared_client.workload import has_joined_calls
+from tools.shared_client.workload import has_joined_calls
 
 # These are shares of the responses. Responses to joined calls are rarer, so more of them are lost.
 _LOST, _LOST_IF_JOINED, _DELAYED = 0.03, 0.25, 0.3
