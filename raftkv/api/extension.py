@@ -15,14 +15,14 @@ from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.logins import Logins
 from raftkv.api.http.origin_check import Guard
 from raftkv.api.http.traffic import Traffic
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 
 
 @dataclass(frozen=True, slots=True)
 class ClientPort:
-    """The objects that the APIs of a node share. ``database`` has no user's restrictions."""
+    """The objects that the APIs of a node share."""
 
-    database: Database
+    database: NodeDatabase
     limits: ApiLimits
     clients: Clients
     guard: Guard

@@ -20,7 +20,7 @@ from raftkv.api.http.logins import Logins
 from raftkv.api.http.origin_check import Guard
 from raftkv.api.http.traffic import Traffic
 from raftkv.api.sharding.forwarding import Forwarding
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 
 # Draining ends when no request has arrived for this long.
 _QUIET_S = 0.25
@@ -39,7 +39,7 @@ class RestServer:
 
     def __init__(
         self,
-        database: Database,
+        database: NodeDatabase,
         limits: ApiLimits,
         audit: AuditLog | None = None,
         extension: Callable[[ClientPort], Extension] | None = None,

@@ -5,11 +5,11 @@ state machine rejects into typed errors. REST, embedded nodes, locks and electio
 it. It knows its node only as an interface (``NodeInterface``), so it imports nothing from ``server``.
 """
 
+from raftkv.database.authorized import Database
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
 from raftkv.database.database import NodeDatabase
-from raftkv.database.interface import Database
 from raftkv.database.locks import AcquireRequest
-from raftkv.database.node_interface import NodeInterface
+from raftkv.database.node_interface import NodeInterface, OpenNode
 from raftkv.kv.store.store import prefix_end
 
 __all__ = [
@@ -20,5 +20,6 @@ __all__ = [
     "Freshness",
     "NodeDatabase",
     "NodeInterface",
+    "OpenNode",
     "prefix_end",
 ]

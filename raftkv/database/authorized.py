@@ -1,7 +1,8 @@
 """The database as one user may use it: this module says which permission each operation needs.
 
-``UserDatabase`` wraps a ``Database``, and inherits nothing. So it lacks an operation that isn't listed here:
-mypy reports that, and ``tests/unit/database/test_authorized.py`` verifies that each one checks a permission.
+``UserDatabase`` wraps a ``NodeDatabase``, and inherits nothing. So it lacks an operation that isn't listed
+here, and mypy reports a call of it. ``tests/unit/database/test_authorized.py`` verifies that each listed
+operation checks a permission. ``NodeDatabase`` documents the operations.
 
 Checks use the state of this node at the time of the operation: for a read, that is after ``refresh``.
 """
@@ -17,20 +18,19 @@ from typing import Any
 from raftkv.base.metrics import NodeHistograms
 from raftkv.consensus.types import Change, Index, NodeId, Term
 from raftkv.database.auth.accounts import Accounts
-from raftkv.database.auth.etcd_logins import EtcdLogins
 from raftkv.database.auth.permissions import Action, needs_of
 from raftkv.database.auth.sessions import Session
 from raftkv.database.auth.usage import require_share
 from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
+from raftkv.database.database import NodeDatabase
 from raftkv.database.history.reading import HistoryPage, KeyChanges, KeyQuestion, PageQuestion
-from raftkv.database.interface import Database
 from raftkv.database.listing import RangeView, item_at
-from raftkv.database.locks import AcquireRequest, Locks, held
-from raftkv.database.node_interface import Backup, NodeInterface
+from raftkv.database.locks import AcquireRequest, NodeLocks, held
+from raftkv.database.node_interface import Backup, NodeInterface, OpenNode
 from raftkv.database.queue_load import QueueLoad
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
-from raftkv.database.sharding.sharding import OtherGroups, Sharding
+from raftkv.database.sharding.sharding import Sharding
 from raftkv.database.types import LeaseState, Statistics
 from raftkv.database.watching import Watch
 from raftkv.errors import LockHeld
@@ -38,7 +38,6 @@ from raftkv.kv.commands.commands import Grant, KeepAlive, Revoke, UserCommand
 from raftkv.kv.commands.operations import Operation, Put
 from raftkv.kv.commands.results import DeleteResult, Failure, OperationResult
 from raftkv.kv.machine.reading import Read
-from raftkv.kv.store.fair_share import NO_USER, FairShares
 from raftkv.kv.store.locks import LockEntries, LockEntry, LockId
 from raftkv.kv.store.row import FIRST_KEY, Item
 from raftkv.replica.interfaces import PeerView
@@ -49,11 +48,12 @@ READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
 class UserDatabase:
     """One user's ``Database``. Every operation also raises ``PermissionDenied`` and ``Unauthenticated``."""
 
-    def __init__(self, database: Database, session: Session) -> None:
+    def __init__(self, database: NodeDatabase, session: Session) -> None:
         self.session = session
         self._all = database
         self.sharding = database.sharding
-        self.service = UserNode(database.service, session)
+        self.service: OpenNode = database.service
+        self.node = UserNode(database.service, session)
         self.locks = UserLocks(database.locks, session, database.sharding, self._require_lease)
         self.etcd = database.etcd.through(self)
 
@@ -65,11 +65,10 @@ class UserDatabase:
         *,
         deadline: float,
         idempotency_key: str | None = None,
-        user: str = NO_USER,
         adds_bytes: int = 0,
         fingerprint: bytes | None = None,
     ) -> Any:
-        """Authorizes and applies a command. ``user`` is ignored: the session's user counts."""
+        """Authorizes a command, and applies it in the name of the session's user."""
         if isinstance(command, Revoke) and not self.session.access.is_admin:
             # All keys of the lease are checked, and this node may not know the latest ones yet.
             await self._all.service.barrier(deadline)
@@ -89,10 +88,9 @@ class UserDatabase:
         *,
         deadline: float,
         idempotency_key: str | None = None,
-        user: str = NO_USER,
         adds_bytes: int = 0,
     ) -> asyncio.Future[Any] | None:
-        """Authorizes a command, and tries to submit it. ``user`` is ignored, as in ``execute``."""
+        """Authorizes a command, and tries to submit it."""
         self.authorize(command)
         return self._all.maybe_submit(
             command,
@@ -131,9 +129,7 @@ class UserDatabase:
             for need in leases:
                 self._require_lease(need.action, need.lease)
 
-    async def require_room(
-        self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str = NO_USER
-    ) -> None:
+    async def require_room(self, adds_bytes: int, deadline: float, idempotency_key: str | None) -> None:
         self.session.require_any(WRITE)
         await self._all.require_room(adds_bytes, deadline, idempotency_key, self.session.user)
 
@@ -197,10 +193,6 @@ class UserDatabase:
         with self._counting_a_watch():
             return await self._all.wait_for_change(key, since, until=until)
 
-    async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
-        self.session.require_admin()
-        await self._all.admit_moved(adds_bytes, deadline)
-
     # -- leases: using one needs the permissions for all of its keys ---------------------------------------
 
     def lease(self, lease: int) -> LeaseState | None:
@@ -246,21 +238,6 @@ class UserDatabase:
         self.session.require_admin()
         return self._all.shard_admin
 
-    @property
-    def etcd_logins(self) -> EtcdLogins:
-        self.session.require_admin()
-        return self._all.etcd_logins
-
-    @property
-    def other_groups(self) -> OtherGroups | None:
-        self.session.require_admin()
-        return self._all.other_groups
-
-    @property
-    def watch_shares(self) -> FairShares:
-        self.session.require_admin()
-        return self._all.watch_shares
-
     async def queue_load(self) -> dict[str, QueueLoad]:
         self.session.require_role()
         return await self._all.queue_load()
@@ -277,10 +254,6 @@ class UserDatabase:
     def quota_bytes(self) -> float:
         self.session.require_role()
         return self._all.quota_bytes
-
-    def close_watches(self) -> None:
-        self.session.require_admin()
-        self._all.close_watches()
 
     # -- open to every user: they show and change nothing --------------------------------------------------
 
@@ -305,15 +278,20 @@ class UserDatabase:
     def result_bytes(self, command: UserCommand) -> int:
         return self._all.result_bytes(command)
 
-    def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
-        return self._all.has_applied(idempotency_key, self.session.user)
+
+Database = NodeDatabase | UserDatabase
+"""The database of a request. mypy reports the call of an operation that only one of the two classes has."""
 
 
 class UserLocks:
     """Locks and elections as one user may use them. The permissions for the key NAME govern the lock NAME."""
 
     def __init__(
-        self, locks: Locks, session: Session, sharding: Sharding, require_lease: Callable[[Action, int], None]
+        self,
+        locks: NodeLocks,
+        session: Session,
+        sharding: Sharding,
+        require_lease: Callable[[Action, int], None],
     ) -> None:
         self._all = locks
         self._session = session
@@ -357,7 +335,6 @@ class UserLocks:
         token: int = 0,
         if_revision: int = 0,
         idempotency_key: str | None = None,
-        user: str = NO_USER,
     ) -> DeleteResult:
         self._session.require_key(WRITE, lock.name)
         return await self._all.release(
@@ -378,7 +355,6 @@ class UserLocks:
         *,
         deadline: float,
         idempotency_key: str | None = None,
-        user: str = NO_USER,
     ) -> LockEntry:
         self._session.require_key(WRITE, lock.name)
         return await self._all.proclaim(
@@ -387,17 +363,13 @@ class UserLocks:
 
 
 class UserNode:
-    """A ``NodeInterface`` as one user may use it."""
+    """The members of ``NodeInterface`` that need a permission. The others are in ``OpenNode``."""
 
     def __init__(self, service: NodeInterface, session: Session) -> None:
         self._all = service
         self._session = session
 
     # -- for administrators --------------------------------------------------------------------------------
-
-    def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
-        self._session.require_admin()
-        return self._all.propose(command, deadline)
 
     async def backup(self) -> Backup:
         self._session.require_admin()
@@ -441,61 +413,3 @@ class UserNode:
     def members(self) -> dict[str, Any]:
         self._session.require_role()
         return self._all.members()
-
-    # -- open to every user: what each response says anyway, and waiting -----------------------------------
-
-    @property
-    def node_id(self) -> NodeId:
-        return self._all.node_id
-
-    @property
-    def cluster_id(self) -> str:
-        return self._all.cluster_id
-
-    @property
-    def members_checksum(self) -> str:
-        return self._all.members_checksum
-
-    @property
-    def previous_cluster_ids(self) -> Sequence[str]:
-        return self._all.previous_cluster_ids
-
-    @property
-    def leader(self) -> NodeId | None:
-        return self._all.leader
-
-    @property
-    def term(self) -> int:
-        return self._all.term
-
-    @property
-    def is_log_stuck(self) -> bool:
-        return self._all.is_log_stuck
-
-    @property
-    def stopping(self) -> bool:
-        return self._all.stopping
-
-    def client_url(self, node: NodeId) -> str | None:
-        return self._all.client_url(node)
-
-    def barrier(self, deadline: float, *, by_lease: bool = False) -> Awaitable[None]:
-        return self._all.barrier(deadline, by_lease=by_lease)
-
-    def unconfirmed_members(self, deadline: float) -> Awaitable[list[NodeId]]:
-        return self._all.unconfirmed_members(deadline)
-
-    def reached(self, revision: int, deadline: float) -> Awaitable[None]:
-        return self._all.reached(revision, deadline)
-
-    def require(self, feature: str, deadline: float) -> Awaitable[None]:
-        return self._all.require(feature, deadline)
-
-    def staleness_ms(self) -> float | None:
-        return self._all.staleness_ms()
-
-    def confirmed_age_ms(self) -> float | None:
-        return self._all.confirmed_age_ms()
-
-    def cluster_time(self) -> tuple[int, bool]:
-        return self._all.cluster_time()

@@ -10,8 +10,8 @@ from hashlib import sha256
 from itertools import chain, starmap
 from typing import Any, NamedTuple
 
+from raftkv.database.authorized import Database
 from raftkv.database.consistency import LINEARIZABLE
-from raftkv.database.interface import Database
 from raftkv.database.large_requests import (
     LARGE_BYTES,
     TimeSlice,

@@ -6,7 +6,7 @@ import asyncio
 from typing import Literal, NamedTuple, get_args
 
 from raftkv.base.text import format_duration
-from raftkv.database.node_interface import NodeInterface
+from raftkv.database.node_interface import OpenNode
 from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TooStale
 from raftkv.kv.store.store import Store
 
@@ -41,12 +41,12 @@ CURRENT = Freshness("linearizable", None)
 
 
 async def wait_until_fresh(
-    service: NodeInterface, store: Store, consistency: Consistency, deadline: float
+    service: OpenNode, store: Store, consistency: Consistency, deadline: float
 ) -> Freshness:
     """Return once this node's state is as fresh as ``consistency`` requires.
 
-    Raises ``NoQuorum``, ``TooStale``, ``RevisionCompacted``, and the errors of ``NodeInterface.barrier`` and
-    ``NodeInterface.reached``.
+    Raises ``NoQuorum``, ``TooStale``, ``RevisionCompacted``, and the errors of ``OpenNode.barrier`` and
+    ``OpenNode.reached``.
     """
     level, min_revision, max_staleness_ms = consistency
     if level != "stale":
@@ -67,7 +67,7 @@ async def wait_until_fresh(
     return Freshness(level, await _refreshed(service, max_staleness_ms, deadline))
 
 
-async def _refreshed(service: NodeInterface, max_staleness_ms: float, deadline: float) -> float:
+async def _refreshed(service: OpenNode, max_staleness_ms: float, deadline: float) -> float:
     """Returns how old this node's state may be, in ms. Asks the leader first if it is older than allowed."""
     age_ms = service.confirmed_age_ms()
     if age_ms is None or age_ms > max_staleness_ms:

@@ -1,4 +1,18 @@
-"""The node's own implementation of ``Database``. The operations are documented in ``interface.py``."""
+"""The operations that front ends call: ``await db.execute(Put(key, value), idempotency_key=k, deadline=d)``.
+
+``NodeDatabase`` does the work, and ``UserDatabase`` (``authorized.py``) wraps it in a user's permissions.
+
+Rules:
+
+- A ``deadline`` is a time of the event loop's clock in seconds: ``loop.time() + 5``.
+- Every failure raises a ``RaftkvError`` whose ``outcome`` says whether the operation may have been applied.
+- Every write is a command (``kv/commands``), which a front end builds and passes to ``execute``.
+- With an ``idempotency_key``, a write that is repeated within an hour, on any node, is applied only once.
+- A write's ``user`` is the one whose idempotency key it is, and in whose share its leases count
+  (``kv/store/fair_share.py``). ``UserDatabase`` gives it.
+- A read has two steps. ``await refresh(...)`` returns once this node's state is as fresh as required. What
+  ``item``, ``view`` and ``lease`` return from then until the next ``await`` is as fresh. ``get`` does both.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +25,6 @@ from raftkv.archive.archive import Archive
 from raftkv.base.text import size_text
 from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.etcd_logins import EtcdLogins
-from raftkv.database.auth.sessions import Session
 from raftkv.database.consistency import (
     LINEARIZABLE,
     Consistency,
@@ -112,10 +125,11 @@ class NodeDatabase:
         self._machine = machine
         # A state machine never replaces its store.
         self._store = machine.store
+        # What this node knows of the groups.
         self.sharding = Sharding(machine, service.cluster_id)
         self._history = HistoryReader(machine, self.sharding, archive)
         # Only a ``UserDatabase`` has a session.
-        self.session: Session | None = None
+        self.session = None
         self.other_groups = other_groups
         self._shard_admin = None
         if other_groups is not None:
@@ -124,9 +138,11 @@ class NodeDatabase:
             other_groups.own_identity = lambda: self.sharding.identity
         self._accounts = Accounts(self, machine, hub, root_tokens)
         self.write_space = WriteSpace()
-        # ``UserDatabase`` counts each user's watches here.
+        # ``UserDatabase`` counts here how many watches each user has on this node.
         self.watch_shares = FairShares()
+        # Locks, elections and services.
         self.locks = NodeLocks(self, self.sharding, machine.store, hub)
+        # The operations of etcd's API, and the tokens that its clients get for a password.
         self.etcd = EtcdOperations(self, self, machine)
         self.etcd_logins = EtcdLogins(self, self._accounts, machine)
         self.quota = quota or Quota()
@@ -134,27 +150,39 @@ class NodeDatabase:
 
     @property
     def user(self) -> str:
-        return NO_USER if self.session is None else self.session.user
+        """The name of the database's user. The node's own database has none."""
+        return NO_USER
+
+    @property
+    def node(self) -> NodeInterface:
+        """The node's status and administration. A user has them only here, and not in ``service``."""
+        return self.service
 
     @property
     def quota_bytes(self) -> float:
+        """How large the store may become; infinite without a limit."""
         return self.quota.limit_bytes
 
     @property
     def accounts(self) -> Accounts:
+        """Users, roles and tokens. ``UserDatabase`` enforces them."""
         return self._accounts
 
     @property
     def shard_admin(self) -> ShardAdmin:
+        """Groups, and the shards that they own."""
         if self._shard_admin is None:
             raise BadRequest("this node can't reach other groups")
         return self._shard_admin
 
     async def shard_load(self) -> list[Load]:
+        """Returns how busy and large each shard is, as this node counted. Other groups' shards show zero."""
         loads, shards = await self.sharding.load.read(), self._machine.shards
         return [load if shards is None or shards.serving[at] else NO_LOAD for at, load in enumerate(loads)]
 
     async def queue_load(self) -> dict[str, QueueLoad]:
+        """The jobs of the queues that this group serves, by name."""
+
         def serves(key: bytes) -> bool:
             return (shards := self._machine.shards) is None or bool(shards.serving[shard_of(key)])
 
@@ -165,16 +193,25 @@ class NodeDatabase:
     async def get(
         self, key: bytes, *, deadline: float, consistency: Consistency = LINEARIZABLE, revision: int = 0
     ) -> Item | None:
+        """Returns the key's item, or None if it doesn't exist.
+
+        Raises the errors of ``refresh`` and ``item``.
+        """
         # Check first, so that a key of another group is rejected even if this group has no quorum.
         self.sharding.require_range(key, key + b"\0")
         await self.refresh(consistency, deadline)
         return await item_at(self, key, revision)
 
     def refresh(self, consistency: Consistency, deadline: float) -> Awaitable[Freshness]:
+        """Return once this node's state is as fresh as ``consistency`` requires.
+
+        Raises ``NoQuorum``, ``TooStale``, ``NotReached`` or ``RevisionCompacted``.
+        """
         return wait_until_fresh(self.service, self._store, consistency, deadline)
 
     @property
     def revision(self) -> int:
+        """The last revision that this node has applied."""
         return self._store.revision
 
     @property
@@ -183,6 +220,10 @@ class NodeDatabase:
         return oldest_revision(self._store, self.archive)
 
     def item(self, key: bytes, revision: int = 0) -> Item | None:
+        """Returns this node's item of ``key``, now or as it was at ``revision``.
+
+        Raises ``FutureRevision``, ``RevisionCompacted`` and ``ShardMoved``.
+        """
         if self._machine.shards is not None:
             self.sharding.take(key)
             revision = revision and self.sharding.revision(key, key + b"\0", revision)
@@ -195,6 +236,12 @@ class NodeDatabase:
             raise compacted(self._store, revision, error.oldest) from None
 
     def view(self, start: bytes, end: bytes | None, revision: int = 0, *, partial: bool = False) -> RangeView:
+        """Returns this node's keys from ``start`` to before ``end`` (None: to the last), now or at
+        ``revision``.
+
+        With ``partial``, a range that spans several groups shows only this group's keys; see
+        ``Sharding.layout``. Raises ``FutureRevision``, ``ShardMoved`` and ``CrossShard``.
+        """
         if self.sharding.spans_groups(start, end):
             if revision:
                 raise CrossShard(
@@ -214,10 +261,14 @@ class NodeDatabase:
         )
 
     def read(self, operation: Read, max_bytes: int) -> OperationResult | Failure:
+        """The result of an operation on this node now, with at most ``max_bytes`` of keys and values. Raises
+        ``ShardMoved`` and ``CrossShard``.
+        """
         self.sharding.take_command(operation)
         return read(self._machine, operation, max_bytes)
 
     def lease(self, lease: int) -> LeaseState | None:
+        """Returns the state of a lease, or None if it doesn't exist. Raises ``ShardMoved``."""
         self.sharding.require_lease(lease)
         known = self._machine.leases.get(lease)
         return (
@@ -227,6 +278,7 @@ class NodeDatabase:
         )
 
     def leases(self, after: int, limit: int) -> list[LeaseState]:
+        """The first ``limit`` leases of this group with an id above ``after``, sorted by id."""
         shards, leases = self._machine.shards, self._machine.leases
         found: list[tuple[int, Any]] = []
         while len(found) < limit and (page := leases.page(after, limit)):
@@ -240,6 +292,7 @@ class NodeDatabase:
         return self._states(found[:limit])
 
     def leased_keys(self, lease: int, start: bytes = b"", end: bytes | None = None) -> Iterator[bytes]:
+        """The keys of a range that are deleted with ``lease``, sorted. Read them before anything changes."""
         return self._store.leased_keys.of(lease, start, end)
 
     def _states(self, leases: Iterable[tuple[int, Any]]) -> list[LeaseState]:
@@ -250,34 +303,58 @@ class NodeDatabase:
         ]
 
     async def history_page(self, question: PageQuestion, deadline: float) -> HistoryPage:
+        """Returns this group's part of a page of keys at earlier moments, or of deleted keys.
+
+        Raises the same errors as ``HistoryReader.page``.
+        """
         return await self._history.page(question, deadline)
 
     async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
+        """Returns this group's part of a key's history.
+
+        Raises the same errors as ``HistoryReader.key_changes``.
+        """
         return await self._history.key_changes(question, deadline)
 
     # -- watches -------------------------------------------------------------------------------------------
 
     def watch(self, start: bytes, end: bytes | None, after: int | None = None) -> Watch:
+        """Watch the keys from ``start`` to before ``end`` (None: to the last) for changes after the revision
+        ``after`` (None: from now on). Raises ``ShardMoved`` and ``CrossShard``.
+        """
         if self._machine.shards is not None:
             self.sharding.require_range(start, end)
         return Watch(self._hub, start, end, after, self.archive)
 
     def check_watches(self, most: int) -> None:
+        """Raises ``ShuttingDown`` if the node is stopping, and ``TooManyRequests`` if there are ``most``
+        watches.
+        """
         if self._hub.is_closed:
             raise ShuttingDown("this node is stopping; watch on another", retry_after_ms=100)
         if len(self._hub) - self._hub.for_locks >= most:
             raise TooManyRequests(f"this node has {most} watches; ask another", retry_after_ms=1000)
 
     def close_watches(self) -> None:
+        """End all current and future watches: they must continue on another node."""
         self._hub.close()
 
     async def require_history(self, after: int, deadline: float) -> None:
+        """Return if the changes after the revision ``after`` are kept. Raises ``RevisionCompacted``."""
         if after < self.oldest_revision and self.archive is not None:
             await self.archive.can_read(after)
         if after < (oldest := self.oldest_revision):
             raise compacted(self._store, after + 1, oldest + 1)
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
+        """Waits until ``key`` is put or deleted after the revision ``since``, and returns whether it was.
+
+        The wait ends at the time ``until``, or when the node stops. False means that the key is unchanged up
+        to the current revision.
+
+        Raises ``RevisionCompacted`` if ``since`` is a revision of the cluster that this cluster was restored
+        from. Also raises as ``Sharding.require_watched``.
+        """
         self.sharding.require_range(key, key + b"\0")
         check_same_history(self._store, since)
 
@@ -318,11 +395,10 @@ class NodeDatabase:
         leases = len(self._machine.leases)
         return Statistics(store.revision, len(store), self._used_bytes, leases, len(self._hub))
 
-    # -- writes --------------------------------------------------------------------------------------------
+    # -- writes: ``Executor`` documents ``execute`` and ``has_applied`` --------------------------------------
 
     def authorize(self, command: UserCommand) -> None:
-        # The node itself may do everything.
-        pass
+        """Raises ``PermissionDenied`` if the user may not apply a command. The node itself may apply all."""
 
     async def execute(
         self,
@@ -364,6 +440,11 @@ class NodeDatabase:
         user: str = NO_USER,
         adds_bytes: int = 0,
     ) -> asyncio.Future[Any] | None:
+        """Propose a command now, so that many can be under way without a task for each. Returns None, and
+        does nothing, if the command may have to wait for room or for a check: ``execute`` it then.
+
+        It raises as ``execute``, at once or through the future. Pass an error to ``with_condition``.
+        """
         encoded = self._take(command, idempotency_key, user, None)
         if isinstance(command, Put):
             adds_bytes = len(command.key) + len(command.value)
@@ -386,6 +467,7 @@ class NodeDatabase:
         return encode(once if user == NO_USER else AsUser(user, once))
 
     def result_bytes(self, command: UserCommand) -> int:
+        """Estimates the memory of a command's result (``result_sizes.py``). Never show it to a client."""
         return result_bytes(self._store, command)
 
     def has_applied(self, idempotency_key: str | None, user: str = NO_USER) -> bool:
@@ -396,6 +478,10 @@ class NodeDatabase:
     async def require_room(
         self, adds_bytes: int, deadline: float, idempotency_key: str | None, user: str = NO_USER
     ) -> None:
+        """Waits until ``adds_bytes`` of keys and values may be written.
+
+        Raises ``DiskFull``, ``Overloaded``, ``QuotaExceeded``, or what ``OpenNode.barrier`` raises.
+        """
         if not self._admits(adds_bytes):
             await self._wait_for_room(adds_bytes, deadline, idempotency_key, user)
 
@@ -423,6 +509,11 @@ class NodeDatabase:
         return self._store.size_bytes + self.quota.overhead_bytes
 
     async def admit_moved(self, adds_bytes: int, deadline: float) -> None:
+        """Waits until ``adds_bytes`` of a shard that moves here may be written.
+
+        Raises the same errors as a write, but at a lower limit: the rest of the quota is for clients, whose
+        writes must not fail because of a move.
+        """
         size_bytes = self._used_bytes + adds_bytes
         if size_bytes > _MOVES_SHARE * self.quota.limit_bytes:
             raise QuotaExceeded(
@@ -440,7 +531,7 @@ class NodeDatabase:
         This node may not have known yet that keys were deleted, or that the write is already applied. Also,
         space may be about to be freed.
 
-        Raises ``DiskFull``, ``Overloaded``, ``QuotaExceeded``, or what ``NodeInterface.barrier`` raises.
+        Raises ``DiskFull``, ``Overloaded``, ``QuotaExceeded``, or what ``OpenNode.barrier`` raises.
         """
         loop = asyncio.get_running_loop()
         give_up_at = deadline - (deadline - loop.time()) * _WRITING_SHARE

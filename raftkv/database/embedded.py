@@ -8,7 +8,7 @@ from collections.abc import Awaitable
 from typing import Required, TypedDict, Unpack
 
 from raftkv.database.consistency import LINEARIZABLE, Consistency
-from raftkv.database.interface import Database
+from raftkv.database.database import NodeDatabase
 from raftkv.database.node_interface import Backup
 from raftkv.errors import BadRequest
 from raftkv.kv.commands.commands import Grant, KeepAlive, Revoke
@@ -18,7 +18,7 @@ from raftkv.kv.store.row import Item, stored_key
 
 
 class WriteOptions(TypedDict, total=False):
-    """The keyword arguments of writes. ``interface.py`` explains them."""
+    """The keyword arguments of writes. ``database.py`` explains them."""
 
     deadline: Required[float]
     idempotency_key: str | None
@@ -31,7 +31,7 @@ class EmbeddedDatabase:
     Writes raise the errors of ``Executor.execute``, and reads those of ``Database.get``.
     """
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: NodeDatabase) -> None:
         self._all = database
 
     @property

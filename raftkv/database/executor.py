@@ -10,7 +10,7 @@ from raftkv.kv.store.fair_share import NO_USER
 
 
 class Executor(Protocol):
-    """Applies commands. Every ``Database`` is one."""
+    """Applies commands without checking permissions. ``NodeDatabase`` implements it."""
 
     @property
     def service(self) -> NodeInterface:

@@ -27,7 +27,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from hashlib import sha256
 from itertools import takewhile
-from typing import Any, Protocol, cast
+from typing import Any, cast
 
 from raftkv.base.logs import get_logger
 from raftkv.base.text import size_text
@@ -109,66 +109,11 @@ class AcquireRequest:
         return self.keeps_entry or self.idempotency_key is not None
 
 
-class Locks(Protocol):
-    """The locks and elections of a ``Database``. All methods raise as ``Database.execute`` does."""
-
-    def entries(self, lock: LockId) -> LockEntries:
-        """The entries of a lock on this node, in order. See ``Database.refresh``. Raises ``ShardMoved``."""
-        ...
-
-    def require_room(self, service: LockId, key: bytes, value: bytes) -> None:
-        """Raises ``TooCostly`` if a service would grow too large with this instance: each of its watchers
-        gets all instances after each change. Registrations that are in progress aren't counted.
-        """
-        ...
-
-    async def acquire(
-        self, lock: LockId, candidate: AcquireRequest, *, wait_ms: float, timeout_ms: float
-    ) -> LockEntry:
-        """Waits at most ``wait_ms`` for the lock, and returns the candidate's entry.
-
-        ``timeout_ms`` applies to each write and each confirmation. If the candidate's lease or idempotency
-        key already has an entry, that entry is returned again.
-
-        Cancelling the call gives the entry up. Raises ``LockHeld``, after which the candidate has no entry,
-        and ``NoSuchLease`` if the lease doesn't exist or has expired. With ``keeps_entry``, the entry is
-        never given up.
-        """
-        ...
-
-    async def release(
-        self,
-        lock: LockId,
-        *,
-        deadline: float,
-        lease: int = 0,
-        token: int = 0,
-        if_revision: int = 0,
-        idempotency_key: str | None = None,
-        user: str = NO_USER,
-    ) -> DeleteResult:
-        """Deletes the entry with this ``lease``, or with this fencing ``token``. It needn't be the first.
-
-        With ``if_revision``, the entry is deleted only if that is its ``mod_revision``.
-        """
-        ...
-
-    async def proclaim(
-        self,
-        lock: LockId,
-        lease: int,
-        value: bytes,
-        *,
-        deadline: float,
-        idempotency_key: str | None = None,
-        user: str = NO_USER,
-    ) -> LockEntry:
-        """Change the value of the first entry, which must have this ``lease``. Raises ``NotHolder``."""
-        ...
-
-
 class NodeLocks:
-    """The ``Locks`` of one node. It checks no permissions."""
+    """The locks and elections of one node. It checks no permissions.
+
+    All methods raise as ``Executor.execute`` does.
+    """
 
     def __init__(self, executor: Executor, sharding: Sharding, store: Store, hub: Hub) -> None:
         self._hub = hub
@@ -179,10 +124,14 @@ class NodeLocks:
         self._leaving: set[asyncio.Task[None]] = set()
 
     def entries(self, lock: LockId) -> LockEntries:
+        """The entries of a lock on this node, in order. See ``Database.refresh``. Raises ``ShardMoved``."""
         self._sharding.require_range(lock.prefix, lock.end)
         return LockEntries(self._store, lock)
 
     def require_room(self, service: LockId, key: bytes, value: bytes) -> None:
+        """Raises ``TooCostly`` if a service would grow too large with this instance: each of its watchers
+        gets all instances after each change. Registrations that are in progress aren't counted.
+        """
         instances = LockEntries(self._store, service)
         former = instances.at(key)
         added_bytes = len(value) - len(former.value) if former else len(key) + len(value)
@@ -200,6 +149,15 @@ class NodeLocks:
     async def acquire(
         self, lock: LockId, candidate: AcquireRequest, *, wait_ms: float, timeout_ms: float
     ) -> LockEntry:
+        """Waits at most ``wait_ms`` for the lock, and returns the candidate's entry.
+
+        ``timeout_ms`` applies to each write and each confirmation. If the candidate's lease or idempotency
+        key already has an entry, that entry is returned again.
+
+        Cancelling the call gives the entry up. Raises ``LockHeld``, after which the candidate has no entry,
+        and ``NoSuchLease`` if the lease doesn't exist or has expired. With ``keeps_entry``, the entry is
+        never given up.
+        """
         key = lock.key(_suffix_of(candidate), candidate.limit)
         if candidate.lease and is_semaphore(candidate.limit):
             key = await self._key_of_permit(lock, candidate.lease, timeout_ms) or key
@@ -224,6 +182,10 @@ class NodeLocks:
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> DeleteResult:
+        """Deletes the entry with this ``lease``, or with this fencing ``token``. It needn't be the first.
+
+        With ``if_revision``, the entry is deleted only if that is its ``mod_revision``.
+        """
         await self._executor.service.barrier(deadline)
         entry = self.entries(lock).find(lease=lease, token=token)
         if entry is None and idempotency_key is None:
@@ -247,6 +209,7 @@ class NodeLocks:
         idempotency_key: str | None = None,
         user: str = NO_USER,
     ) -> LockEntry:
+        """Change the value of the first entry, which must have this ``lease``. Raises ``NotHolder``."""
         await self._executor.service.barrier(deadline)
         first = self.entries(lock).first
         own = first if first and first.lease == lease else None

@@ -50,19 +50,13 @@ class Backup(Iterator[bytes], Protocol):
     def close(self) -> None: ...
 
 
-class NodeInterface(Protocol):
-    """The node that a database runs on."""
+class OpenNode(Protocol):
+    """The part of a node that every user may use: what each response says anyway, and waiting.
 
-    # -- the state machine ---------------------------------------------------------------------------------
+    NB: nothing checks these members. Declare one that shows more, or changes anything, in ``NodeInterface``.
+    """
 
-    def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
-        """Replicate an encoded command. Returns the state machine's result, once applied *on this node*.
-
-        Raises ``TooLarge`` at once if the command couldn't be replicated, what ``rejections.rejection``
-        returns if the state machine rejects it, and otherwise a ``RaftkvError`` whose ``outcome`` says
-        whether the command may have been applied.
-        """
-        ...
+    # -- the state machine -----------------------------------------------------------------------------------
 
     def barrier(self, deadline: float, *, by_lease: bool = False) -> Awaitable[None]:
         """Waits until this node holds every write that was acknowledged anywhere before the call (ReadIndex).
@@ -122,32 +116,7 @@ class NodeInterface(Protocol):
         """
         ...
 
-    async def backup(self) -> Backup:
-        """Returns a backup of the state machine as it is now.
-
-        Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read,
-        and ``BadRequest`` if the node has a program's own state machine.
-        """
-        ...
-
-    def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
-        """Returns an encoded ``replica.excerpt.Excerpt`` with the committed entries after the index
-        ``after``: all that were acknowledged before the call, or the first few MiB of them.
-
-        Raises ``RevisionCompacted`` if this node no longer has these entries, and ``BadRequest`` if there is
-        no such index, or the node has a program's own state machine. Also raises the errors of ``barrier``.
-        """
-        ...
-
-    def take_snapshot(self, deadline: float) -> Awaitable[dict[str, Any]]:
-        """Take a snapshot on this node, or wait for the one that is being taken. Returns what it covers once
-        it is durable: ``index``, ``term``, ``time_ms``, ``bytes``.
-
-        Raises ``SnapshotFailed``, or ``TimedOut`` (``unknown``: it continues).
-        """
-        ...
-
-    # -- the node and its cluster --------------------------------------------------------------------------
+    # -- the node and its cluster ----------------------------------------------------------------------------
 
     @property
     def node_id(self) -> NodeId: ...
@@ -175,13 +144,60 @@ class NodeInterface(Protocol):
         """Whether this node is shutting down. It still answers, but should get no new requests."""
         ...
 
+    def client_url(self, node: NodeId) -> str | None:
+        """The URL that ``node`` advertises to clients; None until it is known."""
+        ...
+
+    @property
+    def members_checksum(self) -> str:
+        """A checksum of the URLs of all members. It lags behind ``peers`` by a moment."""
+        ...
+
+
+class NodeInterface(OpenNode, Protocol):
+    """The node that a database runs on. Users reach these members only through ``authorized.UserNode``."""
+
+    # -- the state machine -----------------------------------------------------------------------------------
+
+    def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
+        """Replicate an encoded command. Returns the state machine's result, once applied *on this node*.
+
+        Raises ``TooLarge`` at once if the command couldn't be replicated, what ``rejections.rejection``
+        returns if the state machine rejects it, and otherwise a ``RaftkvError`` whose ``outcome`` says
+        whether the command may have been applied.
+        """
+        ...
+
+    async def backup(self) -> Backup:
+        """Returns a backup of the state machine as it is now.
+
+        Raises ``NoQuorum`` if nothing has been applied yet, ``TooManyRequests`` if too many are being read,
+        and ``BadRequest`` if the node has a program's own state machine.
+        """
+        ...
+
+    def read_log(self, after: int, deadline: float) -> Awaitable[bytes]:
+        """Returns an encoded ``replica.excerpt.Excerpt`` with the committed entries after the index
+        ``after``: all that were acknowledged before the call, or the first few MiB of them.
+
+        Raises ``RevisionCompacted`` if this node no longer has these entries, and ``BadRequest`` if there is
+        no such index, or the node has a program's own state machine. Also raises the errors of ``barrier``.
+        """
+        ...
+
+    def take_snapshot(self, deadline: float) -> Awaitable[dict[str, Any]]:
+        """Take a snapshot on this node, or wait for the one that is being taken. Returns what it covers once
+        it is durable: ``index``, ``term``, ``time_ms``, ``bytes``.
+
+        Raises ``SnapshotFailed``, or ``TimedOut`` (``unknown``: it continues).
+        """
+        ...
+
+    # -- the node and its cluster ----------------------------------------------------------------------------
+
     @property
     def histograms(self) -> NodeHistograms:
         """This node's counters and histograms."""
-        ...
-
-    def client_url(self, node: NodeId) -> str | None:
-        """The URL that ``node`` advertises to clients; None until it is known."""
         ...
 
     def status(self) -> dict[str, Any]:
@@ -194,11 +210,6 @@ class NodeInterface(Protocol):
 
     def peers(self) -> Sequence[PeerView]:
         """The other members, sorted by id."""
-        ...
-
-    @property
-    def members_checksum(self) -> str:
-        """A checksum of the URLs of all members. It lags behind ``peers`` by a moment."""
         ...
 
     def members(self) -> dict[str, Any]:

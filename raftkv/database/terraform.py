@@ -18,7 +18,7 @@ from urllib.parse import quote
 
 import msgspec
 
-from raftkv.database.interface import Database
+from raftkv.database.authorized import Database
 from raftkv.database.large_requests import next_slice
 from raftkv.errors import BadRequest, NotHolder, Outcome, RaftkvError
 from raftkv.kv.commands.operations import Compare, Delete, DeleteRange, Operation, Put, Relation, Target, Txn

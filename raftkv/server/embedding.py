@@ -15,7 +15,7 @@ from typing import Any, Self
 from raftkv.client.async_client import AsyncClient
 from raftkv.config import EXIT_CONFIG, Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.embedded import EmbeddedDatabase
 from raftkv.errors import NoQuorum, StartError
 from raftkv.kv.commands.commands import Custom
@@ -202,7 +202,7 @@ class Node:
         timeout_s = self._config.request_timeout_ms / 1000 if timeout is None else timeout
         return asyncio.get_running_loop().time() + timeout_s
 
-    async def _served(self, deadline: float) -> Database:
+    async def _served(self, deadline: float) -> NodeDatabase:
         """Return the database, once the cluster is created. Raises ``NoQuorum``."""
         if self._is_waiting:
             try:

@@ -15,7 +15,7 @@ from raftkv.archive.file import ArchiveFile
 from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
 from raftkv.consensus.types import Index, NodeId, Run
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView, Storage, Transport
@@ -151,7 +151,7 @@ class Environment(Protocol):
 
     def archive_file(self, path: Path, cluster_id: str) -> ArchiveFile: ...
 
-    def front_end(self, database: Database) -> FrontEnd: ...
+    def front_end(self, database: NodeDatabase) -> FrontEnd: ...
 
     def other_groups(self) -> OtherGroups | None:
         """Create the connections to the other groups of a sharded store. Returns None if there

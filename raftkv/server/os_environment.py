@@ -15,7 +15,7 @@ from raftkv.api import ApiLimits, AuditLog, RestServer
 from raftkv.archive.file import ArchiveFile
 from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.errors import StartError
 from raftkv.etcd.api.extension import EtcdApi
 from raftkv.server.memory import Budget, usable_bytes
@@ -91,7 +91,7 @@ class RealEnvironment:
         most = max_forwarded(config.max_connections, has_tls=config.has_tls)
         return HttpGroups(tls, self.secrets.root_tokens, most)
 
-    def front_end(self, database: Database) -> RestFrontEnd:
+    def front_end(self, database: NodeDatabase) -> RestFrontEnd:
         limits = limits_of(self._config, self.memory_bytes)
         return RestFrontEnd(self._config, database, limits, self.secrets.certificates)
 
@@ -120,7 +120,7 @@ class RestFrontEnd:
     """Implements ``server.environment.FrontEnd``: serves the REST API and etcd's API."""
 
     def __init__(
-        self, config: Config, database: Database, limits: ApiLimits, certificates: Certificates | None
+        self, config: Config, database: NodeDatabase, limits: ApiLimits, certificates: Certificates | None
     ) -> None:
         self._listen, self._metrics_listen = config.listen, config.metrics_listen
         self._audit = None if config.audit_log is None else AuditLog(config.audit_log, config.node_id)

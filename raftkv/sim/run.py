@@ -15,7 +15,7 @@ from raftkv.config import Config
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Entry, NodeId
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.environment import FrontEnd
@@ -171,7 +171,7 @@ class Simulation:
         """Returns the event loop for a node's next process."""
         return VirtualLoop(self.world, name, rate, waited_s)  # type: ignore[abstract]
 
-    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         return SimFrontEnd(server)
 
     def client_host(self, name: NodeId) -> str:

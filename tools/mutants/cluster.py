@@ -12,7 +12,7 @@ from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.kv.commands.operations import Put
 from raftkv.kv.commands.results import PutResult
 from raftkv.server.runtime import NodeRuntime
@@ -24,7 +24,7 @@ from raftkv.sim.world.plan import Plan
 
 T = TypeVar("T")
 
-Request = Callable[[Database, float], Awaitable[T]]
+Request = Callable[[NodeDatabase, float], Awaitable[T]]
 """Called with the deadline."""
 
 Script = Callable[["ScriptedCluster"], None]

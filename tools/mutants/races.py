@@ -7,7 +7,7 @@ from unittest.mock import patch
 
 from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.consensus.types import Limits, NodeId, Remove, Timing
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.sim.node.server import SimServer
 from tools.mutants.cluster import ScriptedCluster, checked_scenario, scenario
@@ -71,7 +71,7 @@ def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
     written_ms = cluster.world.now_ms
     cluster.wait(1_000)
 
-    async def read(db: Database, deadline: float) -> None:
+    async def read(db: NodeDatabase, deadline: float) -> None:
         store = follower.machine.store
         _, claimed_ms = await wait_until_fresh(db.service, store, Consistency("stale", first), deadline)
         assert store.revision < last, "the read came too late to show anything"

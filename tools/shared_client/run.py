@@ -19,7 +19,7 @@ from raftkv import verify
 from raftkv.client.calls.accounts import Permission
 from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.errors import PermissionDenied
 from raftkv.kv.store.history import Change
@@ -69,7 +69,7 @@ def _is_secured(seed: int) -> bool:
 
 
 class _Group(HistoryGroup):
-    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         database.accounts.set_root_tokens([_ROOT_TOKEN] if _is_secured(self.seed) else [])
         return super().front_end(server, config, database)
 

@@ -127,9 +127,9 @@ async def get_status(request: Request) -> Response:
 
 def _status_and_urls(request: Request) -> tuple[dict[str, Any], dict[str, str]]:
     """Return the status with URLs that this client can use, and the members' URLs that differ for it."""
-    service = request.database.service
-    status = service.status()
-    if urls := internal_urls(service, status, request.http.headers.get("Host", "")):
+    node = request.database.node
+    status = node.status()
+    if urls := internal_urls(node.peers(), status, request.http.headers.get("Host", "")):
         status |= {
             "url": urls[status["node"]],
             "leader_url": urls.get(status["leader"], status["leader_url"]),
@@ -149,7 +149,7 @@ async def get_cluster(request: Request) -> Response:
     own, urls = _status_and_urls(request)
     if own.get("knows_members") is False:
         raise members_unknown(own["node"])
-    peers = request.database.service.peers()
+    peers = request.database.node.peers()
     voters = own.get("voters", [own["node"], *(peer.node for peer in peers)])
 
     # During a joint change, the old and the new voters each need a majority.
@@ -227,7 +227,7 @@ def _member(
 async def transfer_leadership(request: Request) -> Response:
     """Transfer leadership to a node, or to the best follower."""
     target = (await request.document(Transfer)).id
-    leader, term = await request.database.service.transfer(
+    leader, term = await request.database.node.transfer(
         None if target is None else NodeId(target), request.deadline
     )
     return json_response(Transferred(leader, term))

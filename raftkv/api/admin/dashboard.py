@@ -57,7 +57,7 @@ async def get_dashboard_file(request: Request) -> Response:
 
 
 def _page(request: Request, path: str) -> Response:
-    headers, body = dashboard.page(path, member_origins(request.database.service))
+    headers, body = dashboard.page(path, member_origins(request.database))
     return Response(headers=headers, body=body)
 
 
@@ -73,10 +73,11 @@ async def get_overview(request: Request) -> Response:
 
     For the dashboard: the format may change.
     """
-    database, service = request.database, request.database.service
-    histograms, table = service.histograms, database.sharding.table
+    database = request.database
+    histograms = database.node.histograms
+    table = database.sharding.table
     overview = {
-        **service.brief_status(),
+        **database.node.brief_status(),
         "peers": [
             {
                 "node": peer.node,
@@ -85,7 +86,7 @@ async def get_overview(request: Request) -> Response:
                 "age_ms": peer.status_age_ms,
             }
             | {name: (peer.status or {}).get(name) for name in _PEER_FIELDS}
-            for peer in service.peers()
+            for peer in database.node.peers()
         ],
         "commits": sum(histograms.commit.counts),
         "commit_s": histograms.commit.sum,

@@ -85,7 +85,7 @@ _ERRORS: Errors = (ChangeRefused, *CLUSTER_ERRORS)
 )
 async def list_members(request: Request) -> Response:
     """List the members."""
-    return json_response(request.database.service.members())
+    return json_response(request.database.node.members())
 
 
 @routes.add(
@@ -132,9 +132,9 @@ async def promote_member(request: Request) -> Response:
 
 
 async def _change(request: Request, change: Change, *, force: bool) -> Response:
-    service = request.database.service
-    index = await service.change_members(change, force=force, deadline=request.deadline)
-    return json_response({"index": index, **service.members()})
+    node = request.database.node
+    index = await node.change_members(change, force=force, deadline=request.deadline)
+    return json_response({"index": index, **node.members()})
 
 
 def peer_address(value: str) -> str:

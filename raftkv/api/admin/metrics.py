@@ -62,16 +62,19 @@ class _NodeCollector(Collector):
         self._queues = queues
 
     def collect(self) -> Iterator[Metric]:
-        service = self._database.service
+        database = self._database
+        histograms = database.node.histograms
+        status = database.node.status()
+        store = database.statistics()
+        quota_bytes = database.quota_bytes
         yield InfoMetricFamily(
-            PREFIX + "node", "This node.", {"node": service.node_id, "version": __version__}
+            PREFIX + "node", "This node.", {"node": database.service.node_id, "version": __version__}
         )
-        yield from _histogram_metrics(service.histograms)
-        status, store, quota_bytes = service.status(), self._database.statistics(), self._database.quota_bytes
+        yield from _histogram_metrics(histograms)
         yield from _status_metrics(status)
         yield from _store_metrics(store, quota_bytes)
-        yield from _etcd_metrics(service.histograms, status, store, quota_bytes)
-        yield from _grpc_metrics(service.histograms)
+        yield from _etcd_metrics(histograms, status, store, quota_bytes)
+        yield from _grpc_metrics(histograms)
         yield from _queue_metrics(self._queues)
         if self._shards is not None:
             yield from _shard_metrics(self._shards)

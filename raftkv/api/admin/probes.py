@@ -132,13 +132,13 @@ async def _readiness(request: Request, checks: Collection[str]) -> Response:
         "no quorum": has_quorum is False,
         "log stuck": has_quorum and service.is_log_stuck,
         "corrupt": "data_corruption" in checks and any(kind == CORRUPT for _, kind in database.etcd.alarms),
-        "learner": "non_learner" in checks and service.node_id in service.status()["learners"],
+        "learner": "non_learner" in checks and service.node_id in database.node.status()["learners"],
         "not in store": database.sharding.has_left,
     }
     status = next((problem for problem, holds in problems.items() if holds), "ready")
     body = Readiness(status, service.node_id)
     if request[_VERBOSE]:
         body.checks = Checks(
-            has_quorum, service.leader, {peer.node: peer.connected for peer in service.peers()}
+            has_quorum, service.leader, {peer.node: peer.connected for peer in database.node.peers()}
         )
     return json_response(body, 200 if status == "ready" else 503)

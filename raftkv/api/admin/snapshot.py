@@ -62,7 +62,7 @@ async def take_snapshot(request: Request) -> web.Response:
     limits, deadline = request.limits, request.deadline
     if request[TIMEOUT] is None:
         deadline = asyncio.get_running_loop().time() + timeout_s(limits, limits.max_request_timeout_ms)
-    return json_response(await request.database.service.take_snapshot(deadline))
+    return json_response(await request.database.node.take_snapshot(deadline))
 
 
 @routes.add(
@@ -77,7 +77,7 @@ async def read_log(request: Request) -> web.Response:
 
     This is for `raftkv backup --follow`. To follow changes of keys, use a watch.
     """
-    excerpt = await request.database.service.read_log(request[_AFTER], request.deadline)
+    excerpt = await request.database.node.read_log(request[_AFTER], request.deadline)
     return web.Response(body=excerpt, headers={"Content-Type": _LOG_TYPE, "Cache-Control": "no-store"})
 
 
@@ -105,7 +105,7 @@ async def download_snapshot(request: Request) -> web.StreamResponse:
         )
     context.backups += 1
     try:
-        with closing(await request.database.service.backup()) as backup:
+        with closing(await request.database.node.backup()) as backup:
             return await _send(request, backup)
     finally:
         context.backups -= 1

@@ -24,7 +24,7 @@ from multidict import MultiMapping
 from raftkv.api.http.connection import Connection, address_of
 from raftkv.base.certificate_names import NODE_URI, common_name, is_node
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, SENDER
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.auth.accounts import ROOT
 from raftkv.database.auth.etcd_logins import PREFIX as LOGIN_PREFIX
 from raftkv.database.auth.passwords import Source
@@ -47,7 +47,7 @@ _ETCD_ONLY_PREFIX = "\n"
 
 
 class Logins:
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: NodeDatabase) -> None:
         self._database = database
         self._authentication = Authentication(database.accounts)
 

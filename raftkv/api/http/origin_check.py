@@ -31,7 +31,7 @@ from multidict import MultiMapping
 from raftkv.api.http.response import Headers
 from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.dashboard import origins_of
-from raftkv.database import Database, NodeInterface
+from raftkv.database import Database, NodeDatabase
 from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
 from raftkv.kv.machine.sharding.owners import GroupIdentity
 
@@ -61,8 +61,9 @@ class Guard:
     """
 
     def __init__(
-        self, database: Database, hosts: tuple[str, ...] = (), origins: tuple[str, ...] = ()
+        self, database: NodeDatabase, hosts: tuple[str, ...] = (), origins: tuple[str, ...] = ()
     ) -> None:
+        self._database = database
         self._service = database.service
         self._sharding = database.sharding
         self._hosts = {host for host in hosts if not host.startswith("*.")}
@@ -139,7 +140,7 @@ class Guard:
 
     def _is_allowed(self, origin: str | None) -> bool:
         origin = (origin or "").lower()
-        return ANY in self._origins or origin in self._origins or origin in member_origins(self._service)
+        return ANY in self._origins or origin in self._origins or origin in member_origins(self._database)
 
     def cors_headers(self, headers: MultiMapping[str]) -> Headers:
         """The headers that let an allowed page read the response; {} for others."""
@@ -164,9 +165,10 @@ class Guard:
         return web.Response(headers=allowed if self._is_allowed(headers.get("Origin")) else {})
 
 
-def member_origins(service: NodeInterface) -> set[str]:
+def member_origins(database: Database) -> set[str]:
     """Return the origins of the members' dashboards."""
-    return _origins_of((service.client_url(service.node_id), *(peer.client_url for peer in service.peers())))
+    own_url = database.service.client_url(database.service.node_id)
+    return _origins_of((own_url, *(peer.client_url for peer in database.node.peers())))
 
 
 _origins_of = lru_cache(maxsize=8)(origins_of)

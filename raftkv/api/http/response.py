@@ -12,7 +12,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from raftkv.api.http.documents import Document, ErrorCode, LeaseId, Natural, described
 from raftkv.base.cluster_id import MOVED
-from raftkv.database import Freshness, NodeInterface
+from raftkv.database import Freshness, OpenNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
 from raftkv.kv.store.row import Item
 
@@ -27,7 +27,7 @@ CHALLENGE = 'Bearer realm="raftkv", Basic realm="raftkv", charset="UTF-8"'
 
 
 def common_headers(
-    service: NodeInterface, revision: int, content_type: str | None, freshness: Freshness | None = None
+    service: OpenNode, revision: int, content_type: str | None, freshness: Freshness | None = None
 ) -> Headers:
     """Return the headers of all responses about the store.
 
@@ -55,7 +55,7 @@ def common_headers(
 # -- keys and values ---------------------------------------------------------------------------------------
 
 
-def no_such_key(service: NodeInterface, revision: int, freshness: Freshness) -> KeyNotFound:
+def no_such_key(service: OpenNode, revision: int, freshness: Freshness) -> KeyNotFound:
     """Return the error for a missing key. It has the headers of a read, because it may be stale, too."""
     headers = common_headers(service, revision, "application/json", freshness)
     return KeyNotFound("there is no such key", extra={"revision": revision}, headers=headers)

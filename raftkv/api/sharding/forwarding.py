@@ -41,7 +41,7 @@ from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES, MustWait
 from raftkv.api.http.routes import Route
 from raftkv.api.http.traffic import Traffic
 from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, REQUEST_ID, SENDER
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.auth.usage import require_share
 from raftkv.database.large_requests import pause_if_large
 from raftkv.database.sharding.sharding import Answer, Forwarded
@@ -88,7 +88,7 @@ class Attempts:
 
 
 class Forwarding:
-    def __init__(self, database: Database, traffic: Traffic) -> None:
+    def __init__(self, database: NodeDatabase, traffic: Traffic) -> None:
         self._sharding = database.sharding
         self._others = database.other_groups
         self._traffic = traffic

@@ -126,14 +126,14 @@ class Accounts:
         return self._is_settled
 
     async def settle(self, deadline: float) -> None:
-        """Waits until ``settles`` is true. Raises the same errors as ``NodeInterface.barrier``."""
+        """Waits until ``settles`` is true. Raises the same errors as ``OpenNode.barrier``."""
         if not self.settles():
             await self.catch_up(deadline)
 
     async def catch_up(self, deadline: float) -> None:
         """Return once this node knows all changes that were made before the call.
 
-        Raises the same errors as ``NodeInterface.barrier``.
+        Raises the same errors as ``OpenNode.barrier``.
         """
         try:
             await self._executor.service.barrier(deadline)

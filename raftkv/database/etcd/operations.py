@@ -42,7 +42,7 @@ _MAX_SORTED = 10_000
 _LARGE_ID = 1 << 62 | 1 << 30
 
 
-class Keys(Executor, Protocol):
+class Keys(Protocol):
     """The keys, as a user may read and write them. The methods are those of ``Database``."""
 
     @property
@@ -56,6 +56,8 @@ class Keys(Executor, Protocol):
     def view(self, start: bytes, end: bytes | None, revision: int = 0) -> RangeView: ...
 
     def authorize(self, command: UserCommand) -> None: ...
+
+    async def execute(self, command: UserCommand, *, deadline: float, adds_bytes: int = 0) -> Any: ...
 
 
 class AllKeys(Executor, Protocol):

@@ -30,7 +30,7 @@ _NO_QUOTA_BYTES = (1 << 63) - 1
 @method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, shows_state=True)
 async def status(call: EtcdCall, request: Message) -> Fields:
     database, service = call.database, call.database.service
-    own, size_bytes = service.status(), max(bolt.PAGE_BYTES, database.statistics().size_bytes)
+    own, size_bytes = database.node.status(), max(bolt.PAGE_BYTES, database.statistics().size_bytes)
     errors = [] if service.leader else ["etcdserver: no leader"]
     errors += [
         f"{f'memberID:{member} ' if member else ''}alarm:{ALARMS[kind]} "

@@ -28,7 +28,7 @@ async def add(call: EtcdCall, request: Message) -> Fields:
     """Adds a member. etcd's request has no name, so the new node must start with the name chosen here."""
     call.database.etcd.require_admin()
     name, address = NodeId(f"n{token_hex(4)}"), _address(request)
-    if any(each["address"] == address for each in call.database.service.members()["members"]):
+    if any(each["address"] == address for each in call.database.node.members()["members"]):
         raise impossible("Peer URLs already exists")
     listed = await _change(call, AddLearner(name, address, not request.isLearner, None))
     added = next((each for each in listed["members"] if each["name"] == name), None)
@@ -48,7 +48,7 @@ async def update(call: EtcdCall, request: Message) -> Fields:
 @method("etcdserverpb.Cluster.MemberPromote", "cluster/member/promote")
 async def promote(call: EtcdCall, request: Message) -> Fields:
     name = await _find(call, request.ID)
-    if name not in call.database.service.status()["learners"]:
+    if name not in call.database.node.status()["learners"]:
         raise impossible("can only promote a learner member")
     return await _change(call, Promote(name))
 
@@ -59,7 +59,7 @@ async def move_leader(call: EtcdCall, request: Message) -> Fields:
         name = await _find(call, request.targetID)
     except Status:
         raise impossible("bad leader transferee") from None
-    await call.database.service.transfer(name, call.deadline)
+    await call.database.node.transfer(name, call.deadline)
     return {}
 
 
@@ -74,7 +74,7 @@ def _listed(call: EtcdCall) -> Fields:
             "clientURLs": list(filter(None, [service.client_url(each["id"])])),
             "isLearner": each["role"] == "learner",
         }
-        for each in service.members()["members"]
+        for each in call.database.node.members()["members"]
     ]
     return {
         "header": call.header() | {"revision": 0},
@@ -100,5 +100,5 @@ def _address(request: Message) -> str:
 
 
 async def _change(call: EtcdCall, change: Change) -> Fields:
-    await call.database.service.change_members(change, force=False, deadline=call.deadline)
+    await call.database.node.change_members(change, force=False, deadline=call.deadline)
     return _listed(call)

@@ -11,7 +11,7 @@ from random import Random
 from raftkv.api import RestServer
 from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken, Timing
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.kv.commands.commands import BatchId
@@ -123,7 +123,7 @@ class HistoryGroup(SimGroup):
 
         machine.encode_batch = encode_batch  # type: ignore[method-assign]
 
-    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         return RestFrontEnd(server, RestServer(database, limits_of(config)))
 
     def other_groups(self, server: SimServer) -> OtherGroups:

@@ -19,7 +19,7 @@ from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Change, InvariantBroken, NodeId, Promote, SnapshotMeta
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import RaftkvError, StartError
 from raftkv.kv.commands.commands import Compact, encode
@@ -71,7 +71,7 @@ class Setup(Protocol):
 
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop: ...
 
-    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd: ...
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd: ...
 
     def prepare(self, machine: KvMachine) -> None: ...
 
@@ -535,6 +535,6 @@ class SimEnvironment:
     def other_groups(self) -> OtherGroups | None:
         return self._server.setup.other_groups(self._server)
 
-    def front_end(self, database: Database) -> FrontEnd:
+    def front_end(self, database: NodeDatabase) -> FrontEnd:
         self._server.front_end = self._server.setup.front_end(self._server, self._config, database)
         return self._server.front_end

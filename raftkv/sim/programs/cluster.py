@@ -11,7 +11,7 @@ from raftkv.api import RestServer
 from raftkv.config import Config
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Entry, Timing
-from raftkv.database import Database
+from raftkv.database import NodeDatabase
 from raftkv.kv.store.lease import Leases
 from raftkv.server.environment import FrontEnd, Intervals
 from raftkv.server.os_environment import limits_of
@@ -87,6 +87,6 @@ class SimCluster(Simulation):
     def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
         return HostLoop(self._run, name)  # type: ignore[abstract]
 
-    def front_end(self, server: SimServer, config: Config, database: Database) -> FrontEnd:
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
         self._run.sockets.listeners[server.name] = server.loop, RestServer(database, limits_of(config))
         return SimFrontEnd(server)

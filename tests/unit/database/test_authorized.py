@@ -10,13 +10,12 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.types import NodeId, Remove
-from raftkv.database import AcquireRequest, Consistency, Database, NodeInterface
+from raftkv.database import AcquireRequest, Consistency, NodeInterface, OpenNode
 from raftkv.database.auth.permissions import Access, Action, Permission
 from raftkv.database.auth.sessions import Session
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.batches import BatchPart, apply_batch
 from raftkv.database.history.reading import KeyQuestion, PageQuestion
-from raftkv.database.locks import Locks
 from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.kv.commands.commands import AsUser, Batch, Compact, Grant, KeepAlive, Revoke, UserCommand, encode
 from raftkv.kv.commands.operations import Delete, DeleteRange, Get, Put, Txn
@@ -31,15 +30,11 @@ SOON = {"deadline": inf}
 # The arguments of each operation. None: it is open to all users, as it shows and changes nothing.
 DATABASE: dict[str, Any] = {
     "accounts": (),
-    "admit_moved": (1, inf),
     "authorize": (PUT,),
     "check_watches": None,
-    "close_watches": (),
     "etcd": None,  # its operations check for themselves
-    "etcd_logins": (),
     "execute": (PUT, SOON),
     "get": (b"k", SOON),
-    "has_applied": None,
     "result_bytes": None,
     "item": (b"k",),
     "key_changes": (KeyQuestion(b"k", None, 2), inf),
@@ -47,8 +42,8 @@ DATABASE: dict[str, Any] = {
     "leased_keys": (1,),
     "leases": (0, 9),
     "maybe_submit": (PUT, SOON),
-    "other_groups": (),
     "locks": None,
+    "node": None,
     "queue_load": (),
     "quota_bytes": (),
     "read": (Get(b"k"), 100),
@@ -66,7 +61,6 @@ DATABASE: dict[str, Any] = {
     "view": (b"a", None),
     "wait_for_change": (b"k", 0, {"until": inf}),
     "watch": (b"k", b"l"),
-    "watch_shares": (),
     "history_page": (PageQuestion(b"a", None, (), 1), inf),
 }
 LOCKS: dict[str, Any] = {
@@ -76,34 +70,35 @@ LOCKS: dict[str, Any] = {
     "release": (JOB, {"lease": 1, **SOON}),
     "require_room": (JOB, b"", b""),
 }
-SERVICE: dict[str, Any] = {
+NODE: dict[str, Any] = {
     "backup": (),
-    "barrier": None,
     "brief_status": (),
     "change_members": (Remove(NodeId("n2")), {"force": False, **SOON}),
-    "client_url": None,
-    "cluster_id": None,
-    "cluster_time": None,
-    "confirmed_age_ms": None,
     "histograms": (),
-    "leader": None,
     "members": (),
-    "members_checksum": None,
-    "node_id": None,
     "peers": (),
-    "previous_cluster_ids": None,
-    "propose": (PUT, inf),
-    "reached": None,
-    "require": None,
-    "staleness_ms": None,
     "status": (),
-    "stopping": None,
-    "is_log_stuck": None,
     "take_snapshot": (inf,),
     "read_log": (0, inf),
-    "term": None,
     "transfer": (None, inf),
-    "unconfirmed_members": None,
+}
+OPEN = {
+    "barrier",
+    "client_url",
+    "cluster_id",
+    "cluster_time",
+    "confirmed_age_ms",
+    "leader",
+    "members_checksum",
+    "node_id",
+    "previous_cluster_ids",
+    "reached",
+    "require",
+    "staleness_ms",
+    "stopping",
+    "is_log_stuck",
+    "term",
+    "unconfirmed_members",
 }
 
 
@@ -111,17 +106,17 @@ def public(kind: object) -> set[str]:
     return {name for name in dir(kind) if not name.startswith("_")}
 
 
-def test_every_operation_is_listed() -> None:
-    assert public(Database) == set(DATABASE)
-    assert public(Locks) == set(LOCKS)
-    assert public(NodeInterface) == set(SERVICE)
+def test_every_member_of_a_node_is_open_or_checked() -> None:
+    """Nothing checks the members of ``OpenNode``. No user may propose a command that is already encoded."""
+    assert public(OpenNode) == OPEN
+    assert public(NodeInterface) - OPEN == {*NODE, "propose"}
 
 
 @pytest.mark.parametrize(
     ("part", "name"),
     [
         (part, name)
-        for part, operations in (("", DATABASE), ("locks", LOCKS), ("service", SERVICE))
+        for part, operations in (("", DATABASE), ("locks", LOCKS), ("node", NODE))
         for name, arguments in operations.items()
         if arguments is not None
     ],
@@ -132,7 +127,7 @@ async def test_every_operation_checks(part: str, name: str, is_valid: bool) -> N
     service = FakeService(root_token=TOKEN)
     session = Session(service.database.accounts, "nobody", "the password", lambda: is_valid)
     database = UserDatabase(service.database, session)
-    *arguments, options = [*(DATABASE | LOCKS | SERVICE)[name], {}]
+    *arguments, options = [*(DATABASE | LOCKS | NODE)[name], {}]
     if arguments and isinstance(arguments[-1], dict):
         options = arguments.pop()
 
@@ -171,12 +166,6 @@ async def test_every_command_is_checked(command: UserCommand, is_valid: bool) ->
     assert service.commands == []
 
 
-def test_a_service_has_only_what_is_listed() -> None:
-    service = FakeService()
-    known = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True)).service
-    assert {name for name in dir(service) if name[0] != "_" and hasattr(known, name)} == set(SERVICE)
-
-
 def database_of(service: FakeService, *permissions: Permission) -> UserDatabase:
     """That of a user with ``permissions``."""
     session = Session(service.database.accounts, "ada", "", lambda: True)
@@ -188,9 +177,9 @@ ON_K = Permission(frozenset({Action.WRITE}), b"k", b"k\0")
 
 
 async def test_a_command_names_the_user_of_its_session() -> None:
-    """The history shows this name, and a caller can't choose another."""
+    """The history shows this name."""
     service = FakeService(root_token=TOKEN)
-    await database_of(service, ON_K).execute(PUT, deadline=inf, user="root")
+    await database_of(service, ON_K).execute(PUT, deadline=inf)
     assert service.commands == [encode(AsUser("ada", PUT))]
 
 
@@ -242,6 +231,7 @@ async def test_all_other_attributes_are_missing() -> None:
     database = UserDatabase(service.database, Session(service.database.accounts, "a", "", lambda: True))
     assert public(database) == set(DATABASE)
     assert public(database.locks) == set(LOCKS)
+    assert public(database.node) == set(NODE)
     assert (
         await database.refresh(Consistency(), asyncio.get_running_loop().time() + 1)
     ).level == "linearizable"
