@@ -53,7 +53,7 @@ class Statistics(NamedTuple):
 
 
 class GroupApi(Protocol):
-    """A group of a sharded store. The methods are those of ``sharding.groups.OwnGroup``."""
+    """Carries calls to a group of a sharded store. ``sharding.groups.GroupClient`` gives them types."""
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
         """Calls a method. Raises ``RaftkvError``. Another group's results have lists instead of tuples."""

@@ -15,8 +15,7 @@ from contextlib import suppress
 from typing import NamedTuple, TypeVar
 
 from raftkv.base.logs import get_logger
-from raftkv.database.sharding.groups import ChangeTable, GroupState
-from raftkv.database.types import GroupApi
+from raftkv.database.sharding.groups import ChangeTable, GroupClient, GroupState
 from raftkv.errors import RaftkvError, WrongStep
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import encode
@@ -32,7 +31,7 @@ _CALL_S = 5.0
 
 K = TypeVar("K")
 T = TypeVar("T")
-Groups = Mapping[str, GroupApi]
+Groups = Mapping[str, GroupClient]
 
 
 class Seen(NamedTuple):
@@ -63,21 +62,18 @@ async def ask_each(calls: Mapping[K, Awaitable[T]]) -> tuple[dict[K, T], dict[K,
 
 async def look(groups: Groups, deadline: float) -> dict[str, Seen]:
     """Asks the groups for their state. Groups that don't answer are left out."""
-    found, errors = await ask_each(
-        {name: each.call("state", deadline=deadline) for name, each in groups.items()}
-    )
+    states, errors = await ask_each({name: each.state(deadline=deadline) for name, each in groups.items()})
     for name, error in errors.items():
         logger.debug("Group doesn't answer", group=name, reason=error.detail)
-    states = {name: GroupState(*state) for name, state in found.items()}
     return {name: Seen(state, shards) for name, state in states.items() if (shards := state.shards())}
 
 
-async def send_steps(group: GroupApi, home: str, sent: Iterable[Step], *, deadline: float) -> list[str]:
+async def send_steps(group: GroupClient, home: str, sent: Iterable[Step], *, deadline: float) -> list[str]:
     """Applies steps of the incarnation ``home``. Returns for each step why it was rejected, or ""."""
-    return list(await group.call("steps", home, [encode(step) for step in sent], deadline=deadline))
+    return await group.steps(home, [encode(step) for step in sent], deadline=deadline)
 
 
-async def send_step(group: GroupApi, home: str, step: Step, *, deadline: float) -> None:
+async def send_step(group: GroupClient, home: str, step: Step, *, deadline: float) -> None:
     """Apply one step of the incarnation ``home``. Raises ``WrongStep`` if it isn't possible."""
     if why := (await send_steps(group, home, [step], deadline=deadline))[0]:
         raise WrongStep(why)
@@ -105,14 +101,14 @@ async def publish(
 ) -> dict[str, RaftkvError]:
     """Give the groups in ``states`` the table and the current accounts. Returns why some didn't get them."""
     home = groups[table.home]
-    version = await home.call("accounts_version", deadline=deadline)
+    version = await home.accounts_version(deadline=deadline)
     others = {name: seen.state for name, seen in states.items() if name != table.home}
     lacking = {name for name, state in others.items() if state.accounts_version < version}
-    version, accounts = await home.call("accounts", deadline=deadline) if lacking else (version, None)
+    version, accounts = await home.accounts(deadline=deadline) if lacking else (version, None)
     copy = table._replace(accounts_version=version).encode()
     _, errors = await ask_each(
         {
-            name: groups[name].call("keep", copy, accounts if name in lacking else None, deadline=deadline)
+            name: groups[name].keep(copy, accounts if name in lacking else None, deadline=deadline)
             for name, state in others.items()
             if name in lacking or state.version < table.version
         }
@@ -182,20 +178,23 @@ async def report(table: Table, name: str, groups: Groups, successors: Groups) ->
     if own is None or not own.shards.is_member:
         return
     affiliation, status = own.shards.affiliation, None
-    call = ("report", own.state.cluster_id, affiliation.home, own.state.urls)
+
+    def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
+        return group.report(own.state.cluster_id, affiliation.home, own.state.urls, deadline=call_deadline())
+
     if name != table.home:
         with suppress(RaftkvError):
-            status = await groups[table.home].call(*call, deadline=call_deadline())
+            status = await report_to(groups[table.home])
 
     # The home cluster may have been replaced, and only the new store knows that.
     if status is None:
-        calls = {other: group.call(*call, deadline=call_deadline()) for other, group in successors.items()}
+        calls = {other: report_to(group) for other, group in successors.items()}
         if GroupStatus.REPLACED in (await ask_each(calls))[0].values():
             status = GroupStatus.REPLACED
     deadline = call_deadline()
-    if status == GroupStatus.REPLACED:
-        await groups[name].call("fence", own.state.cluster_id, deadline=deadline)
-    elif status == GroupStatus.REMOVED:
+    if status is GroupStatus.REPLACED:
+        await groups[name].fence(own.state.cluster_id, deadline=deadline)
+    elif status is GroupStatus.REMOVED:
         await send_step(
             groups[name], affiliation.home, steps.Leave(affiliation.changed_at), deadline=deadline
         )

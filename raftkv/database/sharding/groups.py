@@ -1,14 +1,17 @@
 """The calls that a mover makes to its own group, or to another group through one of its nodes.
 
-``await group.call("steps", ...)``: the methods are those of ``OwnGroup``.
+``OwnGroup`` answers them, and ``GroupClient`` makes them: ``await group.steps(...)``.
+
+NB: a call is sent as the method's name and its arguments in order, and the other group may run an earlier
+release. So the names, the order of the arguments and the fields of the results are a format.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
 from functools import lru_cache
-from typing import Any, NamedTuple, Protocol
+from typing import Any, Concatenate, NamedTuple, ParamSpec, Protocol, TypeVar, cast
 
 import msgpack
 
@@ -17,6 +20,7 @@ from raftkv.database.auth.accounts import CHANGED, REQUIRED, Accounts
 from raftkv.database.large_requests import TimeSlice
 from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
+from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, WrongStep
 from raftkv.kv.commands.commands import FromHome, decode_step, encode
 from raftkv.kv.commands.operations import Compare, Delete, Put, Relation, Target, Txn
@@ -32,6 +36,9 @@ from raftkv.kv.store.store import Store, prefix_end
 
 logger = get_logger(__name__)
 
+P = ParamSpec("P")
+T = TypeVar("T")
+
 NO_COPY = -1
 
 # One command changes at most this much of the users, roles and tokens, to stay within the work budget.
@@ -46,7 +53,7 @@ class GroupState(NamedTuple):
     """What a cluster says of itself."""
 
     cluster_id: str
-    urls: tuple[str, ...]
+    urls: Sequence[str]
     # This is the result of ``Shards.encode``, or b"" if the cluster has no shards.
     held: bytes
     restored_revision: int
@@ -83,7 +90,7 @@ class GroupHost(Protocol):
 
 
 class OwnGroup:
-    """The group of this node."""
+    """The group of this node. Use its methods through ``call``, which waits for a barrier first."""
 
     def __init__(self, host: GroupHost, machine: KvMachine, change_table: ChangeTable) -> None:
         self._host = host
@@ -129,7 +136,7 @@ class OwnGroup:
         has_keys = next(self._machine.store.rows(FIRST_KEY, None), None) is not None
         return not (has_keys or self._machine.leases.page(MIN_ID - 1, 1))
 
-    async def steps(self, home: str, encoded: Sequence[bytes], *, deadline: float) -> list[str]:
+    async def steps(self, home: str, encoded: Sequence[bytes], /, *, deadline: float) -> list[str]:
         """Applies steps that the incarnation ``home`` sends. Returns for each why it was rejected, or "".
 
         Raises ``QuotaExceeded`` or ``DiskFull``, and applies no step, if there is no room for their rows.
@@ -146,14 +153,16 @@ class OwnGroup:
 
     # -- moves: see ``kv.machine.copying`` ------------------------------------------------------------------
 
-    async def rows(self, shards: Sequence[int], after: bytes, *, deadline: float) -> copying.Piece:
+    async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.Piece:
         return copying.read_rows(self._machine, frozenset(shards), after)
 
-    async def pinned(self, shards: Sequence[int], *, deadline: float) -> list[int]:
+    async def pinned(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
         found = await TimeSlice().collect(copying.pinned(self._machine))
         return sorted(set(shards).intersection(found))
 
-    async def changes(self, shards: Sequence[int], since: Sequence[int], *, deadline: float) -> copying.Piece:
+    async def changes(
+        self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
+    ) -> copying.Piece:
         return copying.read_changes(self._machine, frozenset(shards), since)
 
     async def freeze(
@@ -162,6 +171,7 @@ class OwnGroup:
         lot: Sequence[tuple[int, int]],
         since: Sequence[int],
         copied_ms: int,
+        /,
         *,
         deadline: float,
     ) -> tuple[copying.Piece, copying.Rest]:
@@ -176,12 +186,12 @@ class OwnGroup:
         return copying.read_changes(self._machine, shards, since), rest
 
     async def rest(
-        self, lot: Sequence[tuple[int, int]], copied_ms: int, after: Sequence[Any], *, deadline: float
+        self, lot: Sequence[tuple[int, int]], copied_ms: int, after: Sequence[Any], /, *, deadline: float
     ) -> copying.Rest:
         return copying.read_rest(self._machine, dict(lot), copied_ms, after)
 
     async def left(
-        self, shards: Sequence[int], after: bytes, *, deadline: float
+        self, shards: Sequence[int], after: bytes, /, *, deadline: float
     ) -> tuple[dict[int, list[bytes]], bytes | None]:
         return copying.read_left(self._machine, frozenset(shards), after)
 
@@ -201,7 +211,7 @@ class OwnGroup:
         return self._machine.store.mod_revision(CHANGED)
 
     async def keep(
-        self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, *, deadline: float
+        self, table: bytes, accounts: Sequence[tuple[bytes, bytes]] | None, /, *, deadline: float
     ) -> None:
         """Stores the home cluster's table and accounts, where they are newer than this group's copies.
 
@@ -253,14 +263,14 @@ class OwnGroup:
         is_current = table is not None and shards is not None and table.author == shards.affiliation.home
         return table if is_current else None
 
-    async def fence(self, incarnation: str, *, deadline: float) -> None:
+    async def fence(self, incarnation: str, /, *, deadline: float) -> None:
         """Stop serving for good, if this is the ``incarnation`` that was replaced."""
         if incarnation == self._host.service.cluster_id:
             await self.steps("", [encode(Fence())], deadline=deadline)
             logger.error("Group was replaced by a restored one, and serves no client. Stop its nodes")
 
     async def report(
-        self, incarnation: str, home: str, urls: Sequence[str], *, deadline: float
+        self, incarnation: str, home: str, urls: Sequence[str], /, *, deadline: float
     ) -> GroupStatus:
         """Takes another group's report of its addresses and its home cluster. Returns that group's status.
 
@@ -280,13 +290,55 @@ class OwnGroup:
         return GroupStatus.MEMBER
 
 
-_METHODS = {
-    name: getattr(OwnGroup, name)
-    for name in (
-        *("state", "table", "is_empty", "steps", "pinned", "rows", "changes", "freeze", "rest", "left"),
-        *("accounts", "accounts_version", "keep", "report", "fence"),
-    )
-}
+def _client_method(
+    method: Callable[Concatenate[OwnGroup, P], Awaitable[T]], read_result: Callable[[Any], T] | None = None
+) -> Callable[Concatenate[GroupClient, P], Coroutine[Any, Any, T]]:
+    """Returns a method of ``GroupClient`` that has the signature of ``method``, and calls it in the group.
+
+    ``read_result`` restores the classes of the result, which arrives as plain lists and numbers.
+    """
+
+    async def call(client: GroupClient, /, *arguments: P.args, **options: P.kwargs) -> T:
+        deadline = cast(float, options["deadline"])
+        result = await client._api.call(method.__name__, *arguments, deadline=deadline)
+        return cast(T, result) if read_result is None else read_result(result)
+
+    return call
+
+
+def _read_frozen(result: Any) -> tuple[copying.Piece, copying.Rest]:
+    changes, rest = result
+    return copying.Piece._make(changes), copying.Rest._make(rest)
+
+
+class GroupClient:
+    """Calls the methods of ``OwnGroup`` in any group. They raise ``RaftkvError``.
+
+    In another group's results, plain tuples arrive as lists.
+    """
+
+    def __init__(self, api: GroupApi) -> None:
+        self._api = api
+
+    state = _client_method(OwnGroup.state, GroupState._make)
+    table = _client_method(OwnGroup.table)
+    is_empty = _client_method(OwnGroup.is_empty)
+    steps = _client_method(OwnGroup.steps)
+    pinned = _client_method(OwnGroup.pinned)
+    rows = _client_method(OwnGroup.rows, copying.Piece._make)
+    changes = _client_method(OwnGroup.changes, copying.Piece._make)
+    freeze = _client_method(OwnGroup.freeze, _read_frozen)
+    rest = _client_method(OwnGroup.rest, copying.Rest._make)
+    left = _client_method(OwnGroup.left)
+    accounts = _client_method(OwnGroup.accounts)
+    accounts_version = _client_method(OwnGroup.accounts_version)
+    keep = _client_method(OwnGroup.keep)
+    report = _client_method(OwnGroup.report, GroupStatus)
+    fence = _client_method(OwnGroup.fence)
+
+
+# A group answers exactly the calls that a client can make.
+_METHODS = {name: getattr(OwnGroup, name) for name in vars(GroupClient) if not name.startswith("_")}
 
 
 def _account_rows(store: Store) -> Sequence[tuple[bytes, Item]]:

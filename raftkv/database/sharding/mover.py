@@ -45,7 +45,7 @@ from raftkv.kv.commands.steps import (
     Sweep,
     Thaw,
 )
-from raftkv.kv.machine.sharding.copying import Piece, Rest
+from raftkv.kv.machine.sharding.copying import Piece
 from raftkv.kv.machine.sharding.moves import piece_number
 from raftkv.kv.machine.sharding.owners import Owner, Send, Table, is_left_over, next_action, start
 from raftkv.kv.machine.shards import GroupStatus, Holding
@@ -133,7 +133,7 @@ class Mover:
         states |= await look({name: groups[name] for name in groups if name != table.home}, call_deadline())
         if any(seen.shards.affiliation.home != table.author for seen in states.values()):
             # Another home cluster has replaced this one.
-            await groups[table.home].call("fence", table.author, deadline=call_deadline())
+            await groups[table.home].fence(table.author, deadline=call_deadline())
             return False
         if any(waits(table, name, seen.shards) for name, seen in states.items()):
             missing = await confirm_waiting(groups, states, self._change_table, call_deadline())
@@ -275,7 +275,7 @@ class _Lot:
             if step is Sweep:
                 await self._sweep(sends[lot[0]].group, lot)
             elif step is Freeze:
-                if pinned := await self._groups[self._source].call("pinned", lot, deadline=self._deadline):
+                if pinned := await self._groups[self._source].pinned(lot, deadline=self._deadline):
                     await save(self._refused(pinned, _PINNED))
                     return True
                 await self._copy_all(lot)
@@ -313,9 +313,9 @@ class _Lot:
     async def _sweep(self, name: str, lot: Sequence[int]) -> None:
         """Deletes what is left of shards in a group that no longer owns them."""
         epochs = {shard: self._held(name, shard).epoch for shard in lot}
-        after: Any = b""
+        after: bytes | None = b""
         while after is not None:
-            left, after = await self._groups[name].call("left", lot, after, deadline=call_deadline())
+            left, after = await self._groups[name].left(lot, after, deadline=call_deadline())
             if left:
                 steps = [Sweep(shard, epochs[shard], keys) for shard, keys in left.items()]
                 await send_steps(self._groups[name], self._home, steps, deadline=call_deadline())
@@ -332,14 +332,15 @@ class _Lot:
         """Copies all rows, and then the changes since, until few are left."""
         if any(self._held(self._target, shard).pieces for shard in lot):
             raise WrongStep("another mover has copied a part of it")
-        piece = await self._read("rows", lot, b"")
+        source = self._groups[self._source]
+        piece = await source.rows(lot, b"", deadline=call_deadline())
 
         # The time serves as an id, because no other mover begins in the same microsecond.
         copy_id = int(asyncio.get_running_loop().time() * 1e6) % (1 << 30)
         copy = _Copy(copy_id, piece.time_ms, (piece.revision, 0))
         await self._import(self._steps_of(copy, piece))
         while not piece.is_last:
-            piece = await self._read("rows", lot, piece.then)
+            piece = await source.rows(lot, piece.then, deadline=call_deadline())
             await self._import(self._steps_of(copy, piece))
         self._copies.update(dict.fromkeys(lot, copy))
         for _ in range(_FEW_ROUNDS):
@@ -353,7 +354,7 @@ class _Lot:
         """
         changed, until = 0, None
         while until is None or copy.since[0] < until:
-            piece = await self._read("changes", lot, copy.since)
+            piece = await self._groups[self._source].changes(lot, copy.since, deadline=call_deadline())
             await self._import(self._steps_of(copy, piece))
             changed += sum(map(len, piece.rows.values()))
             copy.since, until = piece.then, piece.revision if until is None else until
@@ -369,10 +370,9 @@ class _Lot:
         source = self._groups[self._source]
         epochs = [(shard, self._owners[shard].epoch) for shard in lot]
         began = asyncio.get_running_loop().time()
-        changes, page = await source.call(
-            "freeze", self._home, epochs, copy.since, copy.began_ms, deadline=call_deadline()
+        piece, rest = await source.freeze(
+            self._home, epochs, copy.since, copy.began_ms, deadline=call_deadline()
         )
-        piece, rest = Piece(*changes), Rest(*page)
         steps = self._steps_of(copy, piece)
         if not piece.is_last:
             await self._import(steps)
@@ -384,8 +384,8 @@ class _Lot:
             if rest.then is None:
                 break
             await self._import(steps)
-            page = await source.call("rest", epochs, copy.began_ms, rest.then, deadline=call_deadline())
-            rest, steps = Rest(*page), []
+            rest = await source.rest(epochs, copy.began_ms, rest.then, deadline=call_deadline())
+            steps = []
 
         # NB: what the shards have in common comes with one of them, whose pieces may be rejected. So all
         # pieces must be imported before any shard is activated.
@@ -399,11 +399,6 @@ class _Lot:
         stopped_ms = round((asyncio.get_running_loop().time() - began) * 1000)
         logger.info(
             "Shards moved", shards=len(lot), source=self._source, target=self._target, stopped_ms=stopped_ms
-        )
-
-    async def _read(self, method: str, lot: Sequence[int], begin: Any) -> Piece:
-        return Piece(
-            *await self._groups[self._source].call(method, list(lot), begin, deadline=call_deadline())
         )
 
     def _steps_of(self, copy: _Copy, piece: Piece) -> list[Step]:

@@ -15,8 +15,7 @@ from typing import NamedTuple
 
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.group_status import Seen, ask_each, look, send_step
-from raftkv.database.sharding.groups import ChangeTable, GroupState
-from raftkv.database.types import GroupApi
+from raftkv.database.sharding.groups import ChangeTable, GroupClient, GroupState
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.steps import Step
@@ -26,8 +25,8 @@ from raftkv.kv.machine.shards import Affiliation, GroupStatus
 
 logger = get_logger(__name__)
 
-Connect = Callable[[Sequence[str], GroupIdentity | None], GroupApi]
-"""The type of ``OtherGroups.connect``."""
+Connect = Callable[[Sequence[str], GroupIdentity | None], GroupClient]
+"""Returns a client of the group at some URLs. See ``OtherGroups.connect``."""
 
 _Urls = tuple[str, ...]
 
@@ -36,9 +35,9 @@ _ASKING_SHARE = 0.25
 
 
 class Found(NamedTuple):
-    """A cluster that has answered. ``api`` reaches only this incarnation."""
+    """A cluster that has answered. ``client`` reaches only this incarnation."""
 
-    api: GroupApi
+    client: GroupClient
     urls: tuple[str, ...]
     state: GroupState
     affiliation: Affiliation | None
@@ -69,18 +68,20 @@ class Confirmed(NamedTuple):
 
 async def inspect(connect: Connect, urls: Sequence[str], deadline: float) -> Found:
     """Ask whichever cluster is at ``urls`` what it is. Raises ``RaftkvError``."""
-    state = GroupState(*await connect(urls, None).call("state", deadline=deadline))
+    state = await connect(urls, None).state(deadline=deadline)
     shards = state.shards()
     ids = ("", "") if shards is None else (shards.affiliation.store_id, shards.affiliation.group_id)
     return await _found(connect(urls, GroupIdentity(*ids, state.cluster_id)), urls, state, deadline)
 
 
-async def _found(api: GroupApi, urls: Sequence[str], state: GroupState, deadline: float) -> Found:
+async def _found(client: GroupClient, urls: Sequence[str], state: GroupState, deadline: float) -> Found:
     shards, urls = state.shards(), tuple(state.urls or urls)
     if shards is None:
-        return Found(api, urls, state, None, None, await api.call("is_empty", deadline=deadline))
-    table = await api.call("table", deadline=deadline)
-    return Found(api, urls, state, shards.affiliation, Table.decode(table) if table else None, is_empty=False)
+        return Found(client, urls, state, None, None, await client.is_empty(deadline=deadline))
+    table = await client.table(deadline=deadline)
+    return Found(
+        client, urls, state, shards.affiliation, Table.decode(table) if table else None, is_empty=False
+    )
 
 
 class Confirmation:
@@ -88,7 +89,7 @@ class Confirmation:
 
     def __init__(
         self,
-        own: GroupApi,
+        own: GroupClient,
         connect: Connect,
         change_table: ChangeTable,
         ancestors: Sequence[str],
@@ -109,7 +110,7 @@ class Confirmation:
 
         ``addresses`` has the URLs of the groups that aren't where the table says, by name.
         """
-        home = await _found(self._own, (), await self._own.call("state", deadline=deadline), deadline)
+        home = await _found(self._own, (), await self._own.state(deadline=deadline), deadline)
         _check_home(home, addresses)
         old, found = await self._find(home, addresses, deadline)
         if not (new := self._new_incarnations(old, found)):
@@ -263,8 +264,8 @@ class Confirmation:
                 step = steps.TakeOver(old.encode())
             else:
                 step = steps.Join(name, store_id, old.groups[name].id, old.first_lease, revision)
-            await send_step(each.api, home, step, deadline=deadline)
-        states = await look({name: each.api for name, each in found.items()}, deadline)
+            await send_step(each.client, home, step, deadline=deadline)
+        states = await look({name: each.client for name, each in found.items()}, deadline)
         if missing := [name for name in found if name not in states]:
             raise NoQuorum(f"there is no answer from {', '.join(missing)}")
         return states
@@ -311,9 +312,7 @@ class Confirmation:
         former = {name: old.identity(name) for name in new if name in old.groups}
         _, errors = await ask_each(
             {
-                name: self._connect(old.groups[name].urls, each).call(
-                    "fence", each.incarnation, deadline=until
-                )
+                name: self._connect(old.groups[name].urls, each).fence(each.incarnation, deadline=until)
                 for name, each in former.items()
             }
         )

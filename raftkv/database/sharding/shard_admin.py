@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from raftkv.database.sharding.group_status import ask_each, confirm_waiting, look, report, send_step
-from raftkv.database.sharding.groups import GroupHost, OwnGroup
+from raftkv.database.sharding.groups import GroupClient, GroupHost, OwnGroup
 from raftkv.database.sharding.restoring import Confirmation, Confirmed, Connect, Found, inspect
 from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError, WrongStep
@@ -18,7 +18,7 @@ from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.operations import Compare, Put, Relation, Target, Txn
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, GroupIdentity, Table
 from raftkv.kv.machine.sharding.owners import Group as TableGroup
 from raftkv.kv.machine.shards import GroupStatus
 from raftkv.kv.store.ring import spread
@@ -34,19 +34,26 @@ _NAME = re.compile(r"[A-Za-z0-9._-]{1,32}")
 class ShardAdmin:
     """Administers groups and shards. All methods raise as ``Database.execute``."""
 
-    def __init__(self, host: GroupHost, machine: KvMachine, connect: Connect) -> None:
+    def __init__(
+        self,
+        host: GroupHost,
+        machine: KvMachine,
+        connect: Callable[[Sequence[str], GroupIdentity | None], GroupApi],
+    ) -> None:
         self._host = host
         self._machine = machine
-        self._connect = connect
+        self._connect: Connect = lambda urls, identity: GroupClient(connect(urls, identity))
+        # ``own`` answers the calls to this group, and ``_client`` makes this node's own calls to it.
         self.own = OwnGroup(host, machine, self.change_table)
+        self._client = GroupClient(self.own)
 
-    def groups(self) -> dict[str, GroupApi]:
+    def groups(self) -> dict[str, GroupClient]:
         """All groups that this node knows."""
         table, shards = self.table(), self._host.sharding.shards
         if table is None or shards is None:
             return {}
         return {
-            name: self.own if name == shards.group else self._connect(group.urls, table.identity(name))
+            name: self._client if name == shards.group else self._connect(group.urls, table.identity(name))
             for name, group in table.groups.items()
         }
 
@@ -101,14 +108,14 @@ class ShardAdmin:
         try:
             if joined is None:
                 join = steps.Join(name, table.store_id, cluster_id, table.first_lease, 0)
-                await send_step(found.api, table.author, join, deadline=deadline)
+                await send_step(found.client, table.author, join, deadline=deadline)
             elif joined.home != table.author:
                 # The group was no member when the home cluster was replaced.
                 follow = steps.Follow(table.store_id, joined.home, 0)
-                await send_step(found.api, table.author, follow, deadline=deadline)
+                await send_step(found.client, table.author, follow, deadline=deadline)
             elif found.is_live and name not in table.groups:
                 # The group has missed its removal, and perhaps purges.
-                await send_step(found.api, table.author, steps.Leave(joined.changed_at), deadline=deadline)
+                await send_step(found.client, table.author, steps.Leave(joined.changed_at), deadline=deadline)
         except WrongStep as error:
             raise ChangeRefused(f"group {name} can't be added: {error.detail}") from None
         added = TableGroup(cluster_id if joined is None else joined.group_id, cluster_id, found.urls)
@@ -163,9 +170,10 @@ class ShardAdmin:
         """Returns the table, which is created first if the store has a single group."""
         await self._host.service.barrier(deadline)
         while (table := self._host.sharding.table) is None:
-            state = await self.own.call("state", deadline=deadline)
+            state = await self._client.state(deadline=deadline)
             try:
-                await send_step(self.own, state.cluster_id, steps.Begin(HOME, state.urls), deadline=deadline)
+                begin = steps.Begin(HOME, state.urls)
+                await send_step(self._client, state.cluster_id, begin, deadline=deadline)
             except WrongStep as error:
                 raise ChangeRefused(f"no group can be added to this cluster: {error.detail}") from None
         return table
@@ -236,7 +244,9 @@ class ShardAdmin:
         and then nothing was changed.
         """
         ancestors = self._host.service.previous_cluster_ids
-        confirmation = Confirmation(self.own, self._connect, self.change_table, ancestors, replace=replace)
+        confirmation = Confirmation(
+            self._client, self._connect, self.change_table, ancestors, replace=replace
+        )
         confirmed = await confirmation.decide(addresses, deadline)
         try:
             if missing := await self._confirm_waiting(deadline):
@@ -265,12 +275,12 @@ class ShardAdmin:
             return []
         deadline = min(_halfway(deadline), asyncio.get_running_loop().time() + _COPY_S)
         try:
-            version, accounts = await self.own.call("accounts", deadline=deadline)
+            version, accounts = await self._client.accounts(deadline=deadline)
         except RaftkvError:
             return [name for name in groups if name != table.home]
         copy = table._replace(accounts_version=version).encode()
         others = ((name, group) for name, group in groups.items() if name != table.home)
-        calls = {name: group.call("keep", copy, accounts, deadline=deadline) for name, group in others}
+        calls = {name: group.keep(copy, accounts, deadline=deadline) for name, group in others}
         return list((await ask_each(calls))[1])
 
     async def report(self) -> None:
@@ -286,7 +296,7 @@ class ShardAdmin:
 
         # A failed report is made up for by the next report.
         with suppress(RaftkvError):
-            await report(table, shards.group, {**self.groups(), shards.group: self.own}, successors)
+            await report(table, shards.group, {**self.groups(), shards.group: self._client}, successors)
 
 
 def _check_joined(name: str, found: Found, table: Table | None) -> None:

@@ -7,7 +7,7 @@ the rest.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple, Protocol
 
@@ -118,6 +118,12 @@ class OtherGroups(Protocol):
     async def close(self) -> None: ...
 
 
+class _AskedGroup(Protocol):
+    """The part of ``groups.GroupClient`` that ``silent_groups`` needs."""
+
+    def state(self, *, deadline: float) -> Awaitable[object]: ...
+
+
 class Sharding:
     """What this node knows of the groups."""
 
@@ -126,7 +132,7 @@ class Sharding:
         self._cluster_id = cluster_id
         self._store = machine.store
         # This returns the groups by name. By default, none can be reached.
-        self.groups: Callable[[], Mapping[str, GroupApi]] = dict
+        self.groups: Callable[[], Mapping[str, _AskedGroup]] = dict
         # This is the row that ``_table`` was decoded from.
         self._row: bytes | None = None
         self._table: Table | None = None
@@ -204,7 +210,7 @@ class Sharding:
     async def silent_groups(self, deadline: float) -> list[str]:
         """Returns the names of the groups that don't answer a linearizable read by the deadline."""
         groups = dict(self.groups())
-        calls = (group.call("state", deadline=deadline) for group in groups.values())
+        calls = (group.state(deadline=deadline) for group in groups.values())
         answers = await asyncio.gather(*calls, return_exceptions=True)
         return [name for name, answer in zip(groups, answers, strict=True) if isinstance(answer, Exception)]
 

@@ -6,7 +6,10 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
+import msgpack
+
 from raftkv.database import Database
+from raftkv.database.sharding.groups import GroupClient
 from raftkv.database.sharding.mover import Mover
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.database.types import GroupApi
@@ -52,7 +55,7 @@ class Link:
         await asyncio.sleep(0)
         if store.fails():
             raise NoQuorum("the connection is lost")
-        return result
+        return msgpack.unpackb(msgpack.packb(result), strict_map_key=False)
 
 
 class ShardedStore:
@@ -110,7 +113,11 @@ class ShardedStore:
     def mover(self, home: str = HOME) -> Mover:
         """``home``: its address. Calls to it can be lost, too."""
         admin = self.admins[home]
-        return Mover(lambda: admin.groups() | {HOME: Link(self, home, None)}, admin.table, admin.change_table)
+        return Mover(
+            lambda: admin.groups() | {HOME: GroupClient(Link(self, home, None))},
+            admin.table,
+            admin.change_table,
+        )
 
     @property
     def table(self) -> Table:

@@ -1,0 +1,75 @@
+"""The calls between groups are a format: the other group may run an earlier release."""
+
+from __future__ import annotations
+
+import inspect
+from math import inf
+from typing import Any
+
+import pytest
+
+from raftkv.database.sharding.groups import GroupClient, GroupState, OwnGroup
+from raftkv.errors import BadRequest
+from raftkv.kv.machine.sharding.copying import Piece, Rest
+from raftkv.kv.machine.shards import GroupStatus
+from tests.support.database.sharded import ShardedStore
+
+# The methods of release 0.1.0, each with its arguments in the order in which they are sent.
+RELEASED = {
+    "state": "",
+    "table": "",
+    "is_empty": "",
+    "steps": "home encoded",
+    "pinned": "shards",
+    "rows": "shards after",
+    "changes": "shards since",
+    "freeze": "home lot since copied_ms",
+    "rest": "lot copied_ms after",
+    "left": "shards after",
+    "accounts": "",
+    "accounts_version": "",
+    "keep": "table accounts",
+    "report": "incarnation home urls",
+    "fence": "incarnation",
+}
+
+
+class Recorder:
+    """A ``GroupApi`` that notes each call, and answers with ``result``."""
+
+    def __init__(self, result: object) -> None:
+        self.result = result
+        self.calls: list[tuple[object, ...]] = []
+
+    async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
+        self.calls.append((method, *arguments))
+        return self.result
+
+
+@pytest.mark.parametrize("name", RELEASED)
+def test_a_method_takes_the_released_arguments(name: str) -> None:
+    """They can't be passed by name, because only their position is sent."""
+    _, *arguments, deadline = inspect.signature(getattr(OwnGroup, name)).parameters.values()
+    assert [each.name for each in arguments] == RELEASED[name].split()
+    assert all(each.kind is each.POSITIONAL_ONLY for each in arguments)
+    assert deadline.name == "deadline"
+    assert hasattr(GroupClient, name)
+
+
+def test_results_have_the_released_fields() -> None:
+    assert " ".join(GroupState._fields) == "cluster_id urls held restored_revision version accounts_version"
+    assert " ".join(Piece._fields) == "rows leases revision time_ms then is_last"
+    assert " ".join(Rest._fields) == "pieces then frozen next_lease"
+
+
+async def test_a_client_sends_the_name_and_the_arguments() -> None:
+    api = Recorder(1)
+    status = await GroupClient(api).report("incarnation", "home", ["http://a"], deadline=inf)
+    assert api.calls == [("report", "incarnation", "home", ["http://a"])]
+    assert status is GroupStatus.MEMBER
+
+
+@pytest.mark.parametrize("name", ["call", "_try_to_keep", "_copy", "__init__", "unknown"])
+async def test_other_methods_can_not_be_called(name: str) -> None:
+    with pytest.raises(BadRequest, match="unknown method"):
+        await ShardedStore().admins["g2"].own.call(name, deadline=inf)
