@@ -51,7 +51,7 @@ def _own_limit() -> Patch:
 
 
 def _never_postponed(self: KvMachine, command: Any) -> Sliced[Result]:
-    return self._execute_other(command, Work(self._limit))
+    return self._dispatch(command, Work(self._limit))
 
 
 def _not_put_back(self: PendingCommands, commands: Sequence[Any]) -> None:

@@ -208,7 +208,7 @@ ALL: dict[str, tuple[Patch, ...]] = {
     "leases of what is undone stay": ((OpenTxn, "roll_back", _leases_stay),),
     "an idempotency key is applied each time": ((machine_module, "execute_once", _always_execute),),
     "an idempotency key's fingerprint is not compared": ((machine_module, "execute_once", _same_for_all),),
-    "leases of their own outlive their key": ((KvMachine, "_forget_own", _own_leases_stay),),
+    "leases of their own outlive their key": ((KvMachine, "_remove_unused_leases", _own_leases_stay),),
     "a resumed watch tells of a revision again": (
         (History, "since", _since_and_then),
         _pages_all_the_same(),

@@ -7,7 +7,7 @@ node.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Protocol, TypeGuard, assert_never
+from typing import Protocol, assert_never, cast
 
 from raftkv.base.addresses import EXIT_CONFIG
 from raftkv.errors import StartError
@@ -87,6 +87,8 @@ _FREED_BUCKETS = 8
 _PutOrDelete = Put | Delete
 _Atomic = Operation | Grant
 
+_Commands = Sequence[Command | Malformed]
+
 
 class Recorder(Protocol):
     """Keeps the history outside the state machine, which never depends on the recorder.
@@ -140,11 +142,14 @@ class KvMachine(State):
             logged = decode_batch(data)
         except ValueError:
             return None
-        batch, self._limit, self.wall_ms = logged.id, logged.work_limit, logged.wall_ms
+        batch = logged.id
+        self._limit = logged.work_limit
+        self.wall_ms = logged.wall_ms
         if self._buckets_to_free:
             del self._buckets_to_free[-_FREED_BUCKETS:]
         # Reset these here, because a snapshot may have interrupted the last batch.
-        self._worked, self.user = 0, NO_USER
+        self._worked = 0
+        self.user = NO_USER
         is_new = self._admit(batch)
         self.timeline.advance(logged.wall_ms, time_ms)
         yield from self._pass_time(time_ms)
@@ -180,7 +185,7 @@ class KvMachine(State):
             self.recorder.note_snapshot()
         return self
 
-    # -- commands ------------------------------------------------------------------------------------------
+    # -- before an entry's commands --------------------------------------------------------------------------
 
     def _admit(self, batch: BatchId) -> bool:
         return self.sessions.admit(batch)
@@ -222,76 +227,87 @@ class KvMachine(State):
     def _find_gate(self) -> None:
         self._gate = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
-    def _execute_all(
-        self, commands: Sequence[Command | Malformed], work: Work | None = None
-    ) -> Sliced[list[Result]]:
+    # -- the main loop -------------------------------------------------------------------------------------
+
+    def _execute_all(self, commands: _Commands, work: Work | None = None) -> Sliced[list[Result]]:
         """Execute ``commands`` in order. ``work`` is the budget of the ``Batch`` that contains them, if any.
 
-        Adjacent plain puts and deletes without a condition go to ``Store.put_all`` together. So do one
-        client's puts and deletes with numbered keys.
+        Each pass of the loop executes one command, or the whole *run* that begins with it: adjacent puts and
+        deletes of one user, without a condition or a lease. Either none of them has an idempotency key, or
+        all are numbered writes of one client. A run has the same effect as its commands one by one, but takes
+        a fraction of the time.
         """
-        # This runs for every operation on every node, and ``match`` would take twice as long.
         results: list[Result] = []
-        writes: list[Write] = []
         outer_user = self.user
-        for at, each in enumerate(commands):
-            if at < len(results):
-                # This command was executed together with an earlier command.
+        while (at := len(results)) < len(commands):
+            command = commands[at]
+            if isinstance(command, Malformed):
+                results.append(command)
                 continue
-            if isinstance(each, Malformed):
-                results += self._put_all(writes)
-                results.append(each)
-                continue
-            user, command = outer_user, each
-            if type(each) is AsUser and (is_plain(each.command) or _is_numbered_write(each.command)):
-                user, command = each.user, each.command
-            if user != self.user:
-                results += self._put_all(writes)
-                self.user = user
-            objection = None if self._gate is None else self._gate.objection(command)
-            if objection is None:
-                if (
-                    type(command) is Put
-                    and command.condition is None
-                    and not (command.lease or command.ttl_ms)
-                ):
-                    writes.append((command.key, command.value, command.content_type))
-                    continue
-                if type(command) is Delete and command.condition is None:
-                    writes.append((command.key, None, None))
-                    continue
-            results += self._put_all(writes)
-            if objection is not None:
+
+            inner: Command = command
+            self.user = outer_user
+            if type(command) is AsUser:
+                inner = command.command
+                self.user = command.user
+
+            if self._gate is not None and (objection := self._gate.objection(inner)) is not None:
                 results.append(self._rejected(*objection))
-            elif not _is_numbered_write(command):
-                results.append((yield from self._execute(command, work)))
+            elif (write := as_write(inner)) is not None:
+                results += self._write_all(self._plain_run(write, commands, at, outer_user))
+            elif type(inner) is OnceForClient and (run := self._write_numbered_run(inner, commands, at)):
+                results += run
+            elif inner is not command and is_plain(inner):
+                # With its wrapper, this conditional write would need a budget, and might be postponed.
+                results.append((yield from self._execute(inner, work)))
             else:
-                following = () if self._must_postpone else self._writes_of(command.client, commands, at)
-                found = write_new_once(self, command.client, following, self._put_all)
-                results += found or [(yield from self._execute(each, work))]
-        results += self._put_all(writes)
+                results.append((yield from self._execute(command, work)))
         self.user = outer_user
         return results
 
-    def _writes_of(
-        self, client: str, commands: Sequence[Command | Malformed], start: int
-    ) -> Iterator[OnceForClient]:
-        """Yields the adjacent numbered writes of ``client`` and the current user that may be executed."""
-        for at in range(start, len(commands)):
-            user, command = NO_USER, commands[at]
+    def _plain_run(self, first: Write, commands: _Commands, start: int, outer_user: str) -> list[Write]:
+        """Returns the run that begins with ``first``, the write of the command at ``start``."""
+        run = [first]
+        for at in range(start + 1, len(commands)):
+            command = commands[at]
+            user = outer_user
             if type(command) is AsUser:
-                user, command = command.user, command.command
-            if not (_is_numbered_write(command) and command.client == client and user == self.user):
+                user = command.user
+                command = command.command
+            write = as_write(command)
+            if write is None or user != self.user:
+                break
+            if self._gate is not None and self._gate.objection(cast(Command, command)) is not None:
+                break
+            run.append(write)
+        return run
+
+    def _write_numbered_run(self, first: OnceForClient, commands: _Commands, start: int) -> list[Result]:
+        """Apply the run that begins with ``first``, at ``start``. Returns [] if ``first`` can't begin one."""
+        if as_write(first.command) is None or self._must_postpone:
+            return []
+        return write_new_once(self, first.client, self._numbered_run(first, commands, start), self._write_all)
+
+    def _numbered_run(self, first: OnceForClient, commands: _Commands, start: int) -> Iterator[OnceForClient]:
+        """Yields the run that begins with ``first``, at ``start``. The caller stops reading at a retry."""
+        yield first
+        for at in range(start + 1, len(commands)):
+            command = commands[at]
+            # A ``Batch`` has no numbered writes, so there is no outer user.
+            user = NO_USER
+            if type(command) is AsUser:
+                user = command.user
+                command = command.command
+            if type(command) is not OnceForClient or as_write(command.command) is None:
+                return
+            if command.client != first.client or user != self.user:
                 return
             if self._gate is not None and self._gate.objection(command) is not None:
                 return
             yield command
 
-    def _put_all(self, writes: list[Write]) -> list[Result]:
-        """Apply ``writes``, and empty that list."""
+    def _write_all(self, writes: list[Write]) -> list[Result]:
         results: list[Result] = []
-        if not writes:
-            return results
         revision = self.store.revision
         for (_, value, _), version in zip(writes, self.store.put_all(writes), strict=True):
             if value is None:
@@ -300,21 +316,22 @@ class KvMachine(State):
             else:
                 revision += 1
                 results.append(PutResult(revision, version))
-        writes.clear()
         if self.store.emptied_leases:
-            at_once(self._forget_own())
+            at_once(self._remove_unused_leases())
         return results
+
+    # -- one command -----------------------------------------------------------------------------------------
 
     def _execute(self, command: Command, work: Work | None = None) -> Sliced[Result]:
         if isinstance(command, _PutOrDelete) and is_plain(command):
-            result = self._execute_plain(command)
+            result = self._write_one(command)
         elif work is None:
             result = yield from self._execute_budgeted(command)
         else:
-            result = yield from self._execute_member(command, work)
+            result = yield from self._execute_in_batch(command, work)
             yield from work.pause()
         if self.store.emptied_leases:
-            yield from self._forget_own()
+            yield from self._remove_unused_leases()
         return result
 
     @property
@@ -329,12 +346,12 @@ class KvMachine(State):
         if self._must_postpone and type(command) is not KeepAlive:
             return Postponed(command)
         work = Work(self._limit, self.store.slice_rows)
-        result = yield from self._execute_other(command, work)
+        result = yield from self._dispatch(command, work)
         self._worked += self._limit - work.left
         self._find_gate()
         return result
 
-    def _execute_member(self, command: Command, work: Work) -> Sliced[Result]:
+    def _execute_in_batch(self, command: Command, work: Work) -> Sliced[Result]:
         """Execute a command of a ``Batch``, which may have thousands of gets."""
         if type(command) is Get:
             row = self.store.row(command.key)
@@ -343,9 +360,9 @@ class KvMachine(State):
             if not steps_of(len(row)) and len(row) + len(command.key) <= work.left_bytes:
                 work.left_bytes -= len(row) + len(command.key)
                 return GetResult(item_of(row), self.store.revision)
-        return (yield from self._execute_other(command, work))
+        return (yield from self._dispatch(command, work))
 
-    def _execute_plain(self, command: Put | Delete) -> Result:
+    def _write_one(self, command: Put | Delete) -> Result:
         """Execute a plain put or delete that has a condition or an idempotency key."""
         store, key = self.store, command.key
         if command.condition is not None and not command.condition.holds(store.mod_revision(key)):
@@ -356,7 +373,7 @@ class KvMachine(State):
         version = store.put(key, command.value, command.content_type)
         return PutResult(store.revision, version)
 
-    def _forget_own(self) -> Sliced[None]:
+    def _remove_unused_leases(self) -> Sliced[None]:
         """Remove leases that were created for a single key, if that key is gone."""
         emptied, used = self.store.emptied_leases, self.store.leased_keys.counts
         for number, some in enumerate(batched(emptied, self.store.slice_rows)):
@@ -365,7 +382,10 @@ class KvMachine(State):
             self.leases.remove_own([lease for lease in some if lease not in used])
         emptied.clear()
 
-    def _execute_other(self, command: Command, work: Work) -> Sliced[Result]:
+    # -- the kinds of commands -------------------------------------------------------------------------------
+
+    def _dispatch(self, command: Command, work: Work) -> Sliced[Result]:
+        """Execute a command by its type, within the budget ``work``."""
         if isinstance(command, Etcd):
             return (yield from self._execute_etcd(command, work))
         if isinstance(command, _Atomic):
@@ -497,10 +517,6 @@ class KvMachine(State):
 
     def _rejected(self, reason: Reason, detail: str) -> Rejected:
         return Rejected(reason, detail, self.store.revision)
-
-
-def _is_numbered_write(command: object) -> TypeGuard[OnceForClient]:
-    return type(command) is OnceForClient and as_write(command.command) is not None
 
 
 def _decoded(command: memoryview) -> Command | Malformed:

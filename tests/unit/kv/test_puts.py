@@ -1,4 +1,4 @@
-"""Puts that follow on each other are done together; nobody can tell."""
+"""Adjacent writes are applied together, as a run, with the same effect as one by one."""
 
 from __future__ import annotations
 
@@ -8,23 +8,32 @@ from typing import Any
 import msgpack
 import pytest
 
+from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import BatchId
+from raftkv.kv.commands.cost import SHORT_WORK
 from raftkv.kv.commands.operations import Condition, ConditionKind
-from raftkv.kv.commands.results import BatchResult, Malformed, PutResult
+from raftkv.kv.commands.results import BatchResult, Malformed, Postponed, PutResult, Rejected
+from raftkv.kv.idempotency.numbers import numbered_key
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store import history
+from raftkv.kv.store.ring import shard_of
 from tests.support.kv.driven import Driven, chunks_of
 from tests.support.kv.encoded import (
+    encode_as_user,
     encode_batch_of,
     encode_compact,
     encode_delete,
     encode_increment,
+    encode_once,
     encode_put,
     encode_puts,
+    encode_step,
+    encode_txn,
 )
 from tests.support.scale import scaled
 
 KEYS = (b"a", b"b", b"c", b"d")
+CLIENT = "c" * 32
 
 
 def draw(random: Random, *, with_invalid: bool) -> bytes:
@@ -71,6 +80,51 @@ def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> N
         if random.random() < 0.2:
             compact = encode_compact(random.randint(0, alone.machine.store.revision))
             assert together.do(compact) == alone.do(compact)
+
+
+def put_of(key: bytes, seq: int, *, is_numbered: bool = True) -> bytes:
+    put = encode_put(key, b"v")
+    return encode_once(numbered_key(CLIENT, seq, 1), b"print", put) if is_numbered else put
+
+
+@pytest.mark.parametrize("is_numbered", [False, True])
+def test_a_run_ends_where_the_user_changes(is_numbered: bool) -> None:
+    driven = Driven()
+    driven.do(encode_as_user("ada", put_of(b"a", 1)))
+    runs: list[tuple[str, int]] = []
+    driven.machine.store.on_changes = lambda changes: runs.append((driven.machine.user, len(changes)))
+    puts = [put_of(b"a", seq, is_numbered=is_numbered) for seq in (2, 3, 4, 5)]
+    driven.do_all([*map(encode_as_user, ["ada", "ada", "bob"], puts), puts[3]])
+    assert runs == [("ada", 2), ("bob", 1), ("", 1)]
+
+
+def test_a_run_ends_where_the_client_changes() -> None:
+    driven = Driven()
+    driven.do(put_of(b"a", 1))
+    of_another = encode_once(numbered_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
+    results = driven.do_all([put_of(b"a", 2), of_another])
+    assert driven.do(of_another) == results[1]
+
+
+@pytest.mark.parametrize("is_numbered", [False, True])
+def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> None:
+    driven = Driven()
+    driven.do(encode_step("home", steps.Begin, "g1", []))
+    driven.do(encode_step("home", steps.Freeze, shard_of(b"b"), 9))
+    driven.do(put_of(b"a", 1))
+    puts = [put_of(key, seq, is_numbered=is_numbered) for seq, key in enumerate([b"a", b"b", b"c"], 2)]
+    assert list(map(type, driven.do_all(puts))) == [PutResult, Rejected, PutResult]
+    assert driven.machine.store.get(b"b") is None
+
+
+def test_after_a_costly_command_only_writes_without_an_idempotency_key_go_on() -> None:
+    driven = Driven()
+    driven.machine.work_limit = SHORT_WORK
+    driven.do(put_of(b"a", 1))
+    costly = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
+    conditional = encode_as_user("ada", encode_put(b"a", b"w", None, Condition(ConditionKind.EXISTS)))
+    results = driven.do_all([costly, put_of(b"a", 2), encode_put(b"a", b"v"), conditional])
+    assert list(map(type, results[1:])) == [Postponed, PutResult, PutResult]
 
 
 def test_what_stands_in_a_batch_must_be_a_command() -> None:
