@@ -69,7 +69,7 @@ class _Remote:
             raise
 
 
-class _Group:
+class _GroupBackup:
     """The state of the backup of one group."""
 
     def __init__(self, name: str, remote: _Remote) -> None:
@@ -122,7 +122,7 @@ class Follower:
         self._home_id = ""
 
         # The groups by cluster id. Several threads read this dict, so it is replaced and never changed.
-        self._groups: dict[str, _Group] = {}
+        self._groups: dict[str, _GroupBackup] = {}
 
         self._threads: list[Future[None]] = []
 
@@ -235,7 +235,7 @@ class Follower:
         former, groups = self._groups, {}
         for each in table.groups:
             group = former.get(each.cluster_id)
-            group = group or _Group(each.name, _Remote(self._client, each.cluster_id, each.urls))
+            group = group or _GroupBackup(each.name, _Remote(self._client, each.cluster_id, each.urls))
             groups[each.cluster_id], group.remote.urls = group, each.urls
         self._groups = groups
         for cluster_id in former.keys() - groups.keys():
@@ -247,7 +247,7 @@ class Follower:
     def _copiers(self) -> dict[str, Copier | None]:
         return {cluster_id: group.copier for cluster_id, group in self._groups.items()}
 
-    def _copy(self, group: _Group, chain: Chain) -> None:
+    def _copy(self, group: _GroupBackup, chain: Chain) -> None:
         """Copy a group until the backup is complete. A removed group is copied one last time."""
 
         def warn(text: str) -> None:
@@ -286,7 +286,7 @@ class Follower:
                 self._keeper.read_back()
 
     @contextmanager
-    def _warning_on_failure(self, subject: str, group: _Group | None = None) -> Iterator[None]:
+    def _warning_on_failure(self, subject: str, group: _GroupBackup | None = None) -> Iterator[None]:
         try:
             yield
         except Diverged:
@@ -314,7 +314,7 @@ class Follower:
                 )
         return None
 
-    def _warn(self, text: str, group: _Group | None = None) -> None:
+    def _warn(self, text: str, group: _GroupBackup | None = None) -> None:
         self.metrics.failures.inc()
         if group is None:
             self._problem = text

@@ -123,7 +123,7 @@ class Watchdog:
         self._output.close()
 
 
-class Group:
+class ProcessGroup:
     """The processes of a command. This class acts on them, and ``Child`` decides when."""
 
     def __init__(self, process: subprocess.Popen[bytes], watchdog: Watchdog, until_s: float) -> None:
@@ -189,7 +189,7 @@ class Child:
     """A running command. Created by ``child``. Its deadlines are enforced while ``wait`` is called."""
 
     def __init__(
-        self, group: Group, grace_s: float, time_limit_s: float, on_stop: Callable[[], object] | None
+        self, group: ProcessGroup, grace_s: float, time_limit_s: float, on_stop: Callable[[], object] | None
     ) -> None:
         self._group = group
         self._grace_s, self._time_limit_s = grace_s, time_limit_s
@@ -366,7 +366,7 @@ def started(
     grace_s: float,
     lease: tuple[float, float] | None,
     stdin: IO[bytes] | None,
-) -> Iterator[Group]:
+) -> Iterator[ProcessGroup]:
     """Start the processes of a command, which a watchdog watches within the block."""
     if lease is None:
         watchdog, until_s = Watchdog(grace_s, 0), inf
@@ -374,7 +374,9 @@ def started(
         ttl_s, until_s = lease
         watchdog = Watchdog(ttl_s * GRACE_SHARE, ttl_s * MARGIN_SHARE)
     try:
-        yield Group(watchdog.start(command, {**os.environ, **variables}, until_s, stdin), watchdog, until_s)
+        yield ProcessGroup(
+            watchdog.start(command, {**os.environ, **variables}, until_s, stdin), watchdog, until_s
+        )
     finally:
         watchdog.close()
 
