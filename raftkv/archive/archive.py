@@ -18,13 +18,13 @@ from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
 from raftkv.archive.range_gaps import RECIPE_PREFIXES
 from raftkv.archive.records import (
     Changed,
+    ChangeRecord,
     Former,
     Founded,
     Gap,
     Note,
     Older,
     Purged,
-    Record,
     Skipped,
     Span,
 )
@@ -485,14 +485,14 @@ class Archive:
 
     async def of_key(
         self, key: bytes, before: int, limit: int, deadline: float
-    ) -> tuple[list[Record], Gap | None]:
+    ) -> tuple[list[ChangeRecord], Gap | None]:
         """Returns a key's last changes before a revision, newest first, and its gap if it has one.
 
         There are up to ``limit`` changes and about 1 MiB, or none if no more are kept. Also raises
         ``TimedOut``.
         """
 
-        def read() -> list[Record] | None:
+        def read() -> list[ChangeRecord] | None:
             after = self.state.span.after
             return [each for each in self._file.of_key(key, before, limit) if each.revision > after] or None
 
@@ -518,7 +518,7 @@ class Archive:
         raise RevisionCompacted(f"the changes after revision {after} can no longer be read here")
 
     async def _with_new_rows(
-        self, found: list[tuple[Record, bytes | None]], until: int
+        self, found: list[tuple[ChangeRecord, bytes | None]], until: int
     ) -> tuple[list[Change], int]:
         changes: list[Change] = []
         for record, replaced in found:

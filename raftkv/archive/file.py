@@ -22,6 +22,7 @@ from raftkv.archive import range_gaps, sqlite
 from raftkv.archive.range_gaps import KEPT_KEY_BYTES, LAST_KEY, key_range, prefix_range
 from raftkv.archive.records import (
     Changed,
+    ChangeRecord,
     Former,
     Founded,
     Gap,
@@ -29,7 +30,6 @@ from raftkv.archive.records import (
     Older,
     Purged,
     RangeGap,
-    Record,
     Skipped,
     Span,
 )
@@ -56,8 +56,8 @@ _STEP_BYTES = 8 << 20
 _BUSY_KEYS = 10_000
 # This position is after any change of a revision.
 _LAST_POSITION = 1 << 62
-_COLUMNS = ", ".join([*Record._fields, "checksum"])
-_WIDTH = len(Record._fields) + 1
+_COLUMNS = ", ".join([*ChangeRecord._fields, "checksum"])
+_WIDTH = len(ChangeRecord._fields) + 1
 
 # A long entry continues on a chain of pages. A page of zeros has a valid checksum, so SQLite only notices one
 # if it needs the next page, too (findings/sqlite-cksumvfs-gaps.sh). Therefore:
@@ -242,7 +242,7 @@ class ArchiveFile:
         return notes[start:]
 
     def _insert(self, rows: Iterable[tuple[Any, ...]]) -> None:
-        """Inserts ``rows``, which are in order and have the fields of ``Record``.
+        """Inserts ``rows``, which are in order and have the fields of ``ChangeRecord``.
 
         NB: ``executemany`` would wait for the interpreter's lock after each row.
         """
@@ -252,7 +252,7 @@ class ArchiveFile:
             query = f"INSERT OR IGNORE INTO changes ({_COLUMNS}) VALUES {places}"
             # Compiling a statement takes about as long as running it, so the usual one is kept.
             self._sql.execute(query, values, can_cache=count == _INSERTED_ROWS)
-            first, last = Record(*values[: _WIDTH - 1]), Record(*values[-_WIDTH:-1])
+            first, last = ChangeRecord(*values[: _WIDTH - 1]), ChangeRecord(*values[-_WIDTH:-1])
             self.state = self.state._replace(
                 first_ms=min(first.wall_ms, self.state.first_ms or first.wall_ms)
             )
@@ -311,7 +311,7 @@ class ArchiveFile:
         span = next((each for each in self.state.spans if each.after < until <= each.until), None)
         if span is None:
             return None
-        records: list[Record] = []
+        records: list[ChangeRecord] = []
         size_bytes, left, begins = 0, 0, (span.after, span.after_wall_ms)
         # The last change up to ``after`` may have been removed.
         if after > span.after:
@@ -355,7 +355,7 @@ class ArchiveFile:
                 span = earlier.pop()._replace(until=span.until)
             self.state = self.state._replace(spans=(*earlier, span))
 
-    def end_backfill(self, until: int, unfetched: Sequence[Record] = ()) -> None:
+    def end_backfill(self, until: int, unfetched: Sequence[ChangeRecord] = ()) -> None:
         """Ends the backfill, because the changes up to ``until`` can't be fetched.
 
         Earlier changes can't be read without them, so they are erased. If a member has the changes but there
@@ -493,7 +493,7 @@ class ArchiveFile:
 
     # -- reading ---------------------------------------------------------------------------------------------
 
-    def _records(self, query: str, *values: object) -> Iterator[Record]:
+    def _records(self, query: str, *values: object) -> Iterator[ChangeRecord]:
         with self._each_row(query, *values) as rows:
             yield from map(_checked, rows)
 
@@ -501,7 +501,7 @@ class ArchiveFile:
         query = f"SELECT key, revision, is_purged FROM gaps WHERE {_ANY_KEY} AND ({condition})"
         return self._all_rows(query, LAST_KEY, revision)
 
-    def _record(self, key: bytes, revision: int) -> Record:
+    def _record(self, key: bytes, revision: int) -> ChangeRecord:
         """Reads a change that an index has named, and that therefore must exist."""
         for columns in self._all_rows(
             f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision = ?", key, revision
@@ -553,7 +553,7 @@ class ArchiveFile:
         )
         return not has_gap and all(each.revision <= revision for each in self.state.range_gaps)
 
-    def of_key(self, key: bytes, before: int, limit: int) -> list[Record]:
+    def of_key(self, key: bytes, before: int, limit: int) -> list[ChangeRecord]:
         """Returns a key's last changes before a revision, newest first, and fewer if they are large."""
         query = (
             f"SELECT {_COLUMNS} FROM changes WHERE key = ? AND revision < ? ORDER BY revision DESC LIMIT ?"
@@ -609,7 +609,7 @@ class ArchiveFile:
 
     def since(
         self, start: bytes, end: bytes | None, after: int, *, with_previous: bool
-    ) -> tuple[list[tuple[Record, bytes | None]], int] | Gap:
+    ) -> tuple[list[tuple[ChangeRecord, bytes | None]], int] | Gap:
         """Returns the next changes of a range and the revision up to which they are complete.
 
         Each change comes with the row that the key's next change has replaced. If a gap is in the way, the
@@ -639,7 +639,7 @@ class ArchiveFile:
             "WHERE (key >= ? AND key < ? OR substr(key, -1) = x'00') AND revision > ? AND revision <= ? "
             "ORDER BY revision, position"
         )
-        found: list[tuple[Record, bytes | None]] = []
+        found: list[tuple[ChangeRecord, bytes | None]] = []
         size_bytes = previous_bytes = 0
         with self._each_row(query, *bounds, until) as rows:
             for *columns, new, checksum in rows:
@@ -661,7 +661,7 @@ class ArchiveFile:
 
 
 def _rows_of(notes: Iterable[Changed], after: int) -> Iterator[tuple[Any, ...]]:
-    """Yields the changes of clients' keys after a revision, with the fields of ``Record``."""
+    """Yields the changes of clients' keys after a revision, with the fields of ``ChangeRecord``."""
     for changes, wall_ms, cluster_ms, user in notes:
         for position, (revision, key, old, new) in enumerate(changes):
             if revision > after and key >= FIRST_KEY:
@@ -692,7 +692,7 @@ def _checksum(key: bytes, old: bytes | None) -> int:
     return checksum
 
 
-def _checked(columns: Sequence[Any], *, is_indexed: bool = True) -> Record:
+def _checked(columns: Sequence[Any], *, is_indexed: bool = True) -> ChangeRecord:
     """Returns the record of a row after verifying its own checksum.
 
     NB: a page of zeros has a valid checksum, and SQLite accepts it as the end of a long key or value.
@@ -700,7 +700,9 @@ def _checked(columns: Sequence[Any], *, is_indexed: bool = True) -> Record:
     revision, key, old, is_deletion, wall_ms, cluster_ms, user, position, is_leased, checksum = columns
     if _checksum(key, old) != checksum or not is_indexed:
         raise DamagedArchive(f"a change near revision {revision} is damaged")
-    return Record(revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user, position, bool(is_leased))
+    return ChangeRecord(
+        revision, key, old, bool(is_deletion), wall_ms, cluster_ms, user, position, bool(is_leased)
+    )
 
 
 def _bound(end: bytes | None) -> bytes:
@@ -712,11 +714,11 @@ def _bound(end: bytes | None) -> bytes:
     return LAST_KEY if end is None else end
 
 
-def _size_of(records: Iterable[Record]) -> int:
+def _size_of(records: Iterable[ChangeRecord]) -> int:
     return sum(len(each.key) + len(each.old or b"") for each in records)
 
 
-def _within_a_page(records: Iterator[Record]) -> list[Record]:
+def _within_a_page(records: Iterator[ChangeRecord]) -> list[ChangeRecord]:
     found, size_bytes = [], 0
     for record in records:
         found.append(record)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from raftkv.kv.store.history import Change
 
 
-class Record(NamedTuple):
+class ChangeRecord(NamedTuple):
     """One change of a key. Only the row that it has replaced is stored: its new row is the ``old`` one of the
     key's next change, or still in the store. So each value is written once, and only when it is replaced.
     """
@@ -78,7 +78,7 @@ class Former(NamedTuple):
     its first change.
     """
 
-    records: list[Record]
+    records: list[ChangeRecord]
     gone: list[bytes]
     rest: bytes | None
     range_gaps: tuple[RangeGap, ...] = ()
@@ -93,7 +93,7 @@ class Older(NamedTuple):
 
     after: int
     after_wall_ms: int
-    records: list[Record]
+    records: list[ChangeRecord]
     gaps: list[Gap]
     range_gaps: list[RangeGap]
     missing: int

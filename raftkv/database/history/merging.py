@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from raftkv.archive.records import Former, RangeGap, Record
+from raftkv.archive.records import ChangeRecord, Former, RangeGap
 from raftkv.database.history.moments import Moment, of_another_history
 from raftkv.database.history.reading import HistoryPage, KeyChanges
 from raftkv.kv.store.row import Item, item_of, mod_revision_of
@@ -24,7 +24,7 @@ class Then(NamedTuple):
     item: Item | None
     is_gone: bool = False
     # This is the key's next change. Without a moment, it is the key's last deletion.
-    change: Record | None = None
+    change: ChangeRecord | None = None
     # For a version that ``is_gone``, this says that the key is known to have had a lease, or no row.
     was_leased: bool = False
 
@@ -49,7 +49,7 @@ class Version(NamedTuple):
 
     revision: int
     item: Item | None
-    record: Record | None
+    record: ChangeRecord | None
 
 
 def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
@@ -102,7 +102,7 @@ def key_states(
 class _Past(NamedTuple):
     """What all groups know about one moment."""
 
-    changes: dict[bytes, Record]
+    changes: dict[bytes, ChangeRecord]
     gone: set[bytes]
     gaps: list[RangeGap]
 

@@ -11,7 +11,7 @@ from typing import Annotated
 from msgspec import Meta, Struct
 
 from raftkv.archive.archive import Archive
-from raftkv.archive.records import Former, Gap, Record
+from raftkv.archive.records import ChangeRecord, Former, Gap
 from raftkv.base.moments import as_text
 from raftkv.base.text import format_duration
 from raftkv.database.consistency import check_reached
@@ -81,7 +81,7 @@ class KeyChanges(Struct):
     serving: bytes
     epochs: list[int]
     row: bytes | None
-    records: list[Record]
+    records: list[ChangeRecord]
     has_more: bool
     gap: Gap | None
     # Changes before this time may be missing. With 0, none are.
@@ -275,7 +275,7 @@ class HistoryReader:
     def _since_ms(self) -> int:
         return max(self._lost_ms, self._archive.since_ms)
 
-    def _dated(self, records: list[Record]) -> list[Record]:
+    def _dated(self, records: list[ChangeRecord]) -> list[ChangeRecord]:
         """Returns the records with wall times instead of history times."""
         timeline = self._machine.timeline
         if not timeline.setbacks:

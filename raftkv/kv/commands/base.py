@@ -32,17 +32,17 @@ class NotAboutKeys(Exception):
     """Raised for a command that has no spans. Only administrators may send such a command themselves."""
 
 
-class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
+class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, gc=False):
     """A command, or a part of one. It is encoded as a MessagePack array: its tag if it has one, then its
     fields in order. Logs contain both, so never change a tag or the order of fields.
 
-    NB: the types of fields and their ``Meta`` limits are checked when a record is decoded, not when it is
+    NB: the types of fields and their ``Meta`` limits are checked when a struct is decoded, not when it is
     created.
     """
 
     @property
     def op(self) -> str:
-        """The name of the record's class in snake case, such as ``delete_range``."""
+        """The name of the class in snake case, such as ``delete_range``."""
         return "".join(f"_{each.lower()}" if each.isupper() else each for each in type(self).__name__)[1:]
 
     def describe(self) -> dict[str, Any]:
@@ -56,7 +56,7 @@ class Record(Struct, array_like=True, forbid_unknown_fields=True, frozen=True, g
         return {"op": self.op, **{name: _described(value) for name, value in given.items()}}
 
 
-class Keyless(Record, frozen=True):
+class Keyless(CommandStruct, frozen=True):
     """A command that isn't about keys."""
 
     def spans(self) -> Iterator[Span]:
@@ -64,14 +64,14 @@ class Keyless(Record, frozen=True):
 
 
 @cache
-def _defaults(kind: type[Record]) -> dict[str, object]:
+def _defaults(kind: type[CommandStruct]) -> dict[str, object]:
     return {field.name: field.default for field in fields(kind)}
 
 
 def _described(value: object) -> object:
-    if isinstance(value, Record):
+    if isinstance(value, CommandStruct):
         return value.describe()
     if isinstance(value, list | tuple):
-        are_records = all(isinstance(each, Record) for each in value)
+        are_records = all(isinstance(each, CommandStruct) for each in value)
         return [each.describe() for each in value] if are_records else len(value)
     return value.name.lower() if isinstance(value, Enum) else value

@@ -1,7 +1,7 @@
 """What the log contains: commands, and batches of them that are applied exactly once (decision 58).
 
-A command is a ``Record`` with a tag. It stays an object until it is proposed. Then it is encoded, and is
-opaque bytes until the state machine decodes it. ``operations``, ``etcd`` and ``steps`` define further
+A command is a ``CommandStruct`` with a tag. It stays an object until it is proposed. Then it is encoded, and
+is opaque bytes until the state machine decodes it. ``operations``, ``etcd`` and ``steps`` define further
 commands. A new one needs a new feature level (``features``).
 
 A node combines the commands that its clients send in one turn into a *batch*. It may have to submit the same
@@ -26,7 +26,7 @@ from typing import Annotated, Any, Final, Literal, NamedTuple, TypeVar
 from msgspec import DecodeError, Meta, Struct
 from msgspec.msgpack import Decoder, Encoder
 
-from raftkv.kv.commands.base import Keyless, Record, Span
+from raftkv.kv.commands.base import CommandStruct, Keyless, Span
 from raftkv.kv.commands.cost import MAX_WORK
 from raftkv.kv.commands.etcd import EtcdCommand, EtcdImport
 from raftkv.kv.commands.operations import Delete, Operation, Put
@@ -106,7 +106,7 @@ Single = Operation | Grant | KeepAlive | Revoke | Compact | Tick | Custom
 """What a ``Batch`` may contain."""
 
 
-class Batch(Record, frozen=True, tag=10):
+class Batch(CommandStruct, frozen=True, tag=10):
     """Independent commands of one request, which are executed in order, and share a work budget."""
 
     commands: Sequence[Single]
@@ -116,7 +116,7 @@ class Batch(Record, frozen=True, tag=10):
             yield from command.spans()
 
 
-class Etcd(Record, frozen=True, tag=18):
+class Etcd(CommandStruct, frozen=True, tag=18):
     """A command of etcd's API."""
 
     command: EtcdCommand

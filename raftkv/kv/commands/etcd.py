@@ -8,7 +8,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from raftkv.kv.commands.base import Keyless, Record, Span
+from raftkv.kv.commands.base import CommandStruct, Keyless, Span
 from raftkv.kv.commands.cost import CHANGED, OPERATION, RANGE, write_steps
 from raftkv.kv.commands.operations import Compare
 from raftkv.kv.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MIN_TTL_MS
@@ -27,7 +27,7 @@ _Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
 # -- operations on keys: see ``kv/machine/etcd/txn.py`` ----------------------------------------------------
 
 
-class EtcdPut(Record, frozen=True, tag=1):
+class EtcdPut(CommandStruct, frozen=True, tag=1):
     """Set a key. If ``value`` or ``lease`` is None, the key keeps its current value or lease."""
 
     key: bytes
@@ -49,7 +49,7 @@ class EtcdPut(Record, frozen=True, tag=1):
         return len(self.key) + len(self.value or b"")
 
 
-class EtcdDelete(Record, frozen=True, tag=2):
+class EtcdDelete(CommandStruct, frozen=True, tag=2):
     """Delete the keys from ``start`` to before ``end`` (None: to the last)."""
 
     start: bytes
@@ -78,7 +78,7 @@ class SortBy(IntEnum):
     VALUE = 4
 
 
-class EtcdRange(Record, frozen=True, tag=3):
+class EtcdRange(CommandStruct, frozen=True, tag=3):
     """Read the keys from ``start`` to before ``end`` (None: no end). A limit or filter of 0 is ignored."""
 
     start: bytes
@@ -106,7 +106,7 @@ class EtcdRange(Record, frozen=True, tag=3):
         return bool(self.min_mod or self.max_mod or self.min_create or self.max_create)
 
 
-class EtcdTxn(Record, frozen=True, tag=4):
+class EtcdTxn(CommandStruct, frozen=True, tag=4):
     """Execute ``then`` if all ``compares`` hold, and else ``otherwise``."""
 
     compares: Sequence[Compare]
@@ -144,14 +144,14 @@ EtcdOperation = EtcdPut | EtcdDelete | EtcdRange | EtcdTxn
 # -- the parts of an import: see ``kv/machine/etcd/importing.py`` ------------------------------------------
 
 
-class BeginImport(Record, frozen=True, tag=1):
+class BeginImport(CommandStruct, frozen=True, tag=1):
     """Begin an import, after removing what an interrupted import has left.
 
     Repeat this part while its result has ``more``.
     """
 
 
-class ImportLeases(Record, frozen=True, tag=2):
+class ImportLeases(CommandStruct, frozen=True, tag=2):
     """Add ``leases``, each an id and a TTL in ms.
 
     The shortest possible TTL means that the lease has ended.
@@ -160,23 +160,23 @@ class ImportLeases(Record, frozen=True, tag=2):
     leases: Annotated[Sequence[tuple[_LeaseId, _TtlMs]], Meta(max_length=_MAX_PART_ITEMS)]
 
 
-class ImportChanges(Record, frozen=True, tag=3):
+class ImportChanges(CommandStruct, frozen=True, tag=3):
     """Add ``changes`` in order, each a revision, a key and its row. Without a row, the key was deleted."""
 
     changes: Annotated[Sequence[tuple[_Revision, bytes, bytes | None]], Meta(max_length=_MAX_PART_ITEMS)]
 
 
-class CompactImport(Record, frozen=True, tag=4):
+class CompactImport(CommandStruct, frozen=True, tag=4):
     """Keep no changes up to ``revision`` in the history, even if they arrive in later parts."""
 
     revision: _Revision
 
 
-class FollowImport(Record, frozen=True, tag=5):
+class FollowImport(CommandStruct, frozen=True, tag=5):
     """Record that the import's copy is complete."""
 
 
-class FinishImport(Record, frozen=True, tag=6):
+class FinishImport(CommandStruct, frozen=True, tag=6):
     """The store accepts writes from now on, and each lease has its whole TTL."""
 
 

@@ -13,7 +13,7 @@ from typing import Annotated, Any, assert_never
 
 from msgspec import Meta
 
-from raftkv.kv.commands.base import Record, Span
+from raftkv.kv.commands.base import CommandStruct, Span
 from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, RANGE, write_steps
 from raftkv.kv.store.lease import MAX_TTL_MS
 from raftkv.kv.store.store import prefix_end
@@ -37,7 +37,7 @@ class ConditionKind(IntEnum):
     REVISION_NOT_IN = 4  # If-None-Match: "1"
 
 
-class Condition(Record, frozen=True):
+class Condition(CommandStruct, frozen=True):
     """A condition on the key's current ``mod_revision`` (0 if the key doesn't exist)."""
 
     kind: ConditionKind
@@ -79,7 +79,7 @@ class Relation(IntEnum):
     GREATER = 4
 
 
-class Compare(Record, frozen=True):
+class Compare(CommandStruct, frozen=True):
     """Compares ``target`` of ``key`` with ``operand``: bytes for VALUE, else a number. With ``end``, all keys
     from ``key`` up to, but not including, ``end`` must satisfy it (b"": to the last key). An empty range
     counts as one key that doesn't exist, as in etcd.
@@ -105,7 +105,7 @@ class Compare(Record, frozen=True):
         return {name: value for name, value in super().describe().items() if name != "op"}
 
 
-class Put(Record, frozen=True, tag=1):
+class Put(CommandStruct, frozen=True, tag=1):
     """Set a key, and attach it to ``lease`` if given.
 
     ``ttl_ms`` instead creates a lease for this key only.
@@ -128,7 +128,7 @@ class Put(Record, frozen=True, tag=1):
         return OPERATION + write_steps(self.value) + (GRANT if self.ttl_ms else 0)
 
 
-class Delete(Record, frozen=True, tag=2):
+class Delete(CommandStruct, frozen=True, tag=2):
     """Delete a key, if it exists."""
 
     key: bytes
@@ -142,7 +142,7 @@ class Delete(Record, frozen=True, tag=2):
         return OPERATION + CHANGED
 
 
-class Get(Record, frozen=True, tag=5):
+class Get(CommandStruct, frozen=True, tag=5):
     """Read a key."""
 
     key: bytes
@@ -155,7 +155,7 @@ class Get(Record, frozen=True, tag=5):
         return OPERATION
 
 
-class GetRange(Record, frozen=True, tag=6):
+class GetRange(CommandStruct, frozen=True, tag=6):
     """Read the first ``limit`` keys from ``start`` to before ``end`` (None: to the last)."""
 
     start: bytes
@@ -172,7 +172,7 @@ class GetRange(Record, frozen=True, tag=6):
         return OPERATION + RANGE
 
 
-class DeleteRange(Record, frozen=True, tag=7):
+class DeleteRange(CommandStruct, frozen=True, tag=7):
     """Delete the keys from ``start`` to before ``end`` (None: to the last).
 
     Only the first ``limit`` keys are deleted. With a limit of 0, all keys are deleted, or none if that is too
@@ -191,7 +191,7 @@ class DeleteRange(Record, frozen=True, tag=7):
         return OPERATION + RANGE
 
 
-class Increment(Record, frozen=True, tag=8):
+class Increment(CommandStruct, frozen=True, tag=8):
     """Add to a value that is a decimal number in ASCII. A key that doesn't exist counts as 0."""
 
     key: bytes
@@ -206,7 +206,7 @@ class Increment(Record, frozen=True, tag=8):
         return OPERATION + CHANGED
 
 
-class Claim(Record, frozen=True, tag=20):
+class Claim(CommandStruct, frozen=True, tag=20):
     """Claim the first key from ``start`` to before ``end`` (None: to the last) that has no claim.
 
     A claim is an empty key that is attached to ``lease``. Its name is that of the claimed key with ``CLAIM``
@@ -263,7 +263,7 @@ class Claim(Record, frozen=True, tag=20):
         return OPERATION + RANGE + 2 * CHANGED + (RANGE + CHANGED) * self.uses_waiters
 
 
-class Txn(Record, frozen=True, tag=9):
+class Txn(CommandStruct, frozen=True, tag=9):
     """Execute ``then`` if all ``compares`` hold, and else ``otherwise``: all of the branch, or nothing."""
 
     compares: Sequence[Compare]

@@ -10,7 +10,7 @@ from typing import Annotated
 
 from msgspec import Meta
 
-from raftkv.kv.commands.base import Record
+from raftkv.kv.commands.base import CommandStruct
 from raftkv.kv.store.lease import MAX_CHOSEN_ID, MAX_OWN_ID, MAX_TTL_MS
 from raftkv.kv.store.ring import SHARDS
 
@@ -38,14 +38,14 @@ MovedClient = tuple[str, int, int, bytes]
 # -- what a group is in its store: see ``kv/machine/sharding/affiliation.py`` --------------------------------
 
 
-class Begin(Record, frozen=True, tag=1):
+class Begin(CommandStruct, frozen=True, tag=1):
     """This cluster is the home cluster. It owns all shards, and keeps the table."""
 
     group: str
     urls: Sequence[str]
 
 
-class Join(Record, frozen=True, tag=2):
+class Join(CommandStruct, frozen=True, tag=2):
     """Become a group that owns no shard. Only a cluster without keys can."""
 
     group: str
@@ -55,7 +55,7 @@ class Join(Record, frozen=True, tag=2):
     revision: _UnusedRevision
 
 
-class Confirm(Record, frozen=True, tag=11):
+class Confirm(CommandStruct, frozen=True, tag=11):
     """Make this group a member of its store.
 
     For each shard, ``epochs`` has its epoch, and ``stages`` its ``Stage`` as a byte.
@@ -66,7 +66,7 @@ class Confirm(Record, frozen=True, tag=11):
     stages: Annotated[bytes, Meta(min_length=SHARDS, max_length=SHARDS)]
 
 
-class Follow(Record, frozen=True, tag=12):
+class Follow(CommandStruct, frozen=True, tag=12):
     """Obey the sender instead of the home cluster ``former``, which is "" after a restore."""
 
     store_id: str
@@ -74,17 +74,17 @@ class Follow(Record, frozen=True, tag=12):
     revision: _UnusedRevision
 
 
-class Leave(Record, frozen=True, tag=13):
+class Leave(CommandStruct, frozen=True, tag=13):
     """Record that this group was removed from its store."""
 
     changed_at: int
 
 
-class Fence(Record, frozen=True, tag=14):
+class Fence(CommandStruct, frozen=True, tag=14):
     """Another incarnation has replaced this one. Any cluster may say so."""
 
 
-class TakeOver(Record, frozen=True, tag=15):
+class TakeOver(CommandStruct, frozen=True, tag=15):
     """This cluster is the home cluster, restored from a backup that is older than the shards."""
 
     table: bytes
@@ -96,7 +96,7 @@ GroupStep = Begin | Join | Confirm | Follow | Leave | Fence | TakeOver
 # -- moves: see ``kv/machine/sharding/moves.py`` -------------------------------------------------------------
 
 
-class OfMove(Record, frozen=True):
+class OfMove(CommandStruct, frozen=True):
     """A step of the move ``epoch`` of ``shard``."""
 
     shard: Annotated[int, Meta(ge=0, lt=SHARDS)]
