@@ -51,7 +51,7 @@ class StoredResult(NamedTuple):
         kept = unpack_result(pack_for_retry(result, result.revision))
         assert isinstance(kept, BatchResult)
         results = None if kept.results is None else [pack_result(kept.results)]
-        return _Batch(1 << shard, result.revision, results).stored(time_ms, fingerprint)
+        return _StoredBatch(1 << shard, result.revision, results).stored(time_ms, fingerprint)
 
     @property
     def size_bytes(self) -> int:
@@ -81,7 +81,7 @@ class StoredResult(NamedTuple):
             if batch_shard is not None and isinstance(result, BatchResult):
                 return BatchResult(None, result.revision)
             return result
-        batch = _Batch.of(self)
+        batch = _StoredBatch.of(self)
         if batch_shard is not None and not batch.bits >> batch_shard & 1:
             return None
         if batch_shard is None or batch.results is None:
@@ -96,7 +96,7 @@ class StoredResult(NamedTuple):
         fingerprint = self.fingerprint[:FINGERPRINT_BYTES]
         if not (self._is_by_shard and other._is_by_shard and other.fingerprint.startswith(fingerprint)):
             return self
-        return _Batch.of(self).joined(_Batch.of(other)).stored(self.time_ms, fingerprint)
+        return _StoredBatch.of(self).joined(_StoredBatch.of(other)).stored(self.time_ms, fingerprint)
 
     def checked(self) -> StoredResult:
         """Validates a result from a snapshot or another group, and returns it.
@@ -104,7 +104,7 @@ class StoredResult(NamedTuple):
         Raises ValueError if it couldn't be joined with another result.
         """
         if self._is_by_shard:
-            _Batch.of(self)
+            _StoredBatch.of(self)
         return self
 
     @property
@@ -112,7 +112,7 @@ class StoredResult(NamedTuple):
         return len(self.fingerprint) == FINGERPRINT_BYTES + _BITS_BYTES
 
 
-class _Batch(NamedTuple):
+class _StoredBatch(NamedTuple):
     bits: int
     # The highest revision of all these shards.
     revision: int
@@ -120,14 +120,14 @@ class _Batch(NamedTuple):
     results: list[bytes] | None
 
     @staticmethod
-    def of(stored: StoredResult) -> _Batch:
+    def of(stored: StoredResult) -> _StoredBatch:
         """Decodes the stored result of a batch. Raises ValueError if it is invalid."""
         bits = int.from_bytes(stored.fingerprint[FINGERPRINT_BYTES:])
         match msgpack.unpackb(stored.result, max_array_len=SHARDS):
             case [int(revision), None]:
-                return _Batch(bits, revision, None)
+                return _StoredBatch(bits, revision, None)
             case [int(revision), list(results)] if list(map(type, results)) == [bytes] * bits.bit_count():
-                return _Batch(bits, revision, results)
+                return _StoredBatch(bits, revision, results)
             case _:
                 raise ValueError("not the stored result of a batch")
 
@@ -138,11 +138,11 @@ class _Batch(NamedTuple):
     def position(self, shard: int) -> int:
         return (self.bits & ((1 << shard) - 1)).bit_count()
 
-    def joined(self, other: _Batch) -> _Batch:
+    def joined(self, other: _StoredBatch) -> _StoredBatch:
         new = other.bits & ~self.bits
         if not new:
             return self
-        both = _Batch(self.bits | new, max(self.revision, other.revision), None)
+        both = _StoredBatch(self.bits | new, max(self.revision, other.revision), None)
         if self.results is None or other.results is None:
             return both
         results = self.results.copy()

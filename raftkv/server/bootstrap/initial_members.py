@@ -18,7 +18,7 @@ from raftkv.kv.machine.restore import unused_revision
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
-    Moment,
+    RestoredMoment,
     advice,
     common_moment,
     creator_of,
@@ -88,7 +88,7 @@ class Bootstrap:
         ask: Ask,
         begin: Callable[[NewCluster], Awaitable[NodeIdentity]],
         new_id: Callable[[], str],
-        moment: Moment | None = None,
+        moment: RestoredMoment | None = None,
     ) -> None:
         """``begin`` makes this node's log begin, durably, and returns its identity in the new cluster.
         ``new_id`` returns a random id. ``moment`` is set if the node has restored a backup by itself.
@@ -215,7 +215,7 @@ class Bootstrap:
             self._compare_restores(self._moment)
         return None
 
-    def _compare_restores(self, own: Moment) -> None:
+    def _compare_restores(self, own: RestoredMoment) -> None:
         """Update ``is_ready``, and raise ``OtherMoment`` if this node must restore another moment."""
         restored = [each for each in self._present if each.restore == self._own.restore]
         self.is_ready = len(restored) < len(self._addresses)

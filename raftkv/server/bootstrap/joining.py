@@ -23,7 +23,7 @@ from raftkv.errors import StartError, one_line
 from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.bootstrap.discovery import Discovery
 from raftkv.server.bootstrap.initial_members import Bootstrap, Rejected, Waiting
-from raftkv.server.bootstrap.rules import Moment
+from raftkv.server.bootstrap.rules import RestoredMoment
 from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, open_identity
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, random_id, write_identity
@@ -100,7 +100,7 @@ async def found(
     on_waiting: Callable[[Waiting], None],
     *,
     directory: Path,
-    moment: Moment | None = None,
+    moment: RestoredMoment | None = None,
 ) -> NodeIdentity:
     """Create the cluster of ``config.cluster`` with the other initial members, in ``directory``. For
     ``moment`` and the errors, see ``Bootstrap``.

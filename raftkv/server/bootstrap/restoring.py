@@ -32,7 +32,7 @@ from raftkv.server.bootstrap.rules import (
     Answer,
     BootstrapRejected,
     InitialMember,
-    Moment,
+    RestoredMoment,
     decode_answer,
     encode_answer,
     own_initial_member,
@@ -55,7 +55,7 @@ class _Note(msgspec.Struct, frozen=True):
     """What the staged data was restored from. It is written last."""
 
     mark: str
-    moment: Moment
+    moment: RestoredMoment
 
 
 class _Reading:
@@ -197,7 +197,7 @@ class _Restore:
             identity = open_identity(files, self._staging, config.node_id)
             return joining.join_existing(config, files, identity, rejected.cluster_id, self._staging)
 
-    def _staged_moment(self) -> Moment | None:
+    def _staged_moment(self) -> RestoredMoment | None:
         """Return the moment of the data that an earlier start has staged for this restore, or None."""
         with suppress(OSError, ValueError):
             note = msgspec.json.decode(self._files.read(self._staging / _NOTE_NAME), type=_Note)
@@ -227,7 +227,7 @@ class _Restore:
                 moments.append(answer.moment)
         return "" if config.restores_latest else min(moments, default=config.restore_at)
 
-    async def _stage(self, wanted: str) -> Moment:
+    async def _stage(self, wanted: str) -> RestoredMoment:
         config, reading = self._config, _Reading()
         replaced = replaced_cluster_ids(self._files, config.data_dir)
         if any(each.startswith(config.restore_mark) for each in replaced):
@@ -239,7 +239,7 @@ class _Restore:
         discard_staged(config.data_dir)
         async with self._others.open_to(reading):
             self._on_waiting(reading)
-            moment = Moment(await read_backup(config, self._staging, wanted), is_end=not wanted)
+            moment = RestoredMoment(await read_backup(config, self._staging, wanted), is_end=not wanted)
         path = self._staging / _NOTE_NAME
         with disk_errors(path, "writing the file"):
             file = self._files.create(path)

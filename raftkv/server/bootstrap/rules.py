@@ -68,11 +68,11 @@ class InitialMember:
     restore: str = ""
     """The mark of the restore that it has made by itself (``restoring.py``), or ""."""
     moment: str = ""
-    """The ``time`` of that restore's ``Moment``."""
+    """The ``time`` of that restore's ``RestoredMoment``."""
 
 
 @dataclass(frozen=True, slots=True)
-class Moment:
+class RestoredMoment:
     """The moment of a backup that a node has restored by itself."""
 
     time: str
@@ -101,7 +101,9 @@ Answer = InitialMember | NewCluster | BootstrapRejected
 # -- initial members among themselves --------------------------------------------------------------------
 
 
-def own_initial_member(config: Config, identity: NodeIdentity, moment: Moment | None = None) -> InitialMember:
+def own_initial_member(
+    config: Config, identity: NodeIdentity, moment: RestoredMoment | None = None
+) -> InitialMember:
     """Return the description of this node for the other initial members."""
     data = identity.starting_data
     return InitialMember(
@@ -144,7 +146,9 @@ def missing(own: InitialMember, answers: Mapping[NodeId, InitialMember | str]) -
     return reasons
 
 
-def common_moment(initial_members: Sequence[InitialMember], own: Moment, *, latest: bool) -> str | None:
+def common_moment(
+    initial_members: Sequence[InitialMember], own: RestoredMoment, *, latest: bool
+) -> str | None:
     """Return the moment that this node must restore instead of its ``own``, or None. ``initial_members`` are
     all initial members, which have made the same restore. With ``latest``, the restore is of the backup's
     end, and the latest moment wins. Otherwise the earliest wins, because an age counts from when the first
