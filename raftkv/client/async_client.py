@@ -1841,7 +1841,7 @@ class AsyncClient(BaseClient):
             SnapshotFailed: The node couldn't write it.
             TimedOut: It wasn't on disk in time. The node continues to write it.
         """
-        document = await self._caller.json(Request("POST", "/v1/snapshot", is_patient=True), timeout)
+        document = await self._caller.json(Request("POST", "/v1/snapshot", gets_whole_timeout=True), timeout)
         return read(SnapshotTaken, document, size_bytes=document.get("bytes", 0))
 
     async def backup(self, *, timeout: Duration | None = None) -> AsyncGenerator[bytes]:

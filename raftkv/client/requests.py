@@ -65,7 +65,7 @@ class Request(NamedTuple):
     # Whether the request accepts ?wait=, so that the node does the waiting.
     polls: bool = False
     # Whether a node gets the whole timeout, because another node couldn't finish work that it gives up.
-    is_patient: bool = False
+    gets_whole_timeout: bool = False
     # Whether another node is asked after a quarter of the remaining time, instead of half.
     is_urgent: bool = False
     # Whether the request accepts ?timeout=.
@@ -161,7 +161,7 @@ def operations(
     path: str, body: bytes, *, idempotency_key: str | None = None, about: bytes | None = None
 ) -> Request:
     """Builds the request for a transaction or a batch, whose ``body`` is JSON."""
-    return Request("POST", path, (), JSON, body, True, idempotency_key, is_patient=True, about=about)
+    return Request("POST", path, (), JSON, body, True, idempotency_key, gets_whole_timeout=True, about=about)
 
 
 def delete(key: Key, *, if_revision: int | None = None, idempotency_key: str | None = None) -> Request:

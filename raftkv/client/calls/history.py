@@ -263,7 +263,7 @@ class AsyncHistory(Calls):
         keys = _keys(prefix, key)
         pinned = await self._caller.json(_diff(keys, to, unchanged_since, limit=0), timeout)
         moments = query_of(to=pinned["from_moment"], unchanged_since=pinned["to_moment"])
-        request = Request("POST", "/v1/rollback", (*keys, *moments), is_patient=True)
+        request = Request("POST", "/v1/rollback", (*keys, *moments), gets_whole_timeout=True)
         restored = deleted = 0
         skipped: dict[str, str] = {}
         async for page in self._pages(request, timeout):

@@ -31,8 +31,8 @@ _MAX_GRACE_S = 0.5
 _MAX_NODE_TIMEOUT_MS = 60_000
 
 
-class Begun(NamedTuple):
-    """A first attempt that was made before its ``Call`` existed: when, where, and for which cluster."""
+class EarlierAttempt(NamedTuple):
+    """A first attempt, made before its ``RetryingCall`` existed: when, where, and for which cluster."""
 
     at: float
     endpoint: str
@@ -43,7 +43,7 @@ class Begun(NamedTuple):
 class Attempt:
     """One request to one node. Durations are in seconds."""
 
-    __slots__ = ("clock", "endpoint", "hedge_after_s", "is_begun", "limit_s", "overdue_at", "request")
+    __slots__ = ("clock", "endpoint", "hedge_after_s", "is_resumed", "limit_s", "overdue_at", "request")
 
     def __init__(
         self,
@@ -65,11 +65,13 @@ class Attempt:
         # At this time of ``clock``, the node will have been silent for that long.
         self.overdue_at = overdue_at
         self.clock = clock
-        self.is_begun = False
+        self.is_resumed = False
 
-    def resume(self, begun: Begun) -> None:
+    def resume(self, earlier: EarlierAttempt) -> None:
         """Takes over a request that was sent earlier, so that only its response is missing."""
-        self.is_begun, self.endpoint, self.overdue_at = True, begun.endpoint, begun.at + self.hedge_after_s
+        self.is_resumed = True
+        self.endpoint = earlier.endpoint
+        self.overdue_at = earlier.at + self.hedge_after_s
 
     def note_progress(self) -> None:
         """Postpones hedging, because a part of the response has arrived."""
@@ -155,8 +157,8 @@ def plan(
         query += (("wait", f"{max(1, round(wait_s * 1000))}ms"),)
     if request.timed:
         # NB: a node's timeout includes the time in which it receives the body.
-        is_patient = request.waits_for_members or (request.is_patient and request.repeatable)
-        node_s = left_s if is_large or is_patient else hedge_after_s
+        gets_whole_timeout = request.waits_for_members or (request.gets_whole_timeout and request.repeatable)
+        node_s = left_s if is_large or gets_whole_timeout else hedge_after_s
         # The node gives up before the client does, so that the client learns the reason.
         node_s -= min(_MAX_GRACE_S, node_s / 5)
         query += (("timeout", f"{max(1, round(min(node_s * 1000, _MAX_NODE_TIMEOUT_MS)))}ms"),)

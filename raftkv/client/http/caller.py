@@ -16,7 +16,7 @@ from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, KnownCluster
 from raftkv.base.durations import Duration
 from raftkv.base.packed_headers import PREFER, PREFERENCE, unpack
 from raftkv.client.errors import MAYBE_DONE, Unreachable
-from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, Begun
+from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, EarlierAttempt
 from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
@@ -24,7 +24,7 @@ from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.http.exchanges import Exchanges
 from raftkv.client.http.joined_calls import ALONE
 from raftkv.client.http.joining import Joiner
-from raftkv.client.http.retries import Call, above_zero
+from raftkv.client.http.retries import RetryingCall, above_zero
 from raftkv.client.http.tls import Tls, TlsSettings
 from raftkv.client.http.transport import NoReply, NotSent, Response, Transport
 from raftkv.client.requests import Query, Reply, Request, read_error
@@ -118,7 +118,7 @@ class Caller:
                 return await self.first_success(request, timeout_s, self._try, retry_s=retry_s)
             seat = self._joiner.join(lane, request, timeout_s)
 
-            # Most calls have their result long before they are overdue, and so need no ``Call``.
+            # Most calls have their result long before they are overdue, and so need no ``RetryingCall``.
             answer = await seat.wait(now + min(timeout_s / 2, MIN_HEDGE_AFTER_S))
             if isinstance(answer, Reply):
                 self.availability.accepted()
@@ -127,7 +127,7 @@ class Caller:
                 left_s = seat.deadline - self.runtime.time()
                 return await self.first_success(request, left_s, self._try, retry_s=retry_s)
             send = partial(self._joiner.try_from, seat)
-            return await self.first_success(request, timeout_s, send, retry_s=retry_s, begun=seat.begun)
+            return await self.first_success(request, timeout_s, send, retry_s=retry_s, earlier=seat.begun)
         finally:
             lane.calls.discard(call)
             if seat is None:
@@ -151,15 +151,17 @@ class Caller:
         *,
         retry_s: float = inf,
         discard: Callable[[T], None] = lambda result: None,
-        begun: Begun | None = None,
+        earlier: EarlierAttempt | None = None,
     ) -> T:
         """Calls ``send`` for one attempt after another, and returns its first result that isn't an error.
 
         A request whose outcome is unknown is only repeated within ``retry_s`` of the first attempt.
-        ``discard`` gets the results that come too late, perhaps twice. ``begun`` describes the first attempt
-        if ``send`` only has to finish it.
+        ``discard`` gets the results that come too late, perhaps twice. ``earlier`` describes the first
+        attempt if ``send`` only has to finish it.
         """
-        call = Call(self, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard, begun=begun)
+        call = RetryingCall(
+            self, request, send, timeout_s=timeout_s, retry_s=retry_s, discard=discard, earlier=earlier
+        )
         result = await call.run()
         self.discovery.begin()
         return result

@@ -53,8 +53,10 @@ def shared_query(request: Request) -> Query:
 def join(requests: Sequence[Request]) -> Request:
     """Joins requests into one. Raises ``ValueError`` or ``TypeError`` if an argument has the wrong type."""
     document = {"calls": [_call_of(each) for each in requests]}
-    is_patient = any(each.is_patient for each in requests)
-    return json_request("POST", PATH, document, query=shared_query(requests[0]), is_patient=is_patient)
+    gets_whole_timeout = any(each.gets_whole_timeout for each in requests)
+    return json_request(
+        "POST", PATH, document, query=shared_query(requests[0]), gets_whole_timeout=gets_whole_timeout
+    )
 
 
 def split(response: Reply | RaftkvError, requests: Sequence[Request]) -> list[Answer]:

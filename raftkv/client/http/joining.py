@@ -24,7 +24,7 @@ from math import inf
 
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.http import joined_calls
-from raftkv.client.http.attempts import Attempt, Begun, plan
+from raftkv.client.http.attempts import Attempt, EarlierAttempt, plan
 from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.http.joined_calls import ALONE, Answer
 from raftkv.client.http.retries import CallContext
@@ -130,8 +130,8 @@ class Seat:
         self._woken: Event | None = None
 
     @property
-    def begun(self) -> Begun:
-        return Begun(self.began_at, self._party.endpoint, self._party.cluster_id)
+    def begun(self) -> EarlierAttempt:
+        return EarlierAttempt(self.began_at, self._party.endpoint, self._party.cluster_id)
 
     def tell(self, answer: Answer) -> None:
         if self.answer is None:
@@ -225,7 +225,7 @@ class Joiner:
 
     async def try_from(self, seat: Seat, attempt: Attempt) -> Reply | RaftkvError:
         """Make an attempt of a call that has begun its first one in ``seat``."""
-        if not attempt.is_begun:
+        if not attempt.is_resumed:
             return await self._send(attempt)
         answer = await seat.wait(seat.deadline)
         if answer is None:

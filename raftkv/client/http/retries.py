@@ -31,7 +31,7 @@ from typing import Any, Generic, Protocol, TypeVar
 from raftkv.base.cluster_id import REFUSED, KnownCluster
 from raftkv.base.durations import Duration, seconds
 from raftkv.client.errors import BadAnswer, Unreachable, other_cluster
-from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, Begun, Running, plan
+from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, EarlierAttempt, Running, plan
 from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
@@ -87,7 +87,7 @@ class CallContext(Protocol):
     availability: Availability
 
 
-class Call(Generic[T]):
+class RetryingCall(Generic[T]):
     """One call, from its first attempt to its result. For the arguments, see ``Caller.first_success``."""
 
     def __init__(
@@ -99,7 +99,7 @@ class Call(Generic[T]):
         timeout_s: float,
         retry_s: float,
         discard: Callable[[T], None],
-        begun: Begun | None = None,
+        earlier: EarlierAttempt | None = None,
     ) -> None:
         self._caller, self._request, self._send, self._timeout_s = caller, request, send, timeout_s
         self._discard: Callable[[T | RaftkvError], None] = lambda result: (
@@ -107,8 +107,8 @@ class Call(Generic[T]):
         )
         self._running: Running[T | RaftkvError] = Running(caller.runtime, self._discard)
         self._time = caller.runtime.time
-        self._begun = begun
-        now = self._time() if begun is None else begun.at
+        self._earlier = earlier
+        now = self._time() if earlier is None else earlier.at
         # The next attempt starts at this time. It is infinite if no attempt is planned.
         self._next_at = now
         self._waits_until = now + request.wait_s
@@ -235,8 +235,10 @@ class Call(Generic[T]):
                 runtime.cancel(race)
 
     def _begin(self) -> Attempt:
-        request, begun, self._begun = self._request, self._begun, None
-        now = self._time() if begun is None else begun.at
+        request = self._request
+        earlier = self._earlier
+        self._earlier = None
+        now = self._time() if earlier is None else earlier.at
         endpoints = self._endpoints = self._caller.discovery.endpoints_for(request)
         attempt = self._latest = plan(
             request,
@@ -247,10 +249,11 @@ class Call(Generic[T]):
             rounds=self._tried // len(endpoints) if request.repeatable and len(endpoints) > 1 else None,
             running=len(self._running),
         )
-        self._next_at, self._asked_for[attempt] = inf, self._caller.cluster.id
-        if begun is not None:
-            attempt.resume(begun)
-            self._asked_for[attempt] = begun.cluster_id
+        self._next_at = inf
+        self._asked_for[attempt] = self._caller.cluster.id
+        if earlier is not None:
+            attempt.resume(earlier)
+            self._asked_for[attempt] = earlier.cluster_id
         return attempt
 
     async def _most_complete(self, result: T) -> T:
@@ -313,7 +316,9 @@ class Call(Generic[T]):
 
     def _move_on(self, attempt: Attempt, error: RaftkvError | None) -> None:
         """Plans the next attempt, if there is time for it, after the latest one has failed or is overdue."""
-        request, endpoints, self._latest = self._request, self._endpoints, None
+        self._latest = None
+        request = self._request
+        endpoints = self._endpoints
         if self._may_be_applied and self._time() >= self._repeatable_until:
             return
         self._tried += 1

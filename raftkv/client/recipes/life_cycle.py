@@ -138,13 +138,13 @@ class LifeCycle:
         """Whether the caller is the task or thread of a part, which can't wait for its own end."""
         return any(part.is_in(self.runtime.current()) for part in self._parts.copy())
 
-    async def ended(self, *, is_patient: bool = False) -> bool:
+    async def ended(self, *, without_limit: bool = False) -> bool:
         """Waits for the parts of other tasks, after ``stop``.
 
-        Returns False if a part outlasts its grace period. With ``is_patient``, the wait has no limit.
+        Returns False if a part outlasts its grace period. With ``without_limit``, it waits for all parts.
         """
         parts = [part for part in self._parts.copy() if not part.is_in(self.runtime.current())]
-        limit_s = inf if is_patient else max((part.grace_s for part in parts), default=0.0) + _ENDING_S
+        limit_s = inf if without_limit else max((part.grace_s for part in parts), default=0.0) + _ENDING_S
         return await self._part_ended.until(lambda: not any(part in self._parts for part in parts), limit_s)
 
     def restart(self) -> None:

@@ -294,15 +294,15 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         else:
             self._runner.close()
 
-    def _wait_for_parts(self, *, is_patient: bool = False) -> bool:
+    def _wait_for_parts(self, *, without_limit: bool = False) -> bool:
         try:
-            return self._runner.run(self._life.ended(is_patient=is_patient))
+            return self._runner.run(self._life.ended(without_limit=without_limit))
         except RuntimeError:
             # Another thread has closed the client.
             return True
 
     def _close_later(self) -> None:
-        self._wait_for_parts(is_patient=True)
+        self._wait_for_parts(without_limit=True)
         self._runner.close()
 
     def __enter__(self) -> Self:
