@@ -17,6 +17,7 @@ cause an additional request. Whoever removes a seat from ``_Party.seats`` decide
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -28,7 +29,6 @@ from raftkv.client.http.attempts import Attempt, EarlierAttempt, plan
 from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.http.joined_calls import ALONE, Answer
 from raftkv.client.http.retries import CallContext
-from raftkv.client.http.tracing import is_traced
 from raftkv.client.http.transport import NoReply
 from raftkv.client.requests import Query, Reply, Request
 from raftkv.client.runtime.interface import Event, Runtime, Signal, Task
@@ -52,6 +52,10 @@ _JOIN_PAUSE_S = 1.0
 # are dropped when there are this many.
 _MAX_LANES = 8
 _NO_REPLY_IN_TIME = "no response in time"
+
+# These are the modules and classes with which OpenTelemetry records the requests of the two clients.
+_URLLIB3 = "opentelemetry.instrumentation.urllib3", "URLLib3Instrumentor"
+_AIOHTTP = "opentelemetry.instrumentation.aiohttp_client", "AioHttpClientInstrumentor"
 
 Send = Callable[[Attempt], Awaitable[Reply | RaftkvError]]
 
@@ -191,7 +195,7 @@ class Joiner:
 
     def lane_of(self, request: Request, timeout_s: float, now: float) -> Lane | None:
         """Returns the lane of a call, or None if the call neither waits for others nor makes them wait."""
-        if timeout_s < _MIN_TIMEOUT_S or not joined_calls.fits(request) or is_traced(self._runtime):
+        if timeout_s < _MIN_TIMEOUT_S or not joined_calls.fits(request) or _is_traced(self._runtime):
             return None
         group = self._caller.discovery.endpoints_for(request)
         name = group, request.is_write, joined_calls.shared_query(request), round(timeout_s, 2)
@@ -306,3 +310,16 @@ class Joiner:
             is_unsupported = response.status in _UNKNOWN_ROUTE
             lane.paused_until = now + (_UNSUPPORTED_S if is_unsupported else _JOIN_PAUSE_S)
         return answers
+
+
+def _is_traced(runtime: Runtime) -> bool:
+    """Whether OpenTelemetry may record a request of the caller. In a trace that isn't sampled, it doesn't.
+
+    This imports nothing that the program hasn't.
+    """
+    module, name = _URLLIB3 if runtime.has_threads else _AIOHTTP
+    instrumentor = getattr(sys.modules.get(module), name, None)
+    if instrumentor is None or not instrumentor().is_instrumented_by_opentelemetry:
+        return False
+    context = sys.modules["opentelemetry.trace"].get_current_span().get_span_context()
+    return bool(context.trace_flags.sampled or not context.is_valid)
