@@ -96,10 +96,6 @@ class EtcdOperations:
         """Whether an import has copied only a part of the keys."""
         return self._machine.etcd.last_import.phase == Phase.LOADING
 
-    @property
-    def is_importing(self) -> bool:
-        return self._machine.etcd.last_import.is_running
-
     async def prepare(self, deadline: float) -> None:
         """Return once the other operations may be used."""
         await self._all.service.barrier(deadline)

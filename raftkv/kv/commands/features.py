@@ -15,6 +15,8 @@ OLDEST_LEVEL = 1
 FEATURE_LEVEL = 1
 
 FEATURES: Mapping[str, int] = {}
-"""The level that introduced each feature, for ``Database.execute``. Features that aren't listed have existed
-since the first level. So far, that is true of all features.
+"""The level that introduced each feature. Features that aren't listed have existed since the first level. So
+far, that is true of all features.
+
+Nothing checks this by itself: code that proposes a listed feature must first call ``service.require``.
 """

@@ -294,7 +294,7 @@ def encode_answer(answer: Answer) -> bytes:
     if isinstance(answer, NewCluster):
         document["entries"] = [[int(kind), b64encode(data).decode()] for kind, data in answer.entries]
         if not answer.min_revision:
-            # Earlier releases reject this field.
+            # The released format omits this field if it is 0.
             del document["min_revision"]
     elif isinstance(answer, InitialMember) and not answer.restore:
         del document["restore"], document["moment"]
