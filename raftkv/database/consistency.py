@@ -60,7 +60,8 @@ async def wait_until_fresh(
         staleness_ms = service.staleness_ms()
         if staleness_ms is None:
             raise NoQuorum(
-                "this node has just started and has not heard from a leader: the age of its data is unknown",
+                "the age of this node's data is unknown: it has just started and has not heard from a "
+                "leader, or it is not a member of the cluster",
                 retry_after_ms=1000,
             )
         return Freshness(level, staleness_ms)

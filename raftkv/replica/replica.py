@@ -73,8 +73,13 @@ class Replica:
         self._limits = limits
         self.last_applied = applied
 
-        # The last time at which the *state machine* had everything that was committed; -inf if it never had.
+        # The last time at which the *state machine* had everything that was committed. It is -inf if it never
+        # had, and from this node's removal until it has caught up as a member again.
         self.up_to_date_ms = -inf
+
+        # Whether this node is a member according to the entries that it has applied.
+        self._is_member = False
+        self._note_membership()
 
         self._leadership_confirmed_ms = -inf
         self._now_ms = -inf
@@ -157,6 +162,8 @@ class Replica:
     @property
     def read_confirmed_ms(self) -> float:
         """Everything acknowledged anywhere before this time is applied here; -inf if unknown."""
+        if not self._is_member:
+            return -inf
         return max(self._reads.read_confirmed_ms, self._leadership_confirmed_ms)
 
     @property
@@ -268,6 +275,7 @@ class Replica:
                 raise InvariantBroken(f"the snapshot of {ready.installed} was installed, but not received")
             came[ready.installed].finish()
             self.last_applied = ready.installed.index
+            self._note_membership()
             self._committed.clear()
             self._slices = None
             self.writes.resend_large(self._now_ms)
@@ -288,7 +296,7 @@ class Replica:
             for waiter in reads.released(self.last_applied):
                 self._answers.append((waiter.ticket, None))
         # NB: after a restart, applying all committed entries may take seconds longer than knowing of them.
-        if not self.node.has_more and not self._committed:
+        if self._is_member and not self.node.has_more and not self._committed:
             self.up_to_date_ms = self.node.up_to_date_ms
             self._leadership_confirmed_ms = max(
                 self._leadership_confirmed_ms, self.node.leadership_confirmed_ms
@@ -311,11 +319,22 @@ class Replica:
                     work += self.writes.note_applied(entry.data, done.value, self._now_ms)
                 else:
                     return
-            elif entry.kind is EntryKind.CONFIG:
-                self._members.applied(entry)
             self.last_applied = self._committed.popleft().index
+            if entry.kind is EntryKind.CONFIG:
+                self._members.applied(entry)
+                self._note_membership()
             if was_within_entry:
                 return
+
+    def _note_membership(self) -> None:
+        """Stop serving stale reads if the applied entries have removed this node.
+
+        Writes that all members confirm no longer wait for it. If it is added again, it would otherwise be a
+        member that serves reads without those writes.
+        """
+        self._is_member = self.node.node_id in self.node.membership_at(self.last_applied).members
+        if not self._is_member:
+            self.up_to_date_ms = -inf
 
     def _take_answers(self) -> list[Answer]:
         answers = self._answers.copy()

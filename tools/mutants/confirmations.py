@@ -5,8 +5,11 @@ from __future__ import annotations
 from raftkv.consensus.follower import Following
 from raftkv.consensus.messages import Envelope, Heartbeat
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.types import Index, NodeId
+from raftkv.consensus.types import AddLearner, Change, Index, NodeId, Remove
+from raftkv.database.consistency import Consistency, wait_until_fresh
+from raftkv.errors import RaftkvError
 from raftkv.replica.confirmations import Confirmations
+from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import Answer
 from raftkv.sim.node.server import SimServer
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
@@ -14,6 +17,7 @@ from tools.mutants.mutant import Mutant
 from tools.mutants.races import SETTLE_MS
 
 _END_TURN = Confirmations.end_turn
+_MINUTE_MS = 60_000.0
 
 
 def _unconfirmed(cluster: ScriptedCluster, server: SimServer) -> list[NodeId]:
@@ -81,6 +85,47 @@ def old_heartbeat_after_a_restart(cluster: ScriptedCluster) -> None:
     cluster.start()
 
 
+def _serves_stale_reads(cluster: ScriptedCluster, server: SimServer, max_staleness_ms: float | None) -> bool:
+    consistency = Consistency("stale", max_staleness_ms=max_staleness_ms)
+    store = server.machine.store
+    try:
+        cluster.call(server, lambda db, until: wait_until_fresh(db.service, store, consistency, until))
+    except RaftkvError:
+        return False
+    return True
+
+
+@checked_scenario()
+def member_is_removed_and_added_again(cluster: ScriptedCluster) -> None:
+    """All members confirm a write while a follower is removed. It is added again before its process ends."""
+    cluster.wait(SETTLE_MS)
+    leader, follower = cluster.leader, cluster.follower
+    name = follower.name
+
+    def change_members(change: Change) -> None:
+        cluster.call(leader, lambda db, until: db.service.change_members(change, force=False, deadline=until))
+
+    assert _serves_stale_reads(cluster, follower, _MINUTE_MS)
+    change_members(Remove(name))
+    cluster.wait(50)
+    cluster.network.cut(cluster.network.links_of(name))
+    cluster.put(leader, b"new")
+    assert not _unconfirmed(cluster, leader)
+    change_members(AddLearner(name, f"{name}:1"))
+    assert follower.machine.store.get(b"k") is None, f"{name} has caught up too early to show anything"
+    for max_staleness_ms in (None, _MINUTE_MS):
+        is_served = _serves_stale_reads(cluster, follower, max_staleness_ms)
+        assert not is_served, f"{name} is a member again, and reads without a confirmed write"
+    cluster.network.heal_all()
+    cluster.start()
+    cluster.wait(SETTLE_MS)
+    assert _serves_stale_reads(cluster, follower, None), f"{name} has caught up, but serves no stale reads"
+
+
+def _always_a_member(self: Replica) -> None:
+    self._is_member = True
+
+
 def _stored_is_confirmed(self: Confirmations, applied: Index, now_ms: float) -> list[Answer]:
     return _END_TURN(self, self._node.log.last_index, now_ms)
 
@@ -100,5 +145,10 @@ ALL = (
         "a restarted member trusts an old heartbeat",
         ((Following, "_has_all_confirmed", lambda _: True),),
         scenario=old_heartbeat_after_a_restart,
+    ),
+    Mutant(
+        "a removed node serves stale reads",
+        ((Replica, "_note_membership", _always_a_member),),
+        scenario=member_is_removed_and_added_again,
     ),
 )

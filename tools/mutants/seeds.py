@@ -38,6 +38,7 @@ QUICK = {
     "a member confirms what it has only stored": 0,
     "a member confirms what isn't on its disk": 0,
     "a restarted member trusts an old heartbeat": 0,
+    "a removed node serves stale reads": 0,
 }
 IN_DEPTH = {
     "joined writes have no idempotency keys": 0,
