@@ -105,6 +105,8 @@ PROBES = (
     "damage repaired",
     "disk failure stopped a node",
     "duplicate batch dropped",
+    "entry confirmed by all",
+    "entry not confirmed by all",
     "fault after an election or commit",
     "fault during a snapshot",
     "initial member ended before it joined",

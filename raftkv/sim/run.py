@@ -31,7 +31,7 @@ from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.context import Context
 from raftkv.sim.node.server import SimFrontEnd, SimServer
 from raftkv.sim.workloads.clients import ClientRequest, SimClients, WatchClient
-from raftkv.sim.workloads.confirmations import FIRST_SEED, ConfirmingClient
+from raftkv.sim.workloads.confirmations import ConfirmingClient
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import Tear
 from raftkv.sim.world.loop import VirtualLoop
@@ -147,7 +147,7 @@ class Simulation:
                 server.start()
         self.clients.start()
         self.watcher.start()
-        if self.seed >= FIRST_SEED:
+        if self.plan.confirms:
             self.confirmer.start()
         self.faults.start(self.schedule)
         while self.world.now_ms < self.plan.duration_ms and self.world.events < MAX_FAULTY_EVENTS:

@@ -45,21 +45,32 @@ class Mutant:
 
 @dataclass(frozen=True, slots=True)
 class Catch:
+    """The result of a search for a seed that notices a mutant."""
+
     mutant: str
-    seeds: int  # how many were run, the one that failed included
-    report: Report | None  # of that one; None: none failed
+
+    # This many seeds were run, including the one that failed.
+    seeds: int
+
+    # This is the report of the run that failed, or None if all passed.
+    report: Report | None
+
+    # Whether that seed also fails with the safeguard. Then its failure says nothing about the mutant.
+    fails_anyway: bool = False
 
     @property
     def is_notice(self) -> bool:
-        """Whether the lack of the safeguard was noticed, and not a mutant that can't run."""
+        """Whether the lack of the safeguard was noticed, and not another bug or a mutant that can't run."""
         failure = self.report.failure if self.report is not None else None
-        return failure is not None and not failure.startswith(MISTAKES)
+        return failure is not None and not failure.startswith(MISTAKES) and not self.fails_anyway
 
 
-def find_seed(mutant: Mutant, max_seeds: int, first_seed: int = 0) -> Catch:
+def find_seed(mutant: Mutant, max_seeds: int, known_seed: int = 0) -> Catch:
+    """Run seeds without the safeguard until one fails: first ``known_seed``, then those from 0 on."""
+    seeds = [known_seed, *(seed for seed in range(max_seeds) if seed != known_seed)]
     with mutant.applied():
-        for seed in range(first_seed, first_seed + max_seeds):
+        for count, seed in enumerate(seeds, start=1):
             report = mutant.play(seed)
             if report.failure is not None:
-                return Catch(mutant.name, seed - first_seed + 1, report)
-    return Catch(mutant.name, max_seeds, None)
+                return Catch(mutant.name, count, report)
+    return Catch(mutant.name, len(seeds), None)

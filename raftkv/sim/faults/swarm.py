@@ -3,8 +3,9 @@
 This is swarm testing (Groce et al., 2012): each run omits most kinds of faults and exaggerates the others, so
 that rare combinations occur.
 
-Each ``with_...`` function adds a feature to a share of the seeds. It has its own random generator, so that
-the other seeds stay as they are.
+Each ``with_...`` function adds a feature to a share of the seeds. It has its own random generator, so that a
+change of one feature leaves most runs as they are, and few mutants need new seeds. Nothing relies on that: a
+seed is only valid for one commit.
 """
 
 from __future__ import annotations
@@ -87,7 +88,6 @@ def draw(random: Random) -> Plan:
         snapshots=SnapshotPlan(
             log_bytes=pick((0, 0, 200, 1000, 4000, 20000)),
             margin=pick((0, 0, 3, 30)),
-            chunk_ms=pick((0.1, 1.0, 20.0)),
             stream_ms=pick((0.05, 1.0, 0.1 * timing.election_timeout_min_ms)),
             timeout_ms=uniform(0.5, 2) * timing.election_timeout_max_ms,
         ),
@@ -105,6 +105,7 @@ def draw(random: Random) -> Plan:
         lease_reads=pick((0.0, 0.3, 0.9)),
         conditions=pick((0.0, 0.3, 0.8)),
         value_bytes=pick((0, 20, 2000)),
+        confirms=random.random() < 0.25,
     )
 
 

@@ -72,7 +72,7 @@ def _draw_plan(random: Random, number: int, backup: GroupBackup | None) -> Group
         size=random.choice((1, 1, 3)),
         limits=Limits(),
         replica_limits=ReplicaLimits(),
-        snapshots=replace(drawn.snapshots, log_bytes=random.choice((0, 100_000)), chunk_ms=0.1),
+        snapshots=replace(drawn.snapshots, log_bytes=random.choice((0, 100_000))),
         network=replace(drawn.network, loss=min(drawn.network.loss, 0.01), max_frames=1000),
         segment_bytes=1 << 20,
         fsync_ms=min(drawn.fsync_ms, 1.0),

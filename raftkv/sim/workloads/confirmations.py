@@ -1,7 +1,8 @@
 """A simulated client that waits until all members confirm that they have applied an entry, as a write with
 ``?replicated=all`` does.
 
-It checks that from then on, each of those members has applied the entry whenever it would serve a stale read.
+It checks that from then on, each node has applied the entry whenever it would serve a stale read. The only
+exception is a removed node that hasn't learned of its removal.
 """
 
 from __future__ import annotations
@@ -11,13 +12,11 @@ from collections.abc import Mapping
 from functools import partial
 from math import inf
 
-from raftkv.consensus.types import InvariantBroken, NodeId
+from raftkv.consensus.membership import decode_membership
+from raftkv.consensus.types import EntryKind, InvariantBroken, NodeId
 from raftkv.sim.node.context import Context
 from raftkv.sim.node.server import SimServer
 
-# Only seeds from ``FIRST_SEED`` on have this client. Its random choices would change the runs of lower seeds,
-# which the documentation and tools/mutants refer to.
-FIRST_SEED = 1_000_000
 _PAUSE_MS = 20.0
 
 
@@ -26,7 +25,7 @@ class ConfirmingClient:
         self._context = context
         self._servers = servers
         self._world = context.world
-        self._confirmed: dict[NodeId, int] = {}
+        self._confirmed_index = 0
 
     def start(self) -> None:
         self._world.after(self._world.random.expovariate(1 / _PAUSE_MS), self._next)
@@ -45,18 +44,31 @@ class ConfirmingClient:
 
     def _done(self, index: int, response: asyncio.Future[list[NodeId]]) -> None:
         if response.result():
+            self._world.probes["entry not confirmed by all"] += 1
             return
-        for name in self._context.checks.membership.members:
-            self._confirmed[name] = max(index, self._confirmed.get(name, 0))
+        self._world.probes["entry confirmed by all"] += 1
+        self._confirmed_index = max(self._confirmed_index, index)
         self._check()
 
     def _check(self) -> None:
-        for name, index in self._confirmed.items():
-            server = self._servers[name]
+        index = self._confirmed_index
+        for name, server in self._servers.items():
             replica = server.replica
 
             # A node whose disk was replaced is not the member that has confirmed.
-            if replica is None or server.is_replaced:
+            if replica is None or server.is_replaced or replica.last_applied >= index:
                 continue
-            if replica.up_to_date_ms > -inf and replica.last_applied < index:
+            serves_stale_reads = max(replica.up_to_date_ms, replica.read_confirmed_ms) > -inf
+            if serves_stale_reads and not self._has_missed_its_removal(name, replica.last_applied):
                 raise InvariantBroken(f"all members confirmed entry {index}, but {name} reads without it")
+
+    def _has_missed_its_removal(self, name: NodeId, applied: int) -> bool:
+        """Whether a committed entry after the index ``applied`` removes the node."""
+        was_member = name in self._context.plan.membership.members
+        for entry in self._context.checks.committed:
+            if entry.kind is EntryKind.CONFIG:
+                is_member = name in decode_membership(entry.data).members
+                if was_member and not is_member and entry.index > applied:
+                    return True
+                was_member = is_member
+        return False

@@ -5,7 +5,7 @@ The trace begins with the plan, so renaming a field or a kind of fault changes t
 
 from __future__ import annotations
 
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from random import Random
 
 from raftkv.consensus.types import Limits, Membership, NodeId, Timing
@@ -101,9 +101,6 @@ class SnapshotPlan:
     # About this many entries are kept in memory for slow followers.
     margin: int = 0
 
-    # This field is unused, but part of the trace's hash.
-    chunk_ms: float = 0.1
-
     # This is the mean additional delay of a chunk that is sent.
     stream_ms: float = 0.1
 
@@ -174,6 +171,9 @@ class Plan:
     conditions: float = 0.0
     value_bytes: int = 0  # maximum
 
+    # A further client waits until all members confirm entries, as writes with ``replicated=all`` do.
+    confirms: bool = False
+
     # This many servers can be added. Random membership changes only happen if there are any.
     spares: int = 0
     features: FeaturesPlan = FeaturesPlan(0.0, (1000,), 1000, 1000.0)
@@ -191,18 +191,19 @@ class Plan:
 
     # These are the ids of the clusters that this cluster was restored from.
     former_ids: tuple[str, ...] = ()
-    # The remaining fields aren't in the trace, because few seeds or none draw them. With ``repairs``, nodes
-    # repair damage when they start.
-    repairs: bool = field(default=False, repr=False)
+
+    # Nodes repair damage when they start.
+    repairs: bool = False
 
     # This is the pause between checks of the files. 0 means no checks.
-    scrub_ms: float = field(default=0.0, repr=False)
+    scrub_ms: float = 0.0
+
     # These are the size limits of the servers' archives, in the order of ``names``. 0 means no archive. If
     # the tuple is empty, there are no wall clocks.
-    archives: tuple[int, ...] = field(default=(), repr=False)
+    archives: tuple[int, ...] = ()
 
     # Archives keep changes for this long.
-    archive_ms: float = field(default=86_400_000.0, repr=False)
+    archive_ms: float = 86_400_000.0
 
     @property
     def cluster_id(self) -> str:

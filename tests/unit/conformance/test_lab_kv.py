@@ -62,7 +62,6 @@ class Generic:
             snapshots=SnapshotPlan(
                 log_bytes=500 if self.snapshots else 0,
                 margin=0,
-                chunk_ms=0.1,
                 stream_ms=0.05,
                 timeout_ms=300.0,
             ),

@@ -12,7 +12,7 @@ HANG_MS = 60_000
 
 @pytest.mark.parametrize("behind", ["", "n2", "n3"], ids=["equal logs", "n2 is behind", "n3 is behind"])
 def test_after_a_split_vote_the_wait_for_a_dead_voter_is_short(behind: str) -> None:
-    """It waited twice as long as its disk had hung (seed 703834)."""
+    """It waited twice as long as its disk had hung."""
     cluster = Cluster(["n1", "n2", "n3"])
     cluster.elect("n1")
     if behind:
@@ -28,4 +28,21 @@ def test_after_a_split_vote_the_wait_for_a_dead_voter_is_short(behind: str) -> N
     assert isinstance(cluster.node("n3").role, Candidate)
     cluster.servers["n3"].disk.slow = False
     cluster.complete_write("n3")
+    assert cluster.run(HANG_MS / 10, until=lambda: bool(cluster.leaders))
+
+
+def test_a_candidate_whose_disk_hung_asks_for_votes_again() -> None:
+    """Its requests were lost, and it blocked all elections for twice as long as its disk had hung."""
+    cluster = Cluster(["n1", "n2", "n3"])
+    cluster.elect("n1")
+    cluster.crash("n1")
+    cluster.servers["n3"].disk.slow = True
+    cluster.node("n3")._election.stand_now()
+    cluster.turn(cluster.servers["n3"])
+    cluster.isolate("n3")
+    cluster.run(HANG_MS)
+    cluster.servers["n3"].disk.slow = False
+    cluster.complete_write("n3")
+    cluster.settle()
+    cluster.heal()
     assert cluster.run(HANG_MS / 10, until=lambda: bool(cluster.leaders))

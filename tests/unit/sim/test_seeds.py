@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from itertools import islice
+
 import pytest
 from click.testing import CliRunner
 
@@ -9,7 +11,6 @@ from raftkv.cli import main
 from raftkv.sim import play
 from raftkv.sim.probes import PROBES
 from raftkv.sim.run import Simulation
-from raftkv.sim.workloads.confirmations import FIRST_SEED
 from tests.support.scale import scaled, spread
 
 TESTS = min(8, scaled(24))  # that share the seeds, so that workers can share them, too
@@ -29,9 +30,13 @@ def test_no_seed_fails(first: int) -> None:
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
 def test_no_seed_with_confirmations_fails(consensus: str) -> None:
-    for seed in range(FIRST_SEED, FIRST_SEED + scaled(4)):
+    seeds = (seed for seed in range(100) if Simulation(seed, consensus=consensus).plan.confirms)
+    confirmed = 0
+    for seed in islice(seeds, scaled(4)):
         report = play(seed, consensus=consensus)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
+        confirmed += report.probes["entry confirmed by all"]
+    assert confirmed
 
 
 @pytest.mark.deep
@@ -47,9 +52,3 @@ def test_the_command_reports_and_succeeds() -> None:
     done = CliRunner().invoke(main, ["simulate", "--seeds", "2", "--from", "0", "--jobs", "1"])
     assert done.exit_code == 0
     assert done.stdout.startswith("2 seeds, 0 failed; ")
-
-
-@pytest.mark.deep
-def test_a_candidate_whose_disk_hung_asks_for_votes_again() -> None:
-    """Its requests were lost, and it blocked all elections for twice as long as its disk had hung."""
-    assert play(505289, frozenset({1, 3, 7, 14, 18, 19})).failure is None

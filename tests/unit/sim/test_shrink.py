@@ -12,7 +12,6 @@ from raftkv.cli import main
 from raftkv.sim import Report, play
 from raftkv.sim.shrink import shrink
 from raftkv.sim.world.plan import ScheduledFault
-from tools.mutants.mutant import find_seed
 from tools.mutants.table import MUTANTS
 
 
@@ -80,20 +79,19 @@ def test_a_run_keeps_its_faults_when_others_are_left_out() -> None:
 def test_the_command_shows_the_seed_and_the_faults_that_are_enough() -> None:
     """... and the end of the trace. With these faults alone, the seed fails again."""
     mutant = next(each for each in MUTANTS if each.name == "fsync does nothing")
-    first, faults = 0, 0
-    while faults < 5:  # one with something to leave out
-        report = find_seed(mutant, 60, first).report
-        assert report is not None
-        first, faults = report.seed + 1, len(report.faults)
-    seed = ["simulate", "--seeds", "1", "--from", str(first - 1), "--jobs", "1"]
+
+    # The run needs faults that can be left out.
+    with mutant.applied():
+        failed = next(each for each in map(play, range(60)) if each.failure and len(each.faults) >= 5)
+    seed = ["simulate", "--seeds", "1", "--from", str(failed.seed), "--no-history", "--jobs", "1"]
     with mutant.applied():
         done = CliRunner().invoke(main, seed)
         assert done.exit_code == 1
-        assert f"failing seeds: {first - 1}" in done.stderr
+        assert f"failing seeds: {failed.seed}" in done.stderr
         assert re.search(r"^ *\d+\.\d{3} n\d", done.stdout, re.MULTILINE)
         line = next(line for line in done.stdout.splitlines() if "--only" in line)
-        numbers = line.partition("--only '")[2].rstrip("'")
-        assert len(numbers.split(",")) < faults
+        numbers = line.split("'")[1]
+        assert len(numbers.split(",")) < len(failed.faults)
         assert CliRunner().invoke(main, [*seed, "--only", numbers]).exit_code == 1
 
 
