@@ -12,7 +12,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any, Protocol, TypeVar
+from typing import Protocol, TypedDict, TypeVar
 
 from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
 from raftkv.archive.range_gaps import RECIPE_PREFIXES
@@ -67,6 +67,18 @@ _FETCH_WAIT_S = 2.0
 
 class Thread(Protocol):
     async def do(self, call: Callable[[], T]) -> T: ...
+
+
+class ArchiveStatus(TypedDict):
+    """The field ``archive`` of a node's status."""
+
+    bytes: int
+    after_revision: int
+    since: str | None
+    reach_ms: int
+    cut_short_ms: int | None
+    fetching: bool
+    failures: int
 
 
 class Archive:
@@ -546,7 +558,7 @@ class Archive:
         age_ms = max(0, self._cluster_ms() - cut_ms)
         return age_ms if age_ms < self._max_age_ms else None
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ArchiveStatus:
         """Returns the status of the archive, in JSON types."""
         span = self.state.span
         return {

@@ -31,6 +31,7 @@ from raftkv.database.queue_load import QueueLoad
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.shard_load import Load
 from raftkv.database.sharding.sharding import Sharding
+from raftkv.database.status import BriefStatus, NodeStatus
 from raftkv.database.types import LeaseState, Statistics
 from raftkv.database.watching import Watch
 from raftkv.errors import LockHeld
@@ -398,11 +399,11 @@ class UserNode:
         self._session.require_role()
         return self._all.histograms
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         self._session.require_role()
         return self._all.status()
 
-    def brief_status(self) -> dict[str, Any]:
+    def brief_status(self) -> BriefStatus:
         self._session.require_role()
         return self._all.brief_status()
 

@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from raftkv.base.metrics import NodeHistograms
 from raftkv.consensus.types import Change, Index, NodeId, Term
+from raftkv.database.status import BriefStatus, NodeStatus
 from raftkv.errors import NoQuorum
 from raftkv.replica.interfaces import PeerView
 
@@ -200,11 +201,11 @@ class NodeInterface(OpenNode, Protocol):
         """This node's counters and histograms."""
         ...
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         """This node's state, as ``GET /v1/status`` returns it (JSON types only)."""
         ...
 
-    def brief_status(self) -> dict[str, Any]:
+    def brief_status(self) -> BriefStatus:
         """The part of ``status`` that the dashboard shows."""
         ...
 

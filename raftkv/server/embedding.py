@@ -118,7 +118,7 @@ class Node:
         """
         if self._process is None and self._bootstrap is not None:
             return waiting_status(self._config, self._bootstrap)
-        return self._started.service.status()
+        return dict(self._started.service.status())
 
     def client(self, **options: Any) -> AsyncClient:
         """Create a client that uses this node, or another member if this one fails.

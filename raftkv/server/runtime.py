@@ -271,7 +271,8 @@ class NodeRuntime:
         while True:
             self._log_monitor.check(self._intervals.status_s)
             self._history.check_clock()
-            self._network.publish(self.service.summary() | self._history.report() | self._handover.report())
+            report = {**self.service.summary(), **self._history.report(), **self._handover.report()}
+            self._network.publish(report)
             self._note_links()
             self._members.check()
             if self.service.maybe_update_members_checksum():

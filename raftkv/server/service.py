@@ -11,6 +11,16 @@ from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, NodeId
 from raftkv.database.etcd import alarms
 from raftkv.database.node_interface import members_unknown
+from raftkv.database.status import (
+    AddressReport,
+    BriefStatus,
+    Conditions,
+    DiskStatus,
+    FollowerStatus,
+    LeaderStatus,
+    NodeStatus,
+    Summary,
+)
 from raftkv.errors import Outcome, TimedOut
 from raftkv.server.environment import NodeCore
 from raftkv.server.monitors.damage import DamageMonitor
@@ -28,6 +38,7 @@ from raftkv.server.revisions import RevisionWaiters
 from raftkv.server.snapshots.backup import MachineBackup, backup_of, excerpt_of
 from raftkv.server.snapshots.jobs import SnapshotJobs
 from raftkv.server.warnings import warnings_of
+from raftkv.storage.disk import DiskStatistics
 
 
 class NodeService:
@@ -67,7 +78,7 @@ class NodeService:
         self._history, self._archive = history, history.archive
         self._memory = memory
         self._damage = damage
-        self._internal_url = {"internal_url": url} if (url := core.config.internal_url) else {}
+        self._internal_url: AddressReport = {"internal_url": url} if (url := core.config.internal_url) else {}
         self.stopping = False
 
         # This is a placeholder until the first update.
@@ -154,7 +165,7 @@ class NodeService:
             raise TimedOut(detail, outcome=Outcome.UNKNOWN) from None
         return {**dataclasses.asdict(taken.meta), "bytes": taken.size_bytes}
 
-    def summary(self) -> dict[str, Any]:
+    def summary(self) -> Summary:
         """Return the part of the status that is sent to the other nodes four times a second."""
         node = self._replica.node
         return {
@@ -176,7 +187,7 @@ class NodeService:
             "warnings": warnings_of(self._conditions()),
         }
 
-    def _conditions(self) -> dict[str, Any]:
+    def _conditions(self) -> Conditions:
         """Return the part of the status from which warnings follow."""
         return {
             "node": self.node_id,
@@ -191,7 +202,7 @@ class NodeService:
             **self._memory.status(),
         }
 
-    def brief_status(self) -> dict[str, Any]:
+    def brief_status(self) -> BriefStatus:
         node, fsync_ms = self._replica.node, self._core.disk.statistics().last_fsync_s * 1000
         return {
             **self.summary(),
@@ -205,11 +216,11 @@ class NodeService:
             "disk_slow": fsync_ms > self._config.slow_fsync_ms,
         }
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> NodeStatus:
         node = self._replica.node
         leader = self.leader
         staleness_ms, certificates = self.staleness_ms(), self._core.certificates
-        status = {
+        return {
             **self.brief_status(),
             "certificate_expires_s": None if certificates is None else certificates.current.expires_s,
             "client_cert_auth": self._config.client_cert_auth,
@@ -226,17 +237,36 @@ class NodeService:
             "dropped_messages": self._network.dropped_messages(),
             "log": self._snapshots.own.log_status(),
             "snapshot": self._snapshots.status(),
-            "disk": dataclasses.asdict(self._core.disk.statistics()),
+            "disk": _disk_status(self._core.disk.statistics()),
             **self._history.status(),
+            **self._leader_status(),
         }
-        if isinstance(node.role, Leader):
-            status["peers"] = {
-                peer: {
-                    "match_index": progress.match_index,
-                    "next_index": progress.next_index,
-                    "mode": progress.mode.value,
-                    "inflight_messages": len(progress.inflight),
-                }
-                for peer, progress in node.role.progress.items()
+
+    def _leader_status(self) -> LeaderStatus:
+        role = self._replica.node.role
+        if not isinstance(role, Leader):
+            return {}
+        peers: dict[NodeId, FollowerStatus] = {
+            peer: {
+                "match_index": progress.match_index,
+                "next_index": progress.next_index,
+                "mode": progress.mode.value,
+                "inflight_messages": len(progress.inflight),
             }
-        return status
+            for peer, progress in role.progress.items()
+        }
+        return {"peers": peers}
+
+
+def _disk_status(disk: DiskStatistics) -> DiskStatus:
+    return {
+        "writes": disk.writes,
+        "waiting": disk.waiting,
+        "fsyncs": disk.fsyncs,
+        "bytes": disk.bytes,
+        "last_fsync_s": disk.last_fsync_s,
+        "slowest_fsync_s": disk.slowest_fsync_s,
+        "total_fsync_s": disk.total_fsync_s,
+        "failed": disk.failed,
+        "is_full": disk.is_full,
+    }

@@ -16,6 +16,7 @@ from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.consensus.types import NodeId
 from raftkv.database.node_interface import members_unknown
+from raftkv.database.status import NodeStatus
 from raftkv.errors import NoQuorum, NoSuccessor
 
 routes = Routes("nodes")
@@ -125,15 +126,14 @@ async def get_status(request: Request) -> Response:
     return json_response(_status_and_urls(request)[0])
 
 
-def _status_and_urls(request: Request) -> tuple[dict[str, Any], dict[str, str]]:
+def _status_and_urls(request: Request) -> tuple[NodeStatus, dict[str, str]]:
     """Return the status with URLs that this client can use, and the members' URLs that differ for it."""
     node = request.database.node
     status = node.status()
     if urls := internal_urls(node.peers(), status, request.http.headers.get("Host", "")):
-        status |= {
-            "url": urls[status["node"]],
-            "leader_url": urls.get(status["leader"], status["leader_url"]),
-        }
+        status["url"] = urls[status["node"]]
+        if status["leader"] in urls:
+            status["leader_url"] = urls[status["leader"]]
     return status, urls
 
 
@@ -147,17 +147,17 @@ async def get_cluster(request: Request) -> Response:
     includes what was written since. A member that isn't connected has no role, whatever it last reported.
     """
     own, urls = _status_and_urls(request)
-    if own.get("knows_members") is False:
+    if not own["knows_members"]:
         raise members_unknown(own["node"])
     peers = request.database.node.peers()
-    voters = own.get("voters", [own["node"], *(peer.node for peer in peers)])
+    voters = own["voters"]
 
     # During a joint change, the old and the new voters each need a majority.
-    majorities = [nodes for nodes in (voters, own.get("outgoing")) if nodes]
+    majorities = [nodes for nodes in (voters, own["outgoing"]) if nodes]
     members: list[MemberState] = []
 
     # This node is no member if it hasn't been added yet, or was removed.
-    if own["node"] in own.get("members", voters):
+    if own["node"] in own["members"]:
         members.append(_member(own["node"], own["url"], own["peer_address"], own, connected=True))
     for peer in peers:
         url = urls.get(peer.node, peer.client_url)

@@ -28,6 +28,7 @@ from raftkv.database import Database
 from raftkv.database.etcd.alarms import ALARMS
 from raftkv.database.queue_load import QueueLoad
 from raftkv.database.sharding.shard_load import Load
+from raftkv.database.status import NodeStatus
 from raftkv.database.types import Statistics
 
 routes = Routes("nodes")
@@ -115,7 +116,7 @@ def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
     return list(zip([*map(str, histogram.bounds), "+Inf"], accumulate(histogram.counts), strict=True))
 
 
-def _status_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
+def _status_metrics(status: NodeStatus) -> Iterator[Metric]:
     roles = {role: role == status["role"] for role in ROLES}
     yield _gauge("role", "1 for the current role of this node.", roles, by="role")
     yield _gauge("has_leader", "1 if this node knows a leader.", status["leader"] is not None)
@@ -126,7 +127,7 @@ def _status_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     if status["staleness_ms"] is not None:
         yield _gauge("staleness_seconds", "How old a stale read may be.", status["staleness_ms"] / 1000)
     yield _gauge("disk_full", "1 if this node is short of disk space.", status.get("disk_full", False))
-    yield _gauge("log_stuck", "1 if the leader can't commit its entries.", status.get("log_stuck", False))
+    yield _gauge("log_stuck", "1 if the leader can't commit its entries.", status["log_stuck"])
     yield _gauge("repairing", "1 if this node lacks entries because of damage.", status["repairing"])
     damage = status["damage"]
     yield _counter("damage_found", "Times that this node has found damage in its files.", damage["found"])
@@ -135,19 +136,19 @@ def _status_metrics(status: Mapping[str, Any]) -> Iterator[Metric]:
     yield _counter("scrubbed_bytes", "Data that was checked for damage.", damage["scrubbed_bytes"])
     differs = status["alarm"] is not None
     yield _gauge("data_differs", "1 if this node's data differs from another member's.", differs)
-    alarms = {name: name in status.get("etcd_alarms", ()) for name in ALARMS.values()}
+    alarms = {name: name in status["etcd_alarms"] for name in ALARMS.values()}
     advice = "1 if etcd's API rejects writes. Remove the cause, then run: etcdctl alarm disarm"
     yield _gauge("etcd_alarm", advice, alarms, by="alarm")
     memory_bytes = status.get("memory_bytes") or float("inf")
     yield _gauge("memory_limit_bytes", "How much memory this node may use.", memory_bytes)
     yield _gauge("log_full", "1 if writes wait for this node's snapshot.", status.get("log_full", False))
-    if (expires_s := status.get("certificate_expires_s")) is not None:
+    if (expires_s := status["certificate_expires_s"]) is not None:
         yield _gauge(
             "certificate_expiry_timestamp_seconds",
             "When the TLS certificate or one of its CAs expires, in Unix time.",
             expires_s,
         )
-    if (archive := status.get("archive")) is not None:
+    if (archive := status["archive"]) is not None:
         yield _gauge("archive_bytes", "Size of the history on disk.", archive["bytes"])
         yield _counter("archive_failures", "Failures of the archive's file.", archive["failures"])
         yield _gauge("history_reach_seconds", "How far back undo reaches.", archive["reach_ms"] / 1000)
@@ -183,7 +184,7 @@ def _store_metrics(store: Statistics, quota_bytes: float) -> Iterator[Metric]:
 
 
 def _etcd_metrics(
-    histograms: NodeHistograms, status: Mapping[str, Any], store: Statistics, quota_bytes: float
+    histograms: NodeHistograms, status: NodeStatus, store: Statistics, quota_bytes: float
 ) -> Iterator[Metric]:
     """Yield the metrics that etcd's standard alert rules use, if they mean the same here (decision 71)."""
     gauge, counter = partial(_gauge, prefix="etcd_"), partial(_counter, prefix="etcd_")
@@ -245,7 +246,7 @@ def _metric(
     family: type[GaugeMetricFamily | CounterMetricFamily],
     name: str,
     description: str,
-    value: float | Mapping[str, float],
+    value: float | Mapping[Any, float],
     *,
     by: str = "",
     prefix: str = PREFIX,

@@ -406,7 +406,7 @@ class Accounts:
         A new token then works at any of them, and a deleted token at none.
         """
         service, loop = self._executor.service, asyncio.get_running_loop()
-        index, until_s = service.status().get("last_applied", 0), min(deadline, loop.time() + _MAX_SPREAD_S)
+        index, until_s = service.status()["last_applied"], min(deadline, loop.time() + _MAX_SPREAD_S)
         while any(
             peer.connected and (peer.status or {}).get("last_applied", 0) < index for peer in service.peers()
         ):

@@ -116,7 +116,7 @@ class OwnGroup:
     async def state(self, *, deadline: float) -> GroupState:
         """Returns the group's addresses and shards, and the versions of its copies."""
         service, shards, copy = self._host.service, self._machine.shards, self._copy()
-        members = service.status().get("members", [])
+        members = service.status()["members"]
         return GroupState(
             service.cluster_id,
             tuple(url for member in members if (url := service.client_url(member))),

@@ -26,7 +26,7 @@ from raftkv.errors import BadRequest, NoQuorum, Unauthenticated
 from raftkv.server.bootstrap.initial_members import Waiting
 from raftkv.server.os_environment import client_acceptor, listen
 from raftkv.server.secrets import Secrets
-from raftkv.server.warnings import warnings_of
+from raftkv.server.warnings import waiting_warnings
 from raftkv.transport.port import PeerPort, ask
 from raftkv.transport.socket import failure_of, new_session
 
@@ -185,7 +185,8 @@ class _WaitingApi:
 
 def waiting_status(config: Config, bootstrap: Waiting) -> dict[str, Any]:
     """Return the response to ``GET /v1/status`` of a waiting node, with the fields that are already known."""
-    status = {
+    waiting_for: dict[str, str] = dict(bootstrap.waiting_for)
+    return {
         "node": config.node_id,
         "role": "bootstrapping",
         "term": 0,
@@ -194,9 +195,9 @@ def waiting_status(config: Config, bootstrap: Waiting) -> dict[str, Any]:
         "cluster_id": "",
         "previous_cluster_ids": [],
         "url": config.client_url,
-        "waiting_for": dict(bootstrap.waiting_for),
+        "waiting_for": waiting_for,
+        "warnings": waiting_warnings(config.node_id, waiting_for),
     }
-    return {**status, "warnings": warnings_of(status)}
 
 
 def _json(document: dict[str, Any], status: int = 200) -> web.Response:

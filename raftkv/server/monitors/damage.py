@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import asyncio
 from pathlib import Path
-from typing import Any
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import Index
+from raftkv.database.status import DamageStatus
 from raftkv.errors import SnapshotFailed, StartError
 from raftkv.server.bootstrap.start import Start
 from raftkv.server.environment import NodeCore, Worker
@@ -55,8 +55,8 @@ class DamageMonitor:
         config = self._core.config
         return config.repair or config.scrub_interval_s > 0 or self._node.is_repairing
 
-    def status(self) -> dict[str, Any]:
-        """Return the results of scrubbing as JSON types. The numbers count from the start of the node."""
+    def status(self) -> DamageStatus:
+        """Return the part of the status about scrubbing."""
         return {
             "found": self._found,
             "last_found": self._last_found,

@@ -13,9 +13,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import dataclass
+from typing import Final
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
+from raftkv.database.status import SpaceReport
 from raftkv.errors import SnapshotFailed, StartError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore, Worker
@@ -25,7 +27,7 @@ from raftkv.storage.files import Space
 logger = get_logger(__name__)
 
 # These are fields of a node's status report.
-_FULL, _FREE = "disk_full", "disk_free_bytes"
+_FREE: Final = "disk_free_bytes"
 
 # The reserve is large enough for a snapshot of this size.
 _SMALL_BYTES = 1 << 20
@@ -64,11 +66,14 @@ class OwnSpace:
     def is_short(self) -> bool:
         return not self.free_bytes
 
-    def report(self) -> dict[str, int | bool]:
+    def report(self) -> SpaceReport:
         """Return the part of the node's status about disk space."""
         if self.free_bytes == float("inf"):
             return {}
-        return {_FREE: int(self.free_bytes), **({_FULL: True} if self.is_short else {})}
+        report: SpaceReport = {_FREE: int(self.free_bytes)}
+        if self.is_short:
+            report["disk_full"] = True
+        return report
 
 
 def majority_free_bytes(

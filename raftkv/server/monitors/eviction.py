@@ -17,6 +17,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NodeId, Run
+from raftkv.database.status import MembersReport
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
@@ -31,7 +32,7 @@ logger = get_logger(__name__)
 _OMITTED_S = 3.0
 
 
-def committed_members(node: ConsensusNode) -> dict[str, Any]:
+def committed_members(node: ConsensusNode) -> MembersReport:
     """Return the part of the status report from which members that were down learn of removals and
     replacements.
 

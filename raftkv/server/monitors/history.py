@@ -12,6 +12,7 @@ from raftkv.archive.archive import Archive
 from raftkv.archive.clock import WallClock
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
+from raftkv.database.status import ClockStatus
 from raftkv.kv.store.row import stored_key
 from raftkv.server.environment import Environment, NodeCore, Worker
 
@@ -104,7 +105,7 @@ class HistoryMonitor:
         """Return the part of the status report that tells other nodes about this node's clock."""
         return {} if self._clock is None else self._clock.report()
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> ClockStatus:
         """Return the part of the status that tells clients the time."""
         return {} if self._clock is None else {"wall_ms": self._clock.agreed_ms()}
 

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Sequence
-from typing import Any
 
 from raftkv import __version__
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
+from raftkv.database.status import ReleaseReport
 from raftkv.errors import RaftkvError, UpgradeUnfinished
 from raftkv.kv.commands.commands import Level, Tick, Trim, encode
 from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
@@ -143,7 +143,7 @@ def _tick_due_ms(machine: KvMachine) -> float:
     return machine.time_ms + min(left_ms / 4, _MAX_TIME_LOST_MS) if left_ms < float("inf") else left_ms
 
 
-def own_report() -> dict[str, Any]:
+def own_report() -> ReleaseReport:
     """Return the part of the status report about what this node supports."""
     return {"version": __version__, "protocol": PROTOCOL_VERSION, "supported_level": FEATURE_LEVEL}
 

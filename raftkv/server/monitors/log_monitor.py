@@ -8,7 +8,10 @@ A busy cluster isn't stuck, however far it is behind: any progress counts.
 
 from __future__ import annotations
 
+from typing import Final
+
 from raftkv.base.logs import get_logger
+from raftkv.database.status import StuckReport
 from raftkv.server.environment import NodeCore
 
 logger = get_logger(__name__)
@@ -19,7 +22,7 @@ _MIN_STUCK_S = 5.0
 _STUCK_TIMEOUTS = 2
 
 # This is a field of a node's status report.
-_STUCK = "log_stuck"
+_STUCK: Final = "log_stuck"
 
 
 class LogMonitor:
@@ -48,7 +51,7 @@ class LogMonitor:
             report.get(_STUCK) is True and report.get("term") == self._node.current_term for report in reports
         )
 
-    def report(self) -> dict[str, bool]:
+    def report(self) -> StuckReport:
         """Return the part of the status report that says whether the log is stuck."""
         return {_STUCK: self.is_stuck}
 

@@ -10,10 +10,11 @@
 from __future__ import annotations
 
 from math import inf
-from typing import Any
+from typing import Final
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import Membership, NodeId
+from raftkv.database.status import MemoryReport, MemoryStatus
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
 from raftkv.server.environment import NodeCore
 from raftkv.server.memory import Budget
@@ -24,7 +25,7 @@ logger = get_logger(__name__)
 
 
 # This is a field of a node's status report.
-_LOG_FULL = "log_full"
+_LOG_FULL: Final = "log_full"
 
 # A report that is older than this is from a member that hangs.
 _RECENT_MS = 2_000.0
@@ -67,11 +68,11 @@ class MemoryMonitor:
             quota.overhead_bytes = KEY_BYTES * len(machine.store) + LEASE_BYTES * len(machine.leases)
         quota.is_log_full = self._is_peer_full or self._snapshots.is_log_full
 
-    def report(self) -> dict[str, bool]:
+    def report(self) -> MemoryReport:
         """Return the part of the status report for the other nodes."""
         return {_LOG_FULL: True} if self._snapshots.is_log_full else {}
 
-    def status(self) -> dict[str, Any]:
+    def status(self) -> MemoryStatus:
         """Return the use of memory as JSON types. The result is empty if nothing is limited."""
         quota = self.quota
         if quota.limit_bytes == inf:

@@ -16,6 +16,7 @@ from typing import Any
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.types import NodeId
+from raftkv.database.status import ChecksumReport
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
@@ -83,7 +84,7 @@ class StateComparison:
 
         self.alarm: str | None = None
 
-    def report(self) -> dict[str, Any]:
+    def report(self) -> ChecksumReport:
         """Return the part of the status report about the state machine's checksum."""
         history = self._machine.store.history
         return {

@@ -27,6 +27,7 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, Index, SnapshotMeta
+from raftkv.database.status import LogStatus
 from raftkv.errors import ShuttingDown, SnapshotFailed, StartError
 from raftkv.kv.commands.interface import Exporting
 from raftkv.server.bootstrap.start import Start
@@ -431,7 +432,7 @@ class Snapshots:
             "log_grown_bytes": self.grown_bytes,
         }
 
-    def log_status(self) -> dict[str, int]:
+    def log_status(self) -> LogStatus:
         """Return the size of the log in memory."""
         log = self._replica.node.log
         return {

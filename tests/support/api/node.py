@@ -25,6 +25,7 @@ from raftkv.database import NodeDatabase
 from raftkv.database.node_interface import Backup
 from raftkv.database.rejections import REJECTIONS, rejection
 from raftkv.database.sharding.sharding import OtherGroups
+from raftkv.database.status import NodeStatus
 from raftkv.database.types import Quota
 from raftkv.errors import NotReached
 from raftkv.etcd.api.extension import EtcdApi
@@ -49,6 +50,15 @@ T = TypeVar("T")
 N1, N2 = NodeId("n1"), NodeId("n2")
 OWNER, BACKED_UP = FileOwner("0123456789abcdef", N1), SnapshotMeta(Index(7), Term(2), 1234)
 
+_QUIET_STATUS: dict[str, object] = {
+    "archive": None,
+    "certificate_expires_s": None,
+    "etcd_alarms": {},
+    "knows_members": True,
+    "last_applied": 0,
+    "log_stuck": False,
+    "outgoing": [],
+}
 LIMITS = ApiLimits(
     max_key_bytes=64,
     max_value_bytes=4096,
@@ -224,8 +234,11 @@ class FakeService:
         await self.barrier(deadline)
         return Excerpt(SnapshotMeta(Index(after), Term(2), 0), (), self.machine.level, 1).encode()
 
-    def status(self) -> dict[str, Any]:
-        return self.status_report
+    def status(self) -> NodeStatus:
+        """``status_report``, and a quiet cluster's values of other fields that the node itself reads."""
+        members = [self.status_report.get("node", self.node_id), *(peer.node for peer in self.peer_views)]
+        voters = self.status_report.get("voters", members)
+        return cast(NodeStatus, {**_QUIET_STATUS, "members": voters, "voters": voters, **self.status_report})
 
     brief_status = status
 

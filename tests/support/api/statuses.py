@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, cast
 
 from prometheus_client.parser import text_string_to_metric_families
 
+from raftkv.consensus.types import NodeId
+from raftkv.database.status import Conditions
+from raftkv.server.warnings import waiting_warnings, warnings_of
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 
@@ -43,6 +46,23 @@ LEADER_STATUS: dict[str, Any] = {
     "dropped_messages": {"n2": 0, "n3": 9},
     "peers": {"n2": {"match_index": 12}, "n3": {"match_index": 5}},
 }
+_HEALTHY: Conditions = {
+    "node": NodeId("n1"),
+    "alarm": None,
+    "etcd_alarms": {},
+    "knows_members": True,
+    "repairing": False,
+    "damage": {"found": 0, "last_found": None, "files": [], "scrubs": 0, "scrubbed_bytes": 0},
+    "rejected_by": {},
+    "archive": None,
+    "quota_member": None,
+}
+
+
+def warnings_with(fields: dict[str, Any]) -> dict[str, str]:
+    """The warnings of a node that is healthy, except for what ``fields`` of its status say."""
+    status = cast(Conditions, _HEALTHY | fields)
+    return waiting_warnings(status["node"], fields.get("waiting_for", {})) | warnings_of(status)
 
 
 def scraped(node: RestNode, client: Connection, **status: Any) -> dict[tuple[str, ...], float]:

@@ -21,7 +21,7 @@ def peer(node: str, *, connected: bool, commit_index: int | None) -> PeerView:
 def test_status_is_what_the_service_says(node: RestNode, client: Connection) -> None:
     node.service.status_report = FOLLOWER_STATUS
     reply = client.request("GET", "/v1/status")
-    assert (reply.status, reply.json) == (200, FOLLOWER_STATUS)
+    assert (reply.status, reply.json) == (200, node.service.status())
     assert reply.headers["content-type"] == "application/json"
 
 

@@ -18,7 +18,7 @@ from raftkv.database.watching import Compacted
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.commands.commands import Batch
 from raftkv.kv.commands.operations import Delete, Put
-from raftkv.server.warnings import warnings_of
+from tests.support.api.statuses import warnings_with
 from tests.support.archive.archived import DAY_MS, NEVER, Archived
 from tests.support.kv.driven import restored
 
@@ -50,7 +50,7 @@ async def traffic(node: Archived, prefix: bytes, *, ttl_ms: int = 0, rounds: int
 
 
 def warnings(node: Archived) -> list[str]:
-    return list(warnings_of({"node": "n1", "archive": node.archive.status()}).values())
+    return list(warnings_with({"node": "n1", "archive": node.archive.status()}).values())
 
 
 @pytest.mark.parametrize(("prefix", "ttl_ms"), [(b"queues/{mail}/", 0), (b"busy/", 0), (b"s/", DAY_MS)])

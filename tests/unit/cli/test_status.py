@@ -14,9 +14,9 @@ from raftkv import Client
 from raftkv.consensus.types import NodeId
 from raftkv.errors import BadRequest
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.warnings import warnings_of
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.node import RestNode
+from tests.support.api.statuses import warnings_with
 from tests.support.cli.faults import CUT, DEAD_URL, HANG, FaultyNode, StartNode
 from tests.support.cli.reports import report
 from tests.support.cli.run_commands import run, run_at
@@ -36,7 +36,7 @@ def reporting(start_node: StartNode) -> Reporting:
     def start(status: dict[str, Any] | Exception) -> str:
         node = start_node()
         if isinstance(status, dict):
-            status = {"warnings": warnings_of(status)} | status
+            status = {"warnings": warnings_with(status)} | status
         node.service.status = Mock(return_value=status, side_effect=None if type(status) is dict else status)
         return node.url
 

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 import raftkv
-from raftkv.server import warnings
+from tests.support.api.statuses import warnings_with
 
 PACKAGE = Path(raftkv.__file__).parent
 CONDITIONS: dict[str, dict[str, Any]] = {
@@ -47,7 +47,7 @@ READ_BY_DASHBOARD = {"name", "isUp", "votes", "unheard", "disk_full"}
 
 @pytest.mark.parametrize("name", CONDITIONS)
 def test_each_condition_has_one_warning(name: str) -> None:
-    assert list(warnings.warnings_of({"node": "n1", **CONDITIONS[name]})) == [name]
+    assert list(warnings_with(CONDITIONS[name])) == [name]
 
 
 def test_raftkv_status_has_no_warnings_of_its_own() -> None:

@@ -1,0 +1,45 @@
+"""A node's status is a format: clients and nodes of other releases read its fields by name."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from raftkv import Node
+from raftkv.api.admin.cluster import Status
+from raftkv.database.status import NodeStatus, Summary
+from tests.support.server.embedded import configs
+
+# The fields of release 0.1.0. New ones may be added, but none of these may be renamed or removed.
+SENT_TO_PEERS = """
+    node role term leader commit_index last_applied last_index level disk_free_bytes disk_full revision
+    checksum mark log_stuck log_full version protocol supported_level members_index members directories
+    internal_url warnings
+"""
+ONLY_FOR_CLIENTS = """
+    alarm etcd_alarms knows_members repairing damage rejected_by archive memory_bytes store_bytes quota_bytes
+    quota_member consensus cluster_id voters outgoing fsync_ms disk_slow certificate_expires_s
+    client_cert_auth previous_cluster_ids url peer_address leader_url learners keys staleness_ms uptime_s
+    waiting links dropped_messages log snapshot disk wall_ms peers
+"""
+
+
+def test_the_released_fields_remain() -> None:
+    assert set(SENT_TO_PEERS.split()) <= set(Summary.__annotations__)
+    assert set(ONLY_FOR_CLIENTS.split()) <= set(NodeStatus.__annotations__)
+
+
+def test_the_openapi_document_has_no_other_fields() -> None:
+    assert set(Status.__struct_fields__) <= set(NodeStatus.__annotations__)
+
+
+async def test_a_real_status_has_the_declared_types(tmp_path: Path) -> None:
+    first, second = configs(tmp_path, 2)
+    async with Node(first) as one, Node(second) as two:
+        await one.barrier()
+        for node in (one, two):
+            sent = msgspec.json.encode(node.status())
+
+            # Decoding checks the types, and drops the fields that aren't declared.
+            assert msgspec.json.decode(sent, type=NodeStatus) == msgspec.json.decode(sent)
