@@ -7,22 +7,21 @@ client that hasn't come through the published port is told the internal URLs of 
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from urllib.parse import urlsplit
 
 from raftkv.config import Address
+from raftkv.database import Database
 from raftkv.database.status import NodeStatus
-from raftkv.replica.interfaces import PeerView
 
 
-def internal_urls(peers: Iterable[PeerView], status: NodeStatus, host: str) -> dict[str, str]:
+def internal_urls(database: Database, status: NodeStatus, host: str) -> dict[str, str]:
     """Return the members' internal URLs by id, or {} if the client needs the advertised ones.
 
     ``status`` is that of this node, and ``host`` is the ``Host`` header of the client's request.
     """
     if "internal_url" not in status or not _is_inside(host, status["url"], status["internal_url"]):
         return {}
-    reports = {peer.node: peer.status or {} for peer in peers}
+    reports = {peer.node: peer.status or {} for peer in database.node.peers()}
     reports[status["node"]] = status
     return {node: url for node, each in reports.items() if type(url := each.get("internal_url")) is str}
 

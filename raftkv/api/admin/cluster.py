@@ -128,9 +128,8 @@ async def get_status(request: Request) -> Response:
 
 def _status_and_urls(request: Request) -> tuple[NodeStatus, dict[str, str]]:
     """Return the status with URLs that this client can use, and the members' URLs that differ for it."""
-    node = request.database.node
-    status = node.status()
-    if urls := internal_urls(node.peers(), status, request.http.headers.get("Host", "")):
+    status = request.database.node.status()
+    if urls := internal_urls(request.database, status, request.http.headers.get("Host", "")):
         status["url"] = urls[status["node"]]
         if status["leader"] in urls:
             status["leader_url"] = urls[status["leader"]]
