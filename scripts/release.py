@@ -45,12 +45,16 @@ def released(repository: Path) -> list[str]:
     return sorted({*logged, *tagged}, key=number)
 
 
-def last_release_commit(repository: Path) -> str | None:
-    """Return the commit that added the last release to the changelog. A checkout may lack its tag."""
-    if not (versions := released(repository)):
-        return None
-    commits = git(repository, "log", "--format=%H", f"-S## {versions[-1]} - ", "--", CHANGELOG).split()
-    return commits[-1] if commits else None
+def release_commit(repository: Path, version: str) -> str:
+    """Return the commit that made a release. A checkout may lack its tag. Raises ``ReleaseError``."""
+    # NB: the oldest commit of a shallow clone seems to add the whole changelog, so the message must fit, too.
+    conditions = f"-S## {version} - ", "--fixed-strings", f"--grep=Release {version}"
+    commits = git(repository, "log", "--format=%H", *conditions, "--", CHANGELOG).split()
+    if not commits:
+        raise ReleaseError(
+            f'the history lacks the commit "Release {version}". In a shallow clone, run git fetch --unshallow'
+        )
+    return commits[-1]
 
 
 def changes(repository: Path, version: str, day: str) -> dict[str, tuple[str, str]]:

@@ -17,7 +17,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # Tests of upgrades build earlier commits.
+          # The checks of compatibility build the commits of releases, and fail without them.
           fetch-depth: 0
           persist-credentials: false
       # As root, the script can install the programs that tests need, and cut networks.

@@ -1,169 +1,221 @@
-"""Upgrade a cluster from an older build to this one, node by node, while clients write through all nodes.
+"""Upgrade a cluster from the last release to this checkout, node by node, while clients write to all nodes.
 
-Each node is stopped with SIGTERM, and restarted by the new build with the same data directory and options. In
-between, nodes of both builds lead for a while. Every acknowledged write must exist exactly once, all nodes
-must hold the same data, and no request may fail, except those that an older node drops when it stops. At the
-end, every node takes a snapshot and restarts from it.
+Before the last node is upgraded, the others go back to the old build, with the snapshots and the log that the
+new build wrote. Then all nodes are upgraded. While the builds are mixed, each of them leads, serves a program
+with locks, leases and queues, and sends a snapshot to the other. They also elect a leader together.
+
+No request may fail, and every acknowledged write must exist exactly once. After each step, all nodes must
+have the same checksum, and no error in their logs. The feature level must rise with the last upgrade, and not
+before it.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import itertools
-import shutil
-import tempfile
-from collections.abc import Sequence
-from dataclasses import dataclass, field
-from pathlib import Path
+import time
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Any
 
-import aiohttp
-
-from raftkv.launcher import PROGRAM
-from scripts.release import REPOSITORY, last_release_commit
+from raftkv.kv.commands.features import FEATURE_LEVEL
+from scripts.release import REPOSITORY, released
 from tests.support.cluster.harness import Node
 from tests.support.cluster.load import ReconnectingLoad, Writes
-from tools.bench.common.harness import (
-    Cluster,
-    RunError,
-    finish,
-    make_parser,
-    run_main,
-    running_cluster,
-    say,
-)
-from tools.bench.common.old_build import build_revision
-from tools.e2e.rolling_restart import restart
+from tools.bench.common.harness import Cluster, finish, make_parser, run_main, say
+from tools.e2e.builds import Build, check_logs, cluster_of
 
-# This commit is the older build if the history has no release. Its formats are those of 0.1.
-OLDEST_REVISION = "51c9a21c"
 PREFIX = "upgrade/"
-ACKS_PER_STEP = 50  # of every writer
-STEP_DEADLINE_S = 60.0
-SEGMENT_BYTES = 64 << 10  # small, so that the older build leaves several
+
+# Each writer has this many writes acknowledged before each step, and again after it.
+ACKS_PER_STEP = 10
+
+# Each build writes several files of the log. A member that has missed a snapshot can't catch up without it.
+NODE_OPTIONS = ("--segment-bytes", "16KiB", "--snapshot-margin-bytes", "0")
 
 
-@dataclass(slots=True)
 class Upgrade:
-    cluster: Cluster
-    load: ReconnectingLoad
-    new_options: tuple[str, ...] = ()  # further options of upgraded nodes
-    upgraded: set[str] = field(default_factory=set)  # names
-    dropped: dict[str, str] = field(default_factory=dict)  # failures of older nodes that stopped: allowed
-    violations: list[str] = field(default_factory=list)
+    """The steps of the upgrade. Each raises ``AssertionError`` if a check fails."""
 
-    def build_of(self, node: Node) -> str:
-        return "new" if node.name in self.upgraded else "old"
+    def __init__(self, cluster: Cluster, old: Build, new: Build, options: argparse.Namespace) -> None:
+        self._cluster = cluster
+        self._old = old
+        self._new = new
+        self._writers: int = options.writers
+        self._new_options = ("--consensus", options.consensus) if options.consensus else ()
+        self._old_options = cluster.nodes[0].options
+        self._builds = dict.fromkeys(cluster.nodes, old)
 
-    async def write_on(self, state: str) -> None:
-        """Wait until every client has had more writes acknowledged."""
-        await self.load.until_acknowledged(ACKS_PER_STEP, STEP_DEADLINE_S)
-        leader = await self.cluster.leader()
-        say(
-            f"{state:34} leader {leader.name} ({self.build_of(leader)} build)"
-            f"  acknowledged {len(self.load.acks):6}"
-        )
+        # The index of the last snapshot that each node was asked to take.
+        self._snapshots = dict.fromkeys(cluster.nodes, 0)
 
-    async def transfer_leadership(self, node: Node) -> None:
-        async def transferred() -> bool:
-            url = f"{node.url}/v1/cluster/leader"
-            async with self.cluster.session.post(url, json={"id": node.name}) as response:
-                return response.status == 200
+        # The writes of each step, by the prefix of their keys.
+        self._writes: dict[str, Writes] = {}
 
-        await self.cluster.until(transferred, f"{node.name} is the leader", STEP_DEADLINE_S)
-
-    async def upgrade(self, node: Node) -> None:
-        before = set(self.load.writes.failures)
-        node.program = PROGRAM
-        node.options += self.new_options
-        done = await restart(self.cluster, node)
-        self.upgraded.add(node.name)
-        new = {key: error for key, error in self.load.writes.failures.items() if key not in before}
-        dropped = {key: error for key, error in new.items() if error.startswith(f"{node.name}: ")}
-        self.dropped |= dropped
-        if done.exit_code != 0:
-            self.violations.append(f"{node.name} exited with {done.exit_code}")
-        say(
-            f"upgraded {node.name} ({'leader' if done.was_leader else 'follower'}) in"
-            f" {done.caught_up_s - done.signaled_s:.2f} s; failed requests: {len(dropped)} dropped by the old"
-            f" build when it stopped, {len(new) - len(dropped)} others"
-        )
-
-    async def restart_from_snapshots(self) -> None:
-        for node in self.cluster.nodes:
-            url, timeout = f"{node.url}/v1/snapshot?timeout=30s", aiohttp.ClientTimeout(60)
-            async with self.cluster.session.post(url, timeout=timeout) as response:
-                if response.status != 200:
-                    raise RunError(f"{node.name} took no snapshot: {response.status} {await response.text()}")
-            done = await restart(self.cluster, node)
-            if done.exit_code != 0:
-                self.violations.append(f"{node.name} exited with {done.exit_code} after its upgrade")
+        self._began_s = time.monotonic()
 
     async def run(self) -> None:
-        cluster = self.cluster
-        async with self.load:
-            await self.write_on("old build on all nodes")
-            for number, node in enumerate(cluster.nodes, start=1):
-                await self.upgrade(node)
-                # First an upgraded node leads, then an old one, as long as there is one.
-                for leader in (node, cluster.nodes[-1]):
-                    await self.transfer_leadership(leader)
-                    await self.write_on(f"{number} of {len(cluster.nodes)} upgraded")
-            await self.restart_from_snapshots()
-            await self.write_on("all restarted from snapshots")
-        failures = [each for each in self.load.writes.failures.items() if each[0] not in self.dropped]
-        self.violations += [f"{key} failed: {error}" for key, error in failures[:5]]
+        first, second, last = nodes = self._cluster.nodes
+        old_levels = await self._levels()
 
-    async def check_data(self) -> None:
-        """Compare every node's data with the writes, and with the other nodes."""
-        data = {node.name: await self.cluster.items(node, PREFIX) for node in self.cluster.nodes}
-        for name, items in data.items():
-            self.violations += [f"{name}: {each}" for each in self.load.writes.violations(items)]
-        for (name, own), (other, theirs) in itertools.pairwise(data.items()):
-            if own != theirs:
-                self.violations.append(f"{name} and {other} hold different data")
+        say("Upgrade all nodes but the last")
+        await self._take_snapshots(nodes)
+        await self._restart(first, self._new)
+        await self._lead(first)
+        await self._lead(last)
+        await self._run_program(first)
+        await self._fail_over(last)
+        await self._send_snapshot(first)
+        await self._restart(second, self._new)
+        await self._lead(second)
+        await self._send_snapshot(last)
+        await self._run_program(last)
+        assert await self._levels() == old_levels, f"the feature level has risen without {last.name}"
 
+        say("Go back")
+        for node in (second, first):
+            await self._restart(node, self._old)
+            await self._lead(node)
 
-async def run(options: argparse.Namespace, old_program: Path) -> int:
-    def use_old_build(nodes: Sequence[Node]) -> None:
+        say("Upgrade all nodes")
         for node in nodes:
-            node.program = (str(old_program),)
+            await self._restart(node, self._new)
+            await self._lead(node)
+        await self._cluster.until(self._has_new_level, f"the feature level {FEATURE_LEVEL} on all nodes")
+        await self._take_snapshots(nodes)
+        for node in nodes:
+            await self._restart(node, self._new)
+        for prefix in self._writes:
+            await self._check_writes(prefix)
 
-    node_options = ("--segment-bytes", str(SEGMENT_BYTES))
-    async with running_cluster(options.directory, prepare=use_old_build, options=node_options) as cluster:
-        load = ReconnectingLoad(cluster.nodes, PREFIX, writes=Writes(), writers=options.writers)
-        new_options = ("--consensus", options.consensus) if options.consensus else ()
-        upgrade = Upgrade(cluster, load, new_options)
-        await upgrade.run()
-        await upgrade.check_data()
-        cluster.keep_data = bool(upgrade.violations)
-    dropped, slowest_ms = len(upgrade.dropped), max(ack.latency_s for ack in load.acks) * 1e3
-    say(
-        f"\n{len(load.acks)} acknowledged writes, slowest {slowest_ms:.0f} ms; failed requests: {dropped}"
-        f" dropped by old nodes when they stopped, {len(load.writes.failures) - dropped} others"
-    )
-    return finish("upgrade", upgrade.violations, [cluster.directory] if upgrade.violations else [])
+    async def _restart(self, node: Node, build: Build) -> None:
+        async with self._under_load(f"restart {node.name} with {build.name}"):
+            await node.terminate()
+            await self._start(node, build)
+
+    async def _lead(self, node: Node) -> None:
+        async def transferred() -> bool:
+            reply = await self._cluster.request("POST", node, "/v1/cluster/leader", json={"id": node.name})
+            return reply.status == 200
+
+        async with self._under_load(f"transfer leadership to {node.name}"):
+            await self._cluster.until(transferred, f"the transfer of leadership to {node.name}")
+
+    async def _run_program(self, node: Node) -> None:
+        """The load only puts keys. The program adds other commands to the log, and their state to snapshots.
+
+        It uses the old client, because an upgrade begins with the nodes.
+        """
+        await self._old.run_client(node)
+        await self._finish_step(f"run the program on {node.name}")
+
+    async def _fail_over(self, leader: Node) -> None:
+        """A transfer skips a part of the election. There is no load, because a crash fails requests."""
+        leader.kill()
+        await self._cluster.leader()
+        await self._start(leader, self._builds[leader])
+        await self._finish_step(f"kill {leader.name}, and elect a leader")
+
+    async def _send_snapshot(self, node: Node) -> None:
+        """Stop ``node`` until the others have removed the log that it needs."""
+        installed = len(node.events("Snapshot installed"))
+        async with self._under_load(f"send a snapshot to {node.name}") as load:
+            await node.terminate()
+            await load.until_acknowledged(ACKS_PER_STEP)
+            await self._take_snapshots(self._cluster.others(node))
+            await self._start(node, self._builds[node])
+            await self._cluster.logged(node, "Snapshot installed", installed + 1)
+
+    async def _take_snapshots(self, nodes: Sequence[Node]) -> None:
+        for node in nodes:
+            await self._cluster.caught_up(node)
+            reply = await self._cluster.request("POST", node, "/v1/snapshot")
+            assert reply.status == 200, f"{node.name} took no snapshot: {reply.status} {reply.body}"
+            self._snapshots[node] = reply.body["index"]
+
+    async def _start(self, node: Node, build: Build) -> None:
+        """Start ``node``, and check that it has read its own files. The others could replace them."""
+        starts = len(node.events("Data loaded"))
+        self._builds[node] = build
+        build.install(node)
+        node.options = self._old_options + (self._new_options if build is self._new else ())
+        node.start()
+        await self._cluster.until_serving(node)
+        check_logs(self._cluster)
+        build.check_node(node)
+        loaded = (await self._cluster.logged(node, "Data loaded", starts + 1))[-1]
+        assert loaded["snapshot_index"] >= self._snapshots[node], f"{node.name} lacks its snapshot: {loaded}"
+        assert loaded["entries"], f"{node.name} lacks its log: {loaded}"
+        await self._cluster.caught_up(node)
+
+    @asynccontextmanager
+    async def _under_load(self, step: str) -> AsyncIterator[ReconnectingLoad]:
+        """Each step has new writers, because writers don't return to a node that was restarted."""
+        prefix = f"{PREFIX}{len(self._writes)}/"
+        writes = self._writes[prefix] = Writes()
+        load = ReconnectingLoad(self._cluster.nodes, prefix, writes=writes, writers=self._writers)
+        async with load:
+            await load.until_acknowledged(ACKS_PER_STEP)
+            yield load
+            await load.until_acknowledged(ACKS_PER_STEP)
+        failures = list(writes.failures.items())
+        assert not failures, f"{step}: {len(failures)} writes have failed, such as {failures[0]}"
+        await self._check_writes(prefix)
+        await self._finish_step(f"{step}, with {len(load.acks)} writes")
+
+    async def _check_writes(self, prefix: str) -> None:
+        for node in self._cluster.nodes:
+            await self._writes[prefix].check(self._cluster, node, prefix)
+
+    async def _finish_step(self, step: str) -> None:
+        """Check the nodes' logs and checksums, and print the step."""
+        statuses: list[dict[str, Any]] = []
+
+        async def have_same_revision() -> bool:
+            check_logs(self._cluster)
+            statuses[:] = await self._statuses()
+            return len({each["revision"] for each in statuses}) == 1
+
+        await self._cluster.until(have_same_revision, "the same revision on all nodes")
+        checksums = {each["node"]: each["checksum"] for each in statuses}
+        assert len(set(checksums.values())) == 1, f"{step}: the checksums of the data differ: {checksums}"
+        leader = await self._cluster.leader()
+        elapsed_s = time.monotonic() - self._began_s
+        say(f"{elapsed_s:6.1f} s  {step:56} leader: {leader.name} ({self._builds[leader].name})")
+
+    async def _statuses(self) -> list[dict[str, Any]]:
+        return [await self._cluster.running_status(node) for node in self._cluster.nodes]
+
+    async def _levels(self) -> set[int]:
+        return {each["level"] for each in await self._statuses()}
+
+    async def _has_new_level(self) -> bool:
+        return await self._levels() == {FEATURE_LEVEL}
+
+
+async def run(options: argparse.Namespace) -> None:
+    if options.revision:
+        old = Build.of_revision(options.revision, options.revision)
+    else:
+        old = Build.of_release(released(REPOSITORY)[-1])
+    async with cluster_of(old, options.directory, NODE_OPTIONS) as cluster:
+        await Upgrade(cluster, old, Build.of_checkout(), options).run()
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e upgrade", "Upgrade a cluster from an older build, node by node, under load.")
+    parser = make_parser("e2e upgrade", "Upgrade a cluster under load, go back, and upgrade it again.")
     parser.add_argument(
         "--from",
         dest="revision",
         metavar="REV",
         help="git revision of the older build (default: last release)",
     )
-    parser.add_argument("--writers", type=int, default=8, help="connections that write")
+    parser.add_argument("--writers", type=int, default=6, help="connections that write")
     parser.add_argument(
         "--consensus", choices=("raft", "paxos"), help="option of the upgraded nodes (default: raft)"
     )
-    options = parser.parse_args(arguments)
-    revision = options.revision or last_release_commit(REPOSITORY) or OLDEST_REVISION
-    build = Path(tempfile.mkdtemp(prefix="raftkv-old-build-", dir=options.directory))
-    try:
-        return asyncio.run(run(options, build_revision(revision, build)))
-    finally:
-        shutil.rmtree(build, ignore_errors=True)
+    asyncio.run(run(parser.parse_args(arguments)))
+    return finish("upgrade", [])
 
 
 if __name__ == "__main__":

@@ -68,7 +68,8 @@ class Node(NodeProcess):
     async def terminate(self) -> None:
         """SIGTERM. The node must exit with 0."""
         self.signal(signal.SIGTERM)
-        assert await self.exit_code() == 0
+        code = await self.exit_code()
+        assert code == 0, f"{self.name} exited with {code}"
 
     def log_lines(self) -> list[str]:
         return self.log_path.read_text(errors="replace").splitlines() if self.log_path.exists() else []

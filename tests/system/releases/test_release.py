@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from scripts import release as script
-from scripts.release import CHANGELOG, REPOSITORY, VERSIONED, ReleaseError, git, last_release_commit, released
+from scripts.release import CHANGELOG, REPOSITORY, VERSIONED, ReleaseError, git, release_commit, released
 
 LOG = "# Changelog\n\n## Unreleased\n\n### Added\n\n- Locks.\n"
 VERSION = "raftkv/__init__.py"
@@ -76,16 +76,23 @@ def test_all_packages_and_the_samples_get_the_version(repository: Path) -> None:
 
 
 def test_a_release_is_known_without_its_tag(repository: Path) -> None:
-    assert last_release_commit(repository) is None
     release(repository, "0.1.0", dry_run=False)
     commit = git(repository, "rev-parse", "HEAD")
     git(repository, "tag", "--delete", "v0.1.0")
     log = repository / CHANGELOG
     log.write_text(log.read_text().replace("## Unreleased\n", "## Unreleased\n\n- Leases.\n"))
     git(repository, "commit", "--quiet", "--all", "--message", "Second")
-    assert last_release_commit(repository) == commit
+    assert release_commit(repository, "0.1.0") == commit
     with pytest.raises(ReleaseError, match="above the last release"):
         release(repository, "0.1.0", dry_run=False)
+
+
+def test_a_shallow_clone_takes_no_other_commit_for_the_release(repository: Path) -> None:
+    release(repository, "0.1.0", dry_run=False)
+    git(repository, "commit", "--quiet", "--allow-empty", "--message", "Second")
+    git(repository, "clone", "--quiet", "--depth=1", repository.as_uri(), "shallow")
+    with pytest.raises(ReleaseError, match="git fetch --unshallow"):
+        release_commit(repository / "shallow", "0.1.0")
 
 
 def test_nothing_changes_if_the_samples_fail(repository: Path) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
 import subprocess
@@ -14,32 +15,41 @@ REPOSITORY = Path(__file__).resolve().parents[3]
 BUILD_DEADLINE_S = 600.0
 
 
-def build_revision(revision: str, directory: Path) -> Path:
-    """Install ``revision`` in ``directory``, and return its ``raftkv`` command. Takes a minute or two."""
-    sources, environment = directory / "sources", directory / "environment"
+def cached_build(revision: str) -> Path:
+    """Return the ``raftkv`` command of ``revision``. Each commit is built once, in the user's cache."""
     log = run_step("git", "-C", str(REPOSITORY), "log", "-1", "--format=%H %h of %as: %s", revision, "--")
-    commit, _, name = log.decode().strip().partition(" ")
-    say(f"Building {name}")
+    commit, _, title = log.decode().strip().partition(" ")
+    builds = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache") / "raftkv-builds"
+    builds.mkdir(parents=True, exist_ok=True)
+    directory = builds / f"{commit}-{sys.implementation.cache_tag}"
+    finished = directory / "raftkv"
+
+    # All checkouts of the user share the cache.
+    with (builds / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not finished.exists():
+            say(f"Building {title}")
+            shutil.rmtree(directory, ignore_errors=True)
+            finished.symlink_to(_build(commit, directory))
+    return finished.resolve()
+
+
+def _build(commit: str, directory: Path) -> Path:
+    """Install ``commit`` in ``directory``, with the dependencies that it has locked. Return its command."""
+    sources = directory / "sources"
     run_step("git", "clone", "--quiet", "--shared", "--no-checkout", str(REPOSITORY), str(sources))
     run_step("git", "-C", str(sources), "checkout", "--quiet", "--detach", commit)
-    run_step(sys.executable, "-m", "venv", str(environment))
+    environment = directory / "environment"
+    run_step(sys.executable, "-m", "venv", "--without-pip", str(environment))
+
+    # Early commits have no lock file.
+    constraints = [f"--constraints={path}" for path in sources.glob("requirements.lock")]
     run_step(
-        *(str(environment / "bin/python"), "-m", "pip", "install", "-qq", "--disable-pip-version-check"),
-        f"{sources}[server,etcd]",  # pip only warns if there is no such extra yet
+        *(sys.executable, "-m", "uv", "pip", "install", "--quiet", f"--python={environment / 'bin/python'}"),
+        *constraints,
+        f"{sources}[server,etcd]",
     )
     return environment / "bin/raftkv"
-
-
-def cached_build(revision: str) -> Path:
-    """Like ``build_revision``, but only once for each commit, in the user's cache directory."""
-    commit = run_step("git", "-C", str(REPOSITORY), "log", "-1", "--format=%H", revision, "--").decode()
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    directory = cache / "raftkv-builds" / f"{commit.strip()}-{sys.implementation.cache_tag}"
-    finished = directory / "raftkv"
-    if not finished.exists():
-        shutil.rmtree(directory, ignore_errors=True)
-        finished.symlink_to(build_revision(revision, directory))
-    return finished.resolve()
 
 
 def run_step(*command: str) -> bytes:

@@ -1,0 +1,136 @@
+"""Run nodes and a client's program with a chosen build: this checkout, or an earlier commit.
+
+Two builds may have the same version, and the checkout is easy to import by accident. So each process reports
+the directory from which it has imported raftkv, and ``Build`` checks the code in that directory. A check
+that fails raises ``AssertionError``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import io
+import json
+import sys
+import tarfile
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from pathlib import Path
+
+from scripts.release import REPOSITORY, ReleaseError, release_commit
+from tests.support.cluster.harness import Node
+from tools.bench.common.harness import Cluster, RunError, running_cluster
+from tools.bench.common.old_build import cached_build, run_step
+
+CLIENT_PROGRAM = Path(__file__).parent / "clients/python_program.py"
+
+# With these options, a busy machine causes neither elections nor failed requests.
+PATIENT_OPTIONS = (
+    *("--election-timeout-min-ms", "2000", "--election-timeout-max-ms", "3000"),
+    *("--request-timeout-ms", "30000", "--drain-ms", "30000"),
+)
+
+_IMPORTED = "Imported raftkv"
+
+# The report has the form of a node's log events.
+_REPORT = f"""
+import json, os, runpy, raftkv
+report = dict(event={_IMPORTED!r}, level="info", pid=os.getpid(), package=raftkv.__path__[0])
+print(json.dumps(report), flush=True)
+"""
+
+# A node repairs what it can't read with the help of the others. These warnings are the only trace of that.
+_DISCARDED = ("Removed an incomplete write", "Can't use the archive")
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Build:
+    """An installation of raftkv. ``modules`` has the content that each file of the package must have."""
+
+    name: str
+    python: Path
+    modules: Mapping[str, bytes]
+
+    @classmethod
+    def of_checkout(cls) -> Build:
+        return cls("the checkout", Path(sys.executable), _modules_in(REPOSITORY / "raftkv"))
+
+    @classmethod
+    def of_revision(cls, revision: str, name: str) -> Build:
+        python = cached_build(revision).with_name("python")
+        archive = run_step("git", "-C", str(REPOSITORY), "archive", f"{revision}:raftkv")
+        modules = {}
+        with tarfile.open(fileobj=io.BytesIO(archive)) as files:
+            for member in files:
+                if member.name.endswith(".py") and (file := files.extractfile(member)):
+                    modules[member.name] = file.read()
+        return cls(name, python, modules)
+
+    @classmethod
+    def of_release(cls, version: str) -> Build:
+        """Raises ``RunError`` if the history lacks the release."""
+        try:
+            return cls.of_revision(release_commit(REPOSITORY, version), version)
+        except ReleaseError as error:
+            raise RunError(str(error)) from None
+
+    def install(self, node: Node) -> None:
+        """Let ``node`` use this build from its next start on."""
+        node.program = self._command("runpy.run_module('raftkv', run_name='__main__')")
+
+    def check_node(self, node: Node) -> None:
+        """Check that the latest process of ``node`` runs this build."""
+        reports = [each for each in node.events(_IMPORTED) if each["pid"] == node.pid]
+        assert reports, f"{node.name} hasn't reported which code it runs"
+        self._check_package(node.name, Path(reports[-1]["package"]))
+
+    async def run_client(self, node: Node) -> None:
+        """Run the program with this build's client, which only uses ``node``."""
+        command = self._command(f"runpy.run_path({str(CLIENT_PROGRAM)!r}, run_name='__main__')")
+        process = await asyncio.create_subprocess_exec(*command, node.url, stdout=asyncio.subprocess.PIPE)
+        report, _ = await process.communicate()
+        assert process.returncode == 0, f"the client of {self.name} has failed on {node.name}, see above"
+        self._check_package("the client", Path(json.loads(report)["package"]))
+
+    def _command(self, statement: str) -> tuple[str, ...]:
+        # With -I, Python ignores the working directory and PYTHONPATH.
+        return str(self.python), "-I", "-c", _REPORT + statement
+
+    def _check_package(self, user: str, package: Path) -> None:
+        found = _modules_in(package)
+        assert found == self.modules, f"{user} should run {self.name}, but {package} has other code"
+
+
+@asynccontextmanager
+async def cluster_of(
+    build: Build, directory: Path | None, options: Sequence[str] = ()
+) -> AsyncIterator[Cluster]:
+    """Start three nodes of ``build``. After an ``AssertionError``, their data and logs are kept."""
+
+    def install(nodes: Sequence[Node]) -> None:
+        for node in nodes:
+            build.install(node)
+
+    async with running_cluster(directory, prepare=install, options=(*PATIENT_OPTIONS, *options)) as cluster:
+        try:
+            for node in cluster.nodes:
+                build.check_node(node)
+            yield cluster
+        finally:
+            # After a failure, an error in a log is the most likely cause.
+            check_logs(cluster)
+
+
+def check_logs(cluster: Cluster) -> None:
+    """Check that no node has logged an error, or has discarded data."""
+    for node in cluster.nodes:
+        found = node.messages()
+        for event in node.events():
+            is_discarded = event["level"] == "warning" and event["event"].startswith(_DISCARDED)
+            if is_discarded or event["level"] == "error":
+                found.append(json.dumps(event))
+        assert not found, "\n".join([f"{node.name} has logged:", *found[:10]])
+
+
+def _modules_in(package: Path) -> dict[str, bytes]:
+    return {str(path.relative_to(package)): path.read_bytes() for path in package.rglob("*.py")}
