@@ -46,6 +46,17 @@ class LiteralBlocks(griffe.Extension):
             )
 
 
+class OptionDefaults(griffe.Extension):
+    """Shows the default of each field of ``Config``, instead of the call of ``field`` that declares it."""
+
+    def on_class(self, *, cls: griffe.Class, **_: Any) -> None:
+        if cls.path != "raftkv.config.Config":
+            return
+        for parameter in cls.parameters:
+            if parameter.name in cls.attributes:
+                cls.attributes[parameter.name].value = parameter.default
+
+
 def _function(cls: griffe.Class, name: str, method: Callable[..., Any]) -> griffe.Function:
     """Describe a method that ``blocking`` has created, and has named after the wrapped method."""
     wrapped = cls.modules_collection[f"{method.__module__}.{method.__qualname__}"]

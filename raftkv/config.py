@@ -3,15 +3,18 @@
 An invalid value raises ``StartError`` (exit code 78) with one line that names the option and what to do.
 
 Each field of ``Config`` is also an option of ``raftkv serve``, and its docstring is the help of that option.
+Its metadata has the option's heading and its bounds.
 """
 
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
+from enum import StrEnum
+from math import inf
 from pathlib import Path
-from typing import Literal, get_args
+from typing import Literal, NamedTuple, get_args
 from urllib.parse import urlsplit
 
 from raftkv.base.addresses import (
@@ -30,7 +33,16 @@ from raftkv.base.tokens import read_tokens
 from raftkv.consensus.types import MAX_NUMBER, NodeId, Timing
 from raftkv.kv.commands.cost import MAX_WORK, SHORT_WORK, WRITTEN, steps_of
 
-__all__ = ["CHOICES", "EXIT_CONFIG", "Address", "Config", "parse_allowed", "parse_cluster", "parse_join"]
+__all__ = [
+    "CHOICES",
+    "EXIT_CONFIG",
+    "Address",
+    "Config",
+    "Subject",
+    "parse_allowed",
+    "parse_cluster",
+    "parse_join",
+]
 
 # See ``Timing.pace_ms``.
 PACE_MS = 5.0
@@ -47,31 +59,6 @@ _NODE_ID = re.compile(r"[A-Za-z0-9._-]{1,64}")
 _ADVERTISED = re.compile(r"https?://(\[[0-9A-Fa-f:.]+\]|[^\s:/\[\]]+)(:[0-9]{1,5})?/?")
 
 
-_SIZES = (
-    "segment_bytes",
-    "snapshot_bytes",
-    "max_kept_log_bytes",
-    "snapshot_send_bytes_per_s",
-    "max_key_bytes",
-    "max_value_bytes",
-    "max_request_bytes",
-    "history_changes",
-    "max_watches",
-    "max_buffer_bytes",
-)
-_DURATIONS = (
-    "heartbeat_ms",
-    "election_timeout_min_ms",
-    "election_timeout_max_ms",
-    "request_timeout_ms",
-    "max_request_timeout_ms",
-    "drain_ms",
-    "disk_timeout_ms",
-    "slow_fsync_ms",
-    "history_ms",
-    "archive_ms",
-    "keep_alive_s",
-)
 Consensus = Literal["raft", "paxos"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 LogFormat = Literal["auto", "json", "console"]
@@ -82,6 +69,54 @@ CHOICES: dict[str, tuple[str, ...]] = {
 }
 
 
+class Subject(StrEnum):
+    """The headings of the options, in the order of the help."""
+
+    NODE = "Node and cluster"
+    ADDRESSES = "Addresses"
+    SECURITY = "Security"
+    RESOURCES = "Memory and disk"
+    HISTORY = "History"
+    REQUESTS = "Requests and connections"
+    ELECTIONS = "Elections"
+    STORAGE = "Write-ahead log and snapshots"
+    LOGGING = "Logging"
+    RESTORE = "Restoring a backup"
+
+
+class _Bound(NamedTuple):
+    """A condition on a number. ``requirement`` continues the error message after "must"."""
+
+    holds: Callable[[float], bool]
+    requirement: str
+
+
+_POSITIVE = _Bound(lambda value: value > 0, "be positive")
+_NOT_NEGATIVE = _Bound(lambda value: value >= 0, "not be negative")
+_SEGMENT_SIZE = _Bound(lambda value: value >= 4096, "be at least 4 KiB")
+
+# These comparisons also reject a NaN.
+_DURATION = _Bound(lambda value: 0 < value < inf, "be positive and finite")
+_DURATION_OR_ZERO = _Bound(lambda value: 0 <= value < inf, "be 0 or positive, and finite")
+
+
+def _at_most(most: int) -> _Bound:
+    return _Bound(lambda value: value <= most, f"be at most {most}")
+
+
+def _between(least: int, most: int) -> _Bound:
+    return _Bound(lambda value: least <= value <= most, f"be from {least} to {most}")
+
+
+def _at_most_bytes(most: int) -> _Bound:
+    return _Bound(lambda value: value <= most, f"be at most {size_text(most)}")
+
+
+def _option(subject: Subject, *bounds: _Bound) -> dict[str, object]:
+    """Return the metadata of a field: its heading in the help, and the conditions on its value."""
+    return {"subject": subject, "bounds": bounds}
+
+
 @dataclass(frozen=True, slots=True)
 class Config:
     """The settings of one node, which can't be changed. ``node_config`` creates them from texts.
@@ -90,215 +125,227 @@ class Config:
     unit: ``_ms``, ``_s`` or ``_bytes``.
     """
 
-    node_id: NodeId
+    node_id: NodeId = field(metadata=_option(Subject.NODE))
     """Id of this node, such as ``n1``: up to 64 letters, digits, dots, dashes and underscores. It can't be
     changed later."""
 
-    data_dir: Path
+    data_dir: Path = field(metadata=_option(Subject.NODE))
     """Directory for the log and the snapshots, created if missing. Each node needs its own."""
 
-    listen: Address
+    listen: Address = field(metadata=_option(Subject.ADDRESSES))
     """Address of the REST API, for clients."""
 
-    peer_listen: Address
+    peer_listen: Address = field(metadata=_option(Subject.ADDRESSES))
     """Address for the other nodes. Never expose it to clients: peers are trusted."""
 
-    cluster: Mapping[NodeId, Address] = field(default_factory=dict)
+    cluster: Mapping[NodeId, Address] = field(default_factory=dict, metadata=_option(Subject.NODE))
     """Ids and peer addresses of all members that create the cluster together, the same on every node. Once
     the cluster exists, it keeps its own list of members, and this only helps the node to find them."""
 
-    advertise: str = ""
+    advertise: str = field(default="", metadata=_option(Subject.ADDRESSES))
     """URL at which clients reach this node. By default, it is derived from ``listen``. If that is a wildcard
     address, the host is the one at which the other nodes reach this one."""
 
-    allow_host: tuple[str, ...] = ()
+    allow_host: tuple[str, ...] = field(default=(), metadata=_option(Subject.SECURITY))
     """Further host names for which requests are accepted, in lower case: ``kv.example``, ``*.kv.example`` for
     all names below it, or ``*`` for any. IP addresses and local names are always accepted."""
 
-    allow_origin: tuple[str, ...] = ()
+    allow_origin: tuple[str, ...] = field(default=(), metadata=_option(Subject.SECURITY))
     """Sites whose web pages may read and write all keys: ``https://app.example``, or ``*`` for all."""
 
-    join: tuple[str, ...] = ()
+    join: tuple[str, ...] = field(default=(), metadata=_option(Subject.NODE))
     """Join an existing cluster instead of creating one: the client URLs of one or more of its members. If
     ``cluster`` also lists several members, the node joins the cluster if it exists, and creates it
     otherwise."""
 
-    add_self: bool = False
+    add_self: bool = field(default=False, metadata=_option(Subject.NODE))
     """With ``join``: a node without data adds itself to the members. If it has lost its disk, it replaces the
     member that it was."""
 
-    advertise_peer: Address | None = None
+    advertise_peer: Address | None = field(default=None, metadata=_option(Subject.ADDRESSES))
     """Address at which the other nodes reach this one. By default, it is the one in ``cluster``, or else
     ``peer_listen``."""
 
-    metrics_listen: Address | None = None
+    metrics_listen: Address | None = field(default=None, metadata=_option(Subject.ADDRESSES))
     """Another address for ``/metrics`` and the health checks, without TLS and credentials."""
 
-    tls_cert: Path | None = None
+    tls_cert: Path | None = field(default=None, metadata=_option(Subject.SECURITY))
     """Certificate of this node, in PEM format. With it, clients and other nodes must use TLS."""
 
-    tls_key: Path | None = None
+    tls_key: Path | None = field(default=None, metadata=_option(Subject.SECURITY))
     """Private key of ``tls_cert``, in PEM format."""
 
-    tls_ca: Path | None = None
+    tls_ca: Path | None = field(default=None, metadata=_option(Subject.SECURITY))
     """Certificates of the CAs that sign those of nodes and users, in PEM format."""
 
-    client_cert_auth: bool = False
+    client_cert_auth: bool = field(default=False, metadata=_option(Subject.SECURITY))
     """Require a certificate of ``tls_ca`` from all clients, except for health probes. Set it on all nodes."""
 
-    insecure: bool = False
+    insecure: bool = field(default=False, metadata=_option(Subject.SECURITY))
     """Don't warn if other machines can connect without encryption or credentials."""
 
-    root_token_file: Path | None = None
+    root_token_file: Path | None = field(default=None, metadata=_option(Subject.SECURITY))
     """File with the administrator's tokens, one per line. It turns on authentication, at all nodes."""
 
-    audit_log: Path | None = None
+    audit_log: Path | None = field(default=None, metadata=_option(Subject.SECURITY))
     """File to which a line of JSON is added for each request of a client: its user, keys and outcome."""
 
-    heartbeat_ms: float = 50.0
+    heartbeat_ms: float = field(default=50.0, metadata=_option(Subject.ELECTIONS, _DURATION))
     """Time between two heartbeats of the leader."""
 
-    election_timeout_min_ms: float = 300.0
+    election_timeout_min_ms: float = field(default=300.0, metadata=_option(Subject.ELECTIONS, _DURATION))
     """Shortest time without a heartbeat after which a node starts an election."""
 
-    election_timeout_max_ms: float = 600.0
+    election_timeout_max_ms: float = field(default=600.0, metadata=_option(Subject.ELECTIONS, _DURATION))
     """Longest time without a heartbeat after which a node starts an election. Each timeout is chosen at
     random between the shortest and the longest."""
 
-    consensus: Consensus = "raft"
+    consensus: Consensus = field(default="raft", metadata=_option(Subject.ELECTIONS))
     """Election algorithm: ``raft``, or ``paxos``, with which a node can become leader even if its log lacks
     entries. It may differ between nodes, and change at a restart."""
 
-    lease_ms: float = 0.0
+    lease_ms: float = field(default=0.0, metadata=_option(Subject.ELECTIONS))
     """Duration of the leader's lease, during which it answers reads with ``consistency=lease`` without asking
     the other nodes. 0 turns that off. A failed leader is replaced this much later. It must be more than
     ``heartbeat_ms``, at most ``election_timeout_min_ms``, and the same on all nodes."""
 
-    max_clock_drift: float = 0.1
+    max_clock_drift: float = field(default=0.1, metadata=_option(Subject.ELECTIONS))
     """How much too fast or too slow any clock may run: 0.1 means 10 %. Leases are only safe within this
     limit."""
 
-    disk_timeout_ms: float = 1200.0
+    disk_timeout_ms: float = field(default=1200.0, metadata=_option(Subject.ELECTIONS, _DURATION))
     """If a write to its disk takes longer, a leader gives up leadership, provided that another node can
     lead."""
 
-    segment_bytes: int = 16 << 20
+    segment_bytes: int = field(default=16 << 20, metadata=_option(Subject.STORAGE, _POSITIVE, _SEGMENT_SIZE))
     """Size of each file of the write-ahead log, at least 4 KiB."""
 
-    snapshot_bytes: int = 64 << 20
+    snapshot_bytes: int = field(default=64 << 20, metadata=_option(Subject.STORAGE, _POSITIVE))
     """Amount of new log after which a node takes a snapshot. A larger store waits for as much log as its last
     snapshot is large, up to four times this value. A very large store waits for a quarter of its size."""
 
-    repair: bool = True
+    repair: bool = field(default=True, metadata=_option(Subject.RESOURCES))
     """Repair a damaged log or snapshot at a start, where that is safe. Otherwise the node doesn't start."""
 
-    scrub_interval_s: float = 3600.0
+    scrub_interval_s: float = field(default=3600.0, metadata=_option(Subject.RESOURCES, _DURATION_OR_ZERO))
     """Time between two checks of all files for damage. 0 turns them off."""
 
-    history_changes: int = 50_000
+    history_changes: int = field(
+        default=50_000, metadata=_option(Subject.HISTORY, _POSITIVE, _at_most(MAX_HISTORY_CHANGES))
+    )
     """Number of recent changes that are kept in memory, at most 100,000. Older ones are read from the
     disk."""
 
-    history_ms: float = 3_600_000.0
+    history_ms: float = field(default=3_600_000.0, metadata=_option(Subject.HISTORY, _DURATION))
     """How long changes are kept in memory. Time only counts while the cluster runs."""
 
-    archive_bytes: int = 1 << 30
+    archive_bytes: int = field(default=1 << 30, metadata=_option(Subject.HISTORY, _NOT_NEGATIVE))
     """Maximum size of the history on disk. 0 keeps none. The node keeps less if its disk fills."""
 
-    archive_ms: float = 7 * 86_400_000.0
+    archive_ms: float = field(default=7 * 86_400_000.0, metadata=_option(Subject.HISTORY, _DURATION))
     """How long the history is kept on disk. Time only counts while the cluster runs."""
 
-    archive_busy_prefix: tuple[str, ...] = ()
+    archive_busy_prefix: tuple[str, ...] = field(default=(), metadata=_option(Subject.HISTORY))
     """If the history on disk has no more room, keys with this prefix lose their history first, like those of
     locks and queues, and keys with a lease. May be repeated."""
 
-    snapshot_margin_bytes: int = 8 << 20
+    snapshot_margin_bytes: int = field(default=8 << 20, metadata=_option(Subject.STORAGE, _NOT_NEGATIVE))
     """Amount of log that is kept after a snapshot, for followers that are slightly behind."""
 
-    max_kept_log_bytes: int = 1 << 30
+    max_kept_log_bytes: int = field(default=1 << 30, metadata=_option(Subject.STORAGE, _POSITIVE))
     """Maximum log that a leader keeps in memory for members that are behind. Those that need more get a
     snapshot. The limit is raised to half the size of a large store, and lowered if a member has little
     memory."""
 
-    snapshot_send_bytes_per_s: int = 64 << 20
+    snapshot_send_bytes_per_s: int = field(default=64 << 20, metadata=_option(Subject.STORAGE, _POSITIVE))
     """Bandwidth per second for sending snapshots, to all followers together."""
 
-    max_key_bytes: int = 4096
+    max_key_bytes: int = field(
+        default=4096, metadata=_option(Subject.REQUESTS, _POSITIVE, _at_most_bytes(MAX_KEY_BYTES))
+    )
     """Maximum size of a key, after percent-decoding. At most 8 KiB."""
 
-    max_value_bytes: int = 1 << 20
+    max_value_bytes: int = field(
+        default=1 << 20, metadata=_option(Subject.REQUESTS, _POSITIVE, _at_most_bytes(MAX_BODY_BYTES))
+    )
     """Maximum size of a value, at most 16 MiB. The node that receives a request checks it, so it may differ
     between nodes. Larger values that are already stored remain readable."""
 
-    max_request_bytes: int = 3 << 19
+    max_request_bytes: int = field(
+        default=3 << 19, metadata=_option(Subject.REQUESTS, _POSITIVE, _at_most_bytes(MAX_BODY_BYTES))
+    )
     """Maximum size of a request body, at most 16 MiB."""
 
-    work_budget: int = MAX_WORK
+    work_budget: int = field(
+        default=MAX_WORK, metadata=_option(Subject.REQUESTS, _between(SHORT_WORK, MAX_WORK_BUDGET))
+    )
     """Maximum work of one write, from 8,000 to 10,000,000 steps. Deleting one key of a range takes 6 steps,
     and a small put about 24. A larger budget allows larger deletions and leases, which delay other requests
     for longer. It may differ between nodes."""
 
-    quota_bytes: int = 0
+    quota_bytes: int = field(default=0, metadata=_option(Subject.RESOURCES, _NOT_NEGATIVE))
     """Maximum size of the store: keys, values and their metadata. 0 means what the member with the least
     memory can hold. In a full store, keys can only be deleted. Use the same value on all nodes, because the
     node that receives a request checks it."""
 
-    memory_bytes: int = 0
+    memory_bytes: int = field(
+        default=0, metadata=_option(Subject.RESOURCES, _NOT_NEGATIVE, _at_most(MAX_NUMBER))
+    )
     """Memory that this node may use. 0 means the lowest limit of its container, its process and its machine.
     Set it if the node shares these with other nodes, or with your program's own data."""
 
-    max_watches: int = 20_000
+    max_watches: int = field(default=20_000, metadata=_option(Subject.REQUESTS, _POSITIVE))
     """Maximum number of watches, including requests that wait for a change of a key."""
 
-    max_connections: int = 0
+    max_connections: int = field(default=0, metadata=_option(Subject.REQUESTS, _NOT_NEGATIVE))
     """Maximum number of client connections. 0 means three quarters of the open files that the node doesn't
     reserve for itself. At the limit, idle connections are closed."""
 
-    keep_alive_s: float = 75.0
+    keep_alive_s: float = field(default=75.0, metadata=_option(Subject.REQUESTS, _DURATION))
     """Idle client connections are closed after this time."""
 
-    max_buffer_bytes: int = 256 << 20
+    max_buffer_bytes: int = field(default=256 << 20, metadata=_option(Subject.RESOURCES, _POSITIVE))
     """Maximum memory for requests that are being received, and for responses and events that are being sent.
     A node with little memory uses less."""
 
-    min_free_disk: int = 0
+    min_free_disk: int = field(default=0, metadata=_option(Subject.RESOURCES, _NOT_NEGATIVE))
     """With fewer free bytes on its disk, a node gives up leadership. Writes fail if a majority has less. 0
     means 5 % of the disk, but at most 1 GiB."""
 
-    request_timeout_ms: float = 5000.0
+    request_timeout_ms: float = field(default=5000.0, metadata=_option(Subject.REQUESTS, _DURATION))
     """Timeout of requests without ``?timeout=``. Calls of etcd's API get 2 s more."""
 
-    max_request_timeout_ms: float = 60_000.0
+    max_request_timeout_ms: float = field(default=60_000.0, metadata=_option(Subject.REQUESTS, _DURATION))
     """Maximum value of a request's ``?timeout=``."""
 
-    drain_ms: float = 5000.0
+    drain_ms: float = field(default=5000.0, metadata=_option(Subject.REQUESTS, _DURATION))
     """Time that pending requests get to finish when the node stops."""
 
-    slow_fsync_ms: float = 50.0
+    slow_fsync_ms: float = field(default=50.0, metadata=_option(Subject.LOGGING, _DURATION))
     """An fsync that takes longer is logged as a warning."""
 
-    log_level: LogLevel = "info"
+    log_level: LogLevel = field(default="info", metadata=_option(Subject.LOGGING))
     """Minimum level of log messages: debug, info, warning or error."""
 
-    log_format: LogFormat = "auto"
+    log_format: LogFormat = field(default="auto", metadata=_option(Subject.LOGGING))
     """``json`` (one object for each line), ``console`` (text), or ``auto``: console on a terminal."""
 
-    restore_from: str = ""
+    restore_from: str = field(default="", metadata=_option(Subject.RESTORE))
     """Create the cluster from this backup: a file, or the URL or directory of a continuous backup. It happens
     once, when all members in ``cluster`` have the same restore options. Their former data is moved aside."""
 
-    restore_at: str = ""
+    restore_at: str = field(default="", metadata=_option(Subject.RESTORE))
     """Moment to restore from a continuous backup: an age (``10m``), a time of today (``09:20``), a date and
     time (``2026-12-27T09:20Z``), or ``latest``, which is the default. A time without a zone is in this
     machine's zone."""
 
-    restore_name: str = ""
+    restore_name: str = field(default="", metadata=_option(Subject.RESTORE))
     """Any text. Change it to restore again with otherwise the same options."""
 
-    restore_group: str = ""
+    restore_group: str = field(default="", metadata=_option(Subject.RESTORE))
     """Only for a sharded store: the group to restore."""
 
-    restore_bump_revision: int | None = None
+    restore_bump_revision: int | None = field(default=None, metadata=_option(Subject.RESTORE))
     """Number of revisions that the restore skips. It must exceed the number used since the backup. By
     default, the first revision is derived from the clock."""
 
@@ -384,49 +431,21 @@ class Config:
             raise BadConfig(f"--root-token-file: {error}") from None
 
     def _check_limits(self) -> None:
-        for name in [each.name for each in fields(self) if each.type == "int"]:
-            if not isinstance(value := getattr(self, name), int):
-                raise BadConfig(f"{name} must be an int, got {value!r}")
-        for limit in _SIZES:
-            if getattr(self, limit) <= 0:
-                raise BadConfig(f"{limit} must be positive")
-        if not 0 <= self.scrub_interval_s < float("inf"):
-            raise BadConfig(f"scrub_interval_s must be 0 or positive, got {self.scrub_interval_s}")
-        for duration in _DURATIONS:
-            # This comparison also rejects a NaN.
-            if not 0 < getattr(self, duration) < float("inf"):
-                raise BadConfig(f"{duration} must be positive and finite")
-        if max(self.max_value_bytes, self.max_request_bytes) > MAX_BODY_BYTES:
-            raise BadConfig(
-                f"max_value_bytes and max_request_bytes must be at most {size_text(MAX_BODY_BYTES)}"
-            )
-        if self.max_key_bytes > MAX_KEY_BYTES:
-            raise BadConfig(f"max_key_bytes must be at most {size_text(MAX_KEY_BYTES)}")
-        if not SHORT_WORK <= self.work_budget <= MAX_WORK_BUDGET:
-            raise BadConfig(f"work_budget must be from {SHORT_WORK} to {MAX_WORK_BUDGET}")
-        if self.archive_bytes < 0:
-            raise BadConfig("archive_bytes can't be negative")
+        for each in fields(self):
+            if not each.init:
+                continue
+            value = getattr(self, each.name)
+            if each.type == "int" and not isinstance(value, int):
+                raise BadConfig(f"{each.name} must be an int, got {value!r}")
+            for bound in each.metadata["bounds"]:
+                if not bound.holds(value):
+                    raise BadConfig(f"{each.name} must {bound.requirement}")
         if "" in self.archive_busy_prefix or len(self.archive_busy_prefix) > _MAX_BUSY_PREFIXES:
             raise BadConfig(
                 f"archive_busy_prefix takes up to {_MAX_BUSY_PREFIXES} prefixes, and no empty one"
             )
-        if self.history_changes > MAX_HISTORY_CHANGES:
-            raise BadConfig(f"history_changes must be at most {MAX_HISTORY_CHANGES}")
         if self.request_timeout_ms > self.max_request_timeout_ms:
             raise BadConfig("request_timeout_ms must not be above max_request_timeout_ms")
-        for limit in (
-            "snapshot_margin_bytes",
-            "max_connections",
-            "min_free_disk",
-            "quota_bytes",
-            "memory_bytes",
-        ):
-            if getattr(self, limit) < 0:
-                raise BadConfig(f"{limit} must not be negative")
-        if self.memory_bytes > MAX_NUMBER:
-            raise BadConfig(f"memory_bytes must be at most {MAX_NUMBER}")
-        if self.segment_bytes < 4096:
-            raise BadConfig("segment_bytes must be at least 4 KiB")
 
     @property
     def work_limit(self) -> int:

@@ -4,27 +4,27 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from raftkv.kv.commands.cost import MAX_WORK
-
 
 @dataclass(frozen=True, slots=True)
 class ApiLimits:
-    """The limits of a node's APIs. ``config.Config`` describes the fields that are also options."""
+    """The limits of a node's APIs.
+
+    The fields without a default come from ``config.Config``, which describes them (see ``limits_of``).
+    """
 
     max_key_bytes: int
     max_value_bytes: int
     max_request_bytes: int
     request_timeout_ms: float
     max_request_timeout_ms: float
-
-    # This many clients may be connected at a time.
-    max_connections: int = 10_000
-
-    # A connection may be idle for this long.
-    keep_alive_s: float = 75.0
-
-    # The bodies, unread responses and events of all clients together may use this much memory.
-    max_buffer_bytes: int = 256 << 20
+    work_budget: int
+    max_watches: int
+    max_connections: int
+    keep_alive_s: float
+    max_buffer_bytes: int
+    allow_host: tuple[str, ...]
+    allow_origin: tuple[str, ...]
+    client_cert_auth: bool
 
     # A client may read nothing of its response for this long.
     max_stall_ms: float = 30_000.0
@@ -38,7 +38,6 @@ class ApiLimits:
 
     # Each backup may keep this much of the old rows that were changed while it is sent.
     max_backup_kept_bytes: int = 256 << 20
-    work_budget: int = MAX_WORK
 
     # This limits the compares and operations of all branches, because they are parsed without a pause.
     max_txn_operations: int = 500
@@ -47,14 +46,8 @@ class ApiLimits:
     max_read_items: int = 2_000
     max_batch_operations: int = 10_000
 
-    # This limits the watches at a time, including requests that wait for a change.
-    max_watches: int = 20_000
-
     # A watching client may read nothing for this long.
     max_watch_stall_ms: float = 10_000.0
 
     # A node ends its watches when it has had no leader for this long.
     max_watch_staleness_ms: float = 10_000.0
-    allow_host: tuple[str, ...] = ()
-    allow_origin: tuple[str, ...] = ()
-    client_cert_auth: bool = False

@@ -1,7 +1,7 @@
 """``raftkv serve``: run one node.
 
-Its options are the fields of ``Config``, which also has their defaults and their descriptions. The type and
-the name of a field say how its option is parsed. ``_SPECIAL`` has the exceptions.
+Its options are the fields of ``Config``, which also has their defaults, headings and descriptions. The type
+and the name of a field say how its option is parsed. ``_SPECIAL`` has the exceptions.
 
 A field in milliseconds has two options: ``--heartbeat 50ms``, and the hidden ``--heartbeat-ms 50``.
 
@@ -29,7 +29,7 @@ from raftkv.base.text import exact_duration
 from raftkv.cli.group import END_IF_TOLD
 from raftkv.cli.settings import overrides
 from raftkv.cli.units import exact_size, parse_duration, size
-from raftkv.config import CHOICES, Address, Config, parse_allowed, parse_cluster, parse_join
+from raftkv.config import CHOICES, Address, Config, Subject, parse_allowed, parse_cluster, parse_join
 from raftkv.errors import StartError
 
 
@@ -99,20 +99,8 @@ _NAMES = {
 }
 
 SUBJECTS = {
-    "Node and cluster": "node_id data_dir cluster join add_self",
-    "Addresses": "listen peer_listen advertise advertise_peer metrics_listen",
-    "Security": "tls_cert tls_key tls_ca client_cert_auth root_token_file audit_log allow_host allow_origin "
-    "insecure",
-    "Memory and disk": "quota_bytes memory_bytes max_buffer_bytes min_free_disk repair scrub_interval_s",
-    "History": "archive_ms archive_bytes archive_busy_prefix history_ms history_changes",
-    "Requests and connections": "max_key_bytes max_value_bytes max_request_bytes work_budget max_watches "
-    "max_connections keep_alive_s request_timeout_ms max_request_timeout_ms drain_ms",
-    "Elections": "heartbeat_ms election_timeout_min_ms election_timeout_max_ms disk_timeout_ms lease_ms "
-    "max_clock_drift consensus",
-    "Write-ahead log and snapshots": "segment_bytes snapshot_bytes snapshot_margin_bytes max_kept_log_bytes "
-    "snapshot_send_bytes_per_s",
-    "Logging": "log_level log_format slow_fsync_ms",
-    "Restoring a backup": "restore_from restore_at restore_name restore_bump_revision restore_group",
+    subject: [name for name, field in _FIELDS.items() if field.metadata["subject"] is subject]
+    for subject in Subject
 }
 """The headings of the help and of docs/reference/serve.md, each with the names of its fields."""
 
@@ -189,7 +177,7 @@ class _Serve(click.Command):
         left = {each.name: record for each in self.get_params(ctx) if (record := each.get_help_record(ctx))}
         for subject, names in SUBJECTS.items():
             with formatter.section(subject):
-                formatter.write_dl([left.pop(name) for name in names.split()])
+                formatter.write_dl([left.pop(name) for name in names])
         with formatter.section("Other options"):
             formatter.write_dl(list(left.values()))
 

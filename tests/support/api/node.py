@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from math import inf
 from pathlib import Path
 from typing import Any, TypeVar, cast
@@ -20,6 +20,7 @@ from raftkv.api.http.budget import ByteBudget
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.base.metrics import NodeHistograms
+from raftkv.config import Address, Config
 from raftkv.consensus.types import Change, Index, NodeId, SnapshotMeta, Term
 from raftkv.database import NodeDatabase
 from raftkv.database.node_interface import Backup
@@ -37,6 +38,7 @@ from raftkv.kv.store.store import Store
 from raftkv.kv.store.watch import Hub
 from raftkv.replica.excerpt import Excerpt
 from raftkv.replica.interfaces import PeerView
+from raftkv.server.os_environment import limits_of
 from raftkv.server.snapshots.backup import MachineBackup
 from raftkv.storage.segment import FileOwner
 from raftkv.transport.tls.reloading import Certificates
@@ -59,12 +61,15 @@ _QUIET_STATUS: dict[str, object] = {
     "log_stuck": False,
     "outgoing": [],
 }
-LIMITS = ApiLimits(
+_ADDRESS = Address("127.0.0.1", 8001)
+DEFAULT_LIMITS = limits_of(Config(NodeId("n1"), Path("unused"), _ADDRESS, _ADDRESS, {NodeId("n1"): _ADDRESS}))
+LIMITS = replace(
+    DEFAULT_LIMITS,
     max_key_bytes=64,
     max_value_bytes=4096,
     max_request_bytes=16384,
-    request_timeout_ms=5000,
-    max_request_timeout_ms=60_000,
+    max_connections=10_000,
+    allow_host=(),
 )
 
 

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from raftkv.api import ApiLimits
 from raftkv.config import MAX_KEY_BYTES
 from tests.support.api.client import Connection, Headers, chunked, request_bytes
 from tests.support.api.node import LIMITS, RestNode
@@ -90,7 +89,7 @@ def test_a_body_of_a_delete_has_the_same_limit(client: Connection) -> None:
 
 
 def test_a_value_may_be_as_large_as_a_request(loop: MemoryLoop) -> None:
-    node = RestNode(loop, ApiLimits(64, 1000, 1000, 5000, 60_000))
+    node = RestNode(loop, replace(LIMITS, max_value_bytes=1000, max_request_bytes=1000))
     with Connection(node) as client:
         for headers, body in (([], b"v" * 1000), (CHUNKED, chunked(b"v" * 1000))):
             assert client.request("PUT", "/v1/kv/a", headers, body).status in (200, 201)

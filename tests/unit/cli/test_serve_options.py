@@ -11,7 +11,7 @@ from click.testing import CliRunner
 
 from raftkv import node_config
 from raftkv.cli import main
-from raftkv.cli.node.serve import SUBJECTS, serve
+from raftkv.cli.node.serve import serve
 from raftkv.config import Config
 
 CLUSTER = ("--cluster", "n1=127.0.0.1:9001,n2=10.0.0.2:9002")
@@ -100,11 +100,6 @@ def test_an_error_names_the_option_and_not_the_field() -> None:
 def test_an_error_has_the_names_and_units_of_the_options(option: str, ending: str) -> None:
     result = CliRunner().invoke(main, ["serve", "--data-dir", "unused", *option.split()])
     assert result.stderr.endswith(f"{ending}\n")
-
-
-def test_each_option_has_one_subject() -> None:
-    listed = " ".join(SUBJECTS.values()).split()
-    assert sorted(listed) == sorted(field.name for field in fields(Config) if field.init)
 
 
 @pytest.mark.parametrize(

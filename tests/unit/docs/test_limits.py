@@ -17,10 +17,10 @@ from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISS
 from raftkv.kv.commands.cost import most_leased
 from raftkv.kv.store.lease import MAX_LEASES
 from raftkv.server import os_environment
+from tests.support.api.node import DEFAULT_LIMITS
 from tests.support.pages import read
 
 DEFAULTS: dict[str, Any] = {field.name: field.default for cls in (ApiLimits, Config) for field in fields(cls)}
-API = ApiLimits(1, 1, 1, 1, 1)
 
 
 def size(size_bytes: float) -> str:
@@ -39,11 +39,11 @@ LIMITS = {
     "URL": size(connection._MAX_LINE_BYTES),
     "headers": f"{connection._MAX_HEADERS}, each of up to {size(connection._MAX_HEADER_BYTES)}",
     "work of a write ([what counts](transactions.md#work-budget))": f"{DEFAULTS['work_budget']:,} steps",
-    "transaction": f"{API.max_txn_operations:,} conditions and operations",
+    "transaction": f"{DEFAULT_LIMITS.max_txn_operations:,} conditions and operations",
     "batch": f"{DEFAULTS['max_batch_operations']:,} operations",
     "keys attached to a lease": f"{most_leased(DEFAULTS['work_budget']):,}",
     "keys in a page of a listing": f"{ranges._MAX_PAGE_ITEMS:,}",
-    "keys that all ranges of a transaction or batch return": f"{API.max_read_items:,}",
+    "keys that all ranges of a transaction or batch return": f"{DEFAULT_LIMITS.max_read_items:,}",
     "size of the store": (
         "about a quarter of the smallest member's [memory](../operations/memory.md)"
         if DEFAULTS["quota_bytes"] == 0

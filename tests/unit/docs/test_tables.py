@@ -46,7 +46,7 @@ def serve_options() -> Iterator[str]:
     options = {each.name: each for each in serve.params if isinstance(each, click.Option)}
     for subject, field_names in SUBJECTS.items():
         yield f"## {subject}\n\n| Option and variable | Default | Meaning |\n|---|---|---|"
-        for option in (options[name] for name in field_names.split()):
+        for option in (options[name] for name in field_names):
             spelling = ", ".join([*option.opts, *option.secondary_opts])
             if not option.is_flag:
                 spelling += f" {option.metavar or ('NAME' if option.type.name == 'choice' else 'N')}"
