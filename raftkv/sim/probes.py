@@ -50,6 +50,7 @@ HISTORY_PROBES = (
     *(f"fault {kind}" for kind in HISTORY_FAULTS),
     *(f"versions {how}" for how in ("whole", "cut off", "thinned", "purged")),
     *(f"rollback skipped a key: {reason}" for reason in ("changed", "gone")),
+    *(f"data {fault} on a socket" for fault in ("lost", "late", "delayed")),
     "archive asked by a peer",
     "clock set back",
     "cluster with a past joined",
@@ -67,6 +68,7 @@ HISTORY_PROBES = (
     "past read by revision",
     "past watched",
     "rollback wrote keys",
+    "watch forwarded",
 )
 
 PROBES = (

@@ -16,6 +16,8 @@ SEEDS = {
     "a damaged node stands for election": 0,
     "a damaged node stays in its term": 0,
     "a damaged node votes by what is left of its log": 0,
+    "a forwarded write that may have arrived is repeated": 5,
+    "a forwarded write without a response counts as not sent": 5,
     "a full disk is a full cluster": 0,
     "a full leader drops forwarded batches": 0,
     "a hung disk isn't noticed": 0,

@@ -1,14 +1,19 @@
-"""Mutants of the rules by which shards move between groups, for ``table.py``."""
+"""Mutants of the rules by which shards move and requests travel between groups, for ``table.py``."""
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
+from raftkv.client.http.transport import NoReply, NotSent, Response
+from raftkv.consensus.types import InvariantBroken
 from raftkv.database.sharding import mover as mover_module
 from raftkv.database.sharding.restoring import Confirmation
 from raftkv.database.sharding.shard_admin import ShardAdmin
-from raftkv.database.sharding.sharding import Sharding
+from raftkv.database.sharding.sharding import Answer, Forwarded, Sharding
+from raftkv.errors import ShardMoved
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.results import Result
 from raftkv.kv.machine.sharding import copying as copying_module
@@ -18,6 +23,12 @@ from raftkv.kv.machine.sharding.owners import Owner, Send, next_action
 from raftkv.kv.machine.shards import GroupStatus, Holding, Shards, Stage, advance
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.ring import shard_of
+from raftkv.server.sharding.group_connections import Connections
+from raftkv.server.sharding.other_groups import HttpGroups
+from raftkv.sim.history.operators import SECOND
+from raftkv.sim.history.plan import HistoryPlan
+from tools.mutants import history_scenarios
+from tools.mutants.history_scenarios import BUSY, scenario
 
 Patch = tuple[Any, str, Any]
 
@@ -65,6 +76,35 @@ def _frozen_shards_read(self: Sharding, key: bytes) -> None:
         raise self.moved(shard)
 
 
+@scenario(HistoryPlan(archives=(0,), joins=True))
+async def read_at_the_former_owner(stage: history_scenarios.Stage) -> None:
+    """A follower misses a move, so it accepts a read. When it has caught up, the shard is frozen."""
+    shard, target = shard_of(BUSY), stage.clusters.live[SECOND]
+    await stage.operators.join()
+    await stage.put(BUSY)
+    follower = next(each for each in stage.servers if not each.leads)
+    network = stage.home.network
+    links = network.cut(network.links_of(follower.name))
+
+    # The operator can't ask a paused node.
+    follower.pause()
+    stage.home.ask(f"move {shard}", lambda admin, deadline: admin.move(shard, SECOND, deadline))
+    follower.resume()
+    while not target.serving[shard]:  # noqa: ASYNC110 - the time is virtual
+        await asyncio.sleep(0.001)
+
+    # The mover doesn't learn that the target serves, so the source keeps its frozen copy.
+    stage.clusters.sockets.cuts.update(map(target.client_host, target.servers))
+    await stage.put(BUSY)
+    assert follower.node is not None
+    get = follower.node.database.get(BUSY, deadline=follower.loop.time() + 2.0)
+    reading = follower.loop.create_task(get)
+    network.heal(links)
+    await asyncio.sleep(3.0)
+    with suppress(ShardMoved):
+        raise InvariantBroken(f"{follower.name} reads {reading.result()}, which the new owner has replaced")
+
+
 def _serves_at_once() -> Patch:
     original = Shards.decode
 
@@ -90,6 +130,27 @@ async def _report_nothing(self: ShardAdmin) -> None:
     pass
 
 
+def _every_request_repeatable() -> Patch:
+    original = HttpGroups.send
+
+    async def send(self: HttpGroups, urls: Any, identity: Any, request: Forwarded, deadline: float) -> Answer:
+        return await original(self, urls, identity, request._replace(is_repeatable=True), deadline)
+
+    return HttpGroups, "send", send
+
+
+def _no_reply_means_not_sent() -> Patch:
+    original = Connections.open
+
+    async def open_response(self: Connections, *arguments: Any) -> Response:
+        try:
+            return await original(self, *arguments)
+        except NoReply as error:
+            raise NotSent(str(error)) from None
+
+    return Connections, "open", open_response
+
+
 ALL: dict[str, Patch] = {
     "a shard thaws without asking the target": (mover_module, "next_action", _thaw_at_once),
     "epochs of moves aren't compared": (moves_module, "advance", _any_epoch),
@@ -99,4 +160,6 @@ ALL: dict[str, Patch] = {
     "a restored group serves at once": _serves_at_once(),
     "a copy replaces the store without being told to": _copy_replaces(),
     "groups don't report their addresses": (ShardAdmin, "report", _report_nothing),
+    "a forwarded write that may have arrived is repeated": _every_request_repeatable(),
+    "a forwarded write without a response counts as not sent": _no_reply_means_not_sent(),
 }

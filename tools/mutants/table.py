@@ -378,5 +378,6 @@ _RACES = {
     "lease taken up after a transfer": races.target_takes_over_late,
     "fresh before it is applied": races.stale_read_while_catching_up,
     "small entries overtake large ones": races.small_entry_behind_large_ones,
+    "frozen shards are read": sharding_mutants.read_at_the_former_owner,
 }
 MUTANTS = tuple(replace(each, scenario=_RACES.get(each.name, each.scenario)) for each in _MUTANTS)

@@ -17,21 +17,18 @@ from typing import TypeVar
 
 from raftkv import verify
 from raftkv.client.calls.accounts import Permission
-from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken
-from raftkv.database import NodeDatabase
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.errors import PermissionDenied
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.ring import shard_of
-from raftkv.server.environment import FrontEnd
 from raftkv.sim.history.groups import HistoryClusters, HistoryGroup
 from raftkv.sim.history.operators import SECOND
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.history.run import HistoryRun
-from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import Report, report
 from raftkv.sim.sharding.group_clusters import GroupBackup
+from raftkv.sim.world.sockets import SocketFaults
 from raftkv.verify.history import Get, History, Operation, Outcome
 from tools.shared_client.transport import SimClient
 from tools.shared_client.workload import UNAVAILABLE, SharedClient
@@ -56,6 +53,7 @@ _CLIENTS, _TASKS = 2, 10
 _BURSTS, _BURST_S, _CALLS = 6, 0.75, 2
 _MEAN_PAUSE_S = 0.002
 _RETRY_S = 0.25
+_SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.15)
 
 
 def play(seed: int) -> Report:
@@ -69,10 +67,6 @@ def _is_secured(seed: int) -> bool:
 
 
 class _Group(HistoryGroup):
-    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
-        database.accounts.set_root_tokens([_ROOT_TOKEN] if _is_secured(self.seed) else [])
-        return super().front_end(server, config, database)
-
     def _note_changes(self, changes: list[Change]) -> None:
         """Checks that the forbidden key isn't written. The model of the past isn't used here."""
         if any(key == _FORBIDDEN_KEY for _, key, *_ in changes):
@@ -81,7 +75,9 @@ class _Group(HistoryGroup):
 
 class _Clusters(HistoryClusters):
     def new_group(self, name: str, backup: GroupBackup | None) -> HistoryGroup:
-        return _Group(self, name, backup)
+        group = _Group(self, name, backup)
+        group.root_tokens = [_ROOT_TOKEN] if _is_secured(self.seed) else []
+        return group
 
 
 class SharedClientRun(HistoryRun):
@@ -98,12 +94,11 @@ class SharedClientRun(HistoryRun):
             joins=seed % 4 >= 2,
         )
         super().__init__(seed, plan=plan)
+        self._loop = self.clusters.loop
         self.shared: list[SharedClient] = []
         self._history: History = []
 
     async def story(self) -> None:
-        network = self.clusters.network
-        network.is_reliable = True
         if self.plan.joins:
             await self.operators.join()
         token = await self._until_served(self._create_user) if self.is_secured else ""
@@ -111,10 +106,11 @@ class SharedClientRun(HistoryRun):
             self.shared.append(shared := self._share(f"c{number}", token))
             await self._until_served(shared.prepare)
 
-        network.is_reliable = False
-        mover = self._start(self._move_shards())
+        self.clusters.sockets.faults = _SOCKET_FAULTS
+        mover = self.clusters.start_task(self._move_shards())
         began_s = self._loop.time()
-        for task in [self._start(self._work(each, began_s)) for each in self.shared for _ in range(_TASKS)]:
+        work = [self._work(each, began_s) for each in self.shared for _ in range(_TASKS)]
+        for task in [self.clusters.start_task(each) for each in work]:
             await task
         mover.cancel()
 
@@ -128,9 +124,10 @@ class SharedClientRun(HistoryRun):
         self._check()
 
     def _connect(self, token: str) -> SimClient:
-        random, urls = self.world.random, list(self.clusters.network.servers)
+        random = self.world.random
+        urls = [url for group in self.groups for url in group.urls]
         return SimClient(
-            self.clusters.network, random.sample(urls, len(urls)), token=token, learn=random.random() < 0.5
+            self.clusters, random.sample(urls, len(urls)), token=token, learn=random.random() < 0.5
         )
 
     def _share(self, name: str, token: str) -> SharedClient:

@@ -12,18 +12,19 @@ from contextlib import suppress
 from datetime import datetime
 from math import inf
 from typing import Any, NamedTuple
-from urllib.parse import quote, urlencode
+from urllib.parse import quote
 
 import msgspec
 
+from raftkv.base.cluster_id import FORWARDED
 from raftkv.base.moments import as_text
-from raftkv.client.requests import read_error
+from raftkv.client.http.transport import target_of
+from raftkv.client.requests import Query, Request, read_error
 from raftkv.consensus.types import InvariantBroken
-from raftkv.database.sharding.sharding import Forwarded
 from raftkv.errors import NotFound, RaftkvError
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.history.model import Event, Moment, Rollback, Shown, Version
-from raftkv.sim.history.rest import exchange, listen
+from raftkv.sim.node.rest import exchange, listen
 from raftkv.sim.node.server import EPOCH_MS, SimServer
 
 _TIMEOUT_S = 2.0
@@ -82,9 +83,10 @@ class HistoryClients:
     async def call(self, server: SimServer, route: str, query: Document, body: Any = None) -> Document:
         """Sends a request, and returns the JSON of the response. ``route`` is a method and a path."""
         method, path = route.split()
-        target = f"{path}?{urlencode(query)}" if query else path
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
-        request = Forwarded(method, target, headers, b"" if body is None else msgspec.json.encode(body))
+        encoded = None if body is None else msgspec.json.encode(body)
+        request = Request(method, path, _query_of(query), headers, encoded)
+        target = target_of(request)
         try:
             reply = await exchange(server, request, _TIMEOUT_S)
             if reply.status == _INTERNAL_ERROR:
@@ -241,9 +243,10 @@ class HistoryClients:
 
     async def watch(self, server: SimServer, key: bytes, first: Version) -> None:
         """Watches a key briefly, starting with its version ``first``, and checks the events."""
-        asked_ms, query = self._world.now_ms, urlencode({"key": key, "from": first.revision, "prev": "true"})
-        self._world.note(f"{server.name} GET /v1/watch?{query}")
-        request = Forwarded("GET", f"/v1/watch?{query}", {"Accept": "application/x-ndjson"}, b"")
+        asked_ms = self._world.now_ms
+        query = _query_of({"key": key, "from": first.revision, "prev": "true"})
+        request = Request("GET", "/v1/watch", query, {"Accept": "application/x-ndjson"})
+        self._world.note(f"{server.name} GET {target_of(request)}")
         if (reply := await listen(server, request, _WATCH_S)).status >= 400:
             raise read_error(reply)
         events = [
@@ -253,6 +256,7 @@ class HistoryClients:
         ]
         self._model.check_watched(server.name, key, first, events, asked_ms)
         self._world.probes["past watched"] += bool(events)
+        self._world.probes["watch forwarded"] += bool(events) and FORWARDED.lower() in reply.headers
 
     # -- changes ---------------------------------------------------------------------------------------------
 
@@ -280,6 +284,10 @@ class HistoryClients:
         await self.call(server, "POST /v1/purge", {"key": key})
         self._model.purged(key, asked_ms)
         self._world.probes["key purged"] += 1
+
+
+def _query_of(values: Document) -> Query:
+    return tuple((name, value if isinstance(value, bytes) else str(value)) for name, value in values.items())
 
 
 def _text(when: Moment | Time | Age) -> str:

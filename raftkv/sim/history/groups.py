@@ -1,4 +1,4 @@
-"""The clusters of a run with archives. Each serves the REST API, and tells the model what it applies."""
+"""The clusters of a run with archives. Each tells the model what it applies."""
 
 from __future__ import annotations
 
@@ -8,24 +8,18 @@ from itertools import cycle, islice
 from math import inf
 from random import Random
 
-from raftkv.api import RestServer
-from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken, Timing
-from raftkv.database import NodeDatabase
 from raftkv.database.sharding.shard_admin import HOME
-from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.interface import Applied
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import FIRST_KEY, item_of
-from raftkv.server.environment import FrontEnd, Intervals
-from raftkv.server.os_environment import limits_of
+from raftkv.server.environment import Intervals
 from raftkv.sim.faults.history_faults import ClockJump
 from raftkv.sim.history.model import HistoryModel, Version
 from raftkv.sim.history.plan import HistoryPlan
-from raftkv.sim.history.rest import RestFrontEnd, RestGroups
 from raftkv.sim.node.checked_node import CheckedMachine
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, GroupPlan, SimGroup
@@ -122,12 +116,6 @@ class HistoryGroup(SimGroup):
             return data
 
         machine.encode_batch = encode_batch  # type: ignore[method-assign]
-
-    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
-        return RestFrontEnd(server, RestServer(database, limits_of(config)))
-
-    def other_groups(self, server: SimServer) -> OtherGroups:
-        return RestGroups(self._network, server)
 
     def serves(self, key: bytes) -> bool:
         """Whether this group serves ``key`` for the store. Other clusters may have a key of the same name."""

@@ -7,17 +7,14 @@ all that nothing has given it a reason to forget, and no archive may contain a p
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from math import inf
 from random import Random
 from typing import Any
-from unittest.mock import patch
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.database import large_requests
-from raftkv.database.sharding import restoring
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import RaftkvError
 from raftkv.kv.commands.operations import Put
@@ -29,7 +26,9 @@ from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, HistoryPlan, draw_plan
 from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, Workload
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import NotLive
-from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.sockets import SocketFaults
+
+_SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.02)
 
 # All that follows the faults must end within this time.
 _WITHIN_MS = 150_000.0
@@ -65,42 +64,25 @@ class HistoryRun:
         self.clients = HistoryClients(clusters)
         self.workload = Workload(clusters, self.clients)
         self.operators = Operators(clusters, self.clients, self.workload)
-        self._loop = VirtualLoop(self.world, "client")  # type: ignore[abstract]
 
     def play(self) -> None:
         """Runs the story to its end, and raises the error if anything goes wrong."""
         world = self.world
         world.note(f"seed {self.seed} {self.plan}")
-        # The two patched functions depend on real clocks: one to share the processor, and one to choose a
-        # revision.
-        with (
-            patch.object(large_requests, "perf_counter", lambda: 0.0),
-            patch.object(restoring, "unused_revision", lambda known, now_s: known + 1_000_000),
-        ):
-            try:
-                for group in self.groups:
-                    group.start()
-                story = self._start(self.story())
-                while not story.done():
-                    if world.now_ms > self.plan.duration_ms + _WITHIN_MS:
-                        raise NotLive("the operators or the examination don't finish")
-                    world.run(world.now_ms + 100.0)
-                story.result()
-            finally:
-                self._loop.kill()
-
-    def _start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
-        def check(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self.world.fail(error)
-
-        task = self._loop.create_task(work)
-        task.add_done_callback(check)
-        return task
+        with self.clusters.playing():
+            for group in self.groups:
+                group.start()
+            story = self.clusters.start_task(self.story())
+            while not story.done():
+                if world.now_ms > self.plan.duration_ms + _WITHIN_MS:
+                    raise NotLive("the operators or the examination don't finish")
+                world.run(world.now_ms + 100.0)
+            story.result()
 
     async def story(self) -> None:
-        users = [self._start(each) for each in self.workload.users()]
-        operators = self._start(self.operators.run())
+        self.clusters.sockets.faults = _SOCKET_FAULTS
+        users = [self.clusters.start_task(each) for each in self.workload.users()]
+        operators = self.clusters.start_task(self.operators.run())
         await asyncio.sleep(self.plan.duration_ms / 1000)
         while not operators.done():
             self._heal()
@@ -114,7 +96,7 @@ class HistoryRun:
         await self.examine()
 
     def _heal(self) -> None:
-        self.clusters.network.is_reliable = True
+        self.clusters.sockets.faults = None
         for group in self.clusters.running:
             group.end_faults()
             group.network.heal_all()

@@ -167,9 +167,7 @@ class Workload:
 
     async def _watch(self) -> None:
         key, server = self._random.choice(SETTING_KEYS), self._member()
-        written = self._written_to(key)
-        # The simulation doesn't forward streams to other groups.
-        if written and isinstance(server.setup, HistoryGroup) and server.setup.serves(key):
+        if written := self._written_to(key):
             await self._clients.watch(server, key, self._recent(written))
 
     async def _roll_back(self) -> None:

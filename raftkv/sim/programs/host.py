@@ -12,9 +12,8 @@ from raftkv.errors import RaftkvError
 from raftkv.sim.programs.conditions import Conditions
 from raftkv.sim.programs.sigterm import Sigterm
 from raftkv.sim.world.internals import unretrieved_error
-from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.sockets import Sockets
-from raftkv.sim.world.transport import SimulatedTransport
 from raftkv.sim.world.world import World
 
 # Stories use this name for the test function.
@@ -50,42 +49,24 @@ class Hosts(Protocol):
     def raised(self, name: str, error: BaseException) -> None: ...
 
 
-class _Task(asyncio.Task[Any]):
-    """A task with a fixed hash, so that sets of tasks have the same order in every run.
-
-    ``asyncio.wait`` and ``TaskGroup`` use such sets.
-    """
-
-    def __init__(self, coro: Any, *, loop: HostLoop, **options: Any) -> None:
-        self._number = loop.created_tasks = loop.created_tasks + 1
-        options["name"] = options["name"] or f"Task-{self._number}"
-        super().__init__(coro, loop=loop, **options)
-
-    def __hash__(self) -> int:
-        return self._number
-
-
 def _refused(call: str) -> Any:
     return lambda loop, *args, **options: loop.refuse(call, USE_A_FAKE)
 
 
-class HostLoop(VirtualLoop):
+class HostLoop(NetworkLoop):
     """The event loop of a node, and the base of ``ProgramLoop``. All hosts have the same clock."""
 
-    task_class = _Task
-
     def __init__(self, run: Hosts, name: str) -> None:
-        super().__init__(run.world, name)
+        super().__init__(run.sockets, name)
         self._began_ms = 0.0
         self.run = run
-        self.created_tasks = 0
         run.loops.append(self)
 
     def kill(self) -> None:
         """Ends the process. Its coroutines aren't closed, because that would run their ``finally`` blocks."""
         if not self._closed:
             self._closed = self._pass_due = True
-            self.run.sockets.reset_all(self)
+            self.sockets.reset_all(self)
 
 
 class ProgramLoop(HostLoop):
@@ -158,11 +139,7 @@ class ProgramLoop(HostLoop):
         if not self.run.is_node(host):
             advice = f"{USE_A_FAKE}. For raftkv, use the process's client, or AsyncClient() without endpoints"
             self.refuse(f"A connection to {host}:{port}", advice)
-        return await self.run.sockets.connect(self, host, protocol_factory())
-
-    def client_transport(self) -> SimulatedTransport:
-        """Returns the transport for an ``AsyncClient`` on this loop (see ``loop_transport.OwnNetwork``)."""
-        return SimulatedTransport()
+        return await super().create_connection(protocol_factory, host, port)
 
     def add_signal_handler(self, sig: int, callback: Callable[..., object], *args: Any) -> None:  # type: ignore[override]
         """Sets the handler of SIGTERM, the only signal that a simulated process gets and can handle."""

@@ -2,17 +2,25 @@
 
 A restored cluster is created like any other, but its state machines begin with what ``raftkv restore`` makes
 of the backup. The files of a restore aren't simulated.
+
+Nodes serve the real REST API, and reach other groups with the real ``HttpGroups``, over simulated sockets.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Sequence
+from contextlib import closing, contextmanager
 from dataclasses import dataclass, fields, replace
 from hashlib import blake2b
 from random import Random
 from typing import Any, NamedTuple
+from unittest.mock import patch
 
+from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken, Limits, NodeId
+from raftkv.database import NodeDatabase, large_requests
+from raftkv.database.sharding import restoring
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError
@@ -22,12 +30,17 @@ from raftkv.kv.machine.restore import initial_chunks
 from raftkv.kv.machine.sharding.owners import Table
 from raftkv.kv.store.ring import SHARDS
 from raftkv.replica.waiting import ReplicaLimits
+from raftkv.server.environment import FrontEnd
+from raftkv.server.sharding.other_groups import HttpGroups
 from raftkv.sim.checks.reference import Reference
 from raftkv.sim.faults.swarm import draw
+from raftkv.sim.node.rest import RestFrontEnd
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import Simulation
-from raftkv.sim.sharding.group_calls import GroupNetwork, SimOtherGroups
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan
+from raftkv.sim.world.sockets import Sockets
 from raftkv.sim.world.world import World
 
 _FAULTS = (
@@ -35,6 +48,9 @@ _FAULTS = (
     *("pause", "pause_all", "isolate", "split", "one_way", "slow_disk", "snapshot"),
 )
 _REQUEST_S = 2.0
+
+# A node may have this many connections to other groups, as it may with a low limit of open files.
+_MAX_CONNECTIONS = 64
 
 # The revisions of restored clusters begin this far apart, which is more than any cluster reaches.
 _REVISIONS = 1_000_000
@@ -126,13 +142,16 @@ class SharedReference(Reference):
 class SimGroup(Simulation):
     """One incarnation of the group ``name``."""
 
+    # The nodes know these root tokens. Without any, the store is open.
+    root_tokens: Sequence[str] = ()
+
     def __init__(self, clusters: Clusters, name: str, backup: GroupBackup | None = None) -> None:
         number = len(clusters.all) + 1
         self.name = name
 
         # The site determines the addresses of the group's nodes (see ``Clusters.place``).
         self.site = 0
-        self._network = clusters.network
+        self._sockets = clusters.sockets
         self._chunks = [] if backup is None else list(initial_chunks(backup.chunks, number * _REVISIONS))
         self.machine = self.new_machine()
         self.prepare(self.machine)
@@ -176,13 +195,20 @@ class SimGroup(Simulation):
 
     def prepare(self, machine: KvMachine) -> None:
         if self._chunks:
-            restoring = machine.restorer()
+            restorer = machine.restorer()
             for chunk in self._chunks:
-                restoring.feed(chunk)
-            restoring.finish()
+                restorer.feed(chunk)
+            restorer.finish()
+
+    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
+        return NetworkLoop(self._sockets, name, rate, waited_s)  # type: ignore[abstract]
+
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
+        database.accounts.set_root_tokens(self.root_tokens)
+        return RestFrontEnd(server, self._sockets, config, database)
 
     def other_groups(self, server: SimServer) -> OtherGroups:
-        return SimOtherGroups(self._network, server)
+        return HttpGroups(None, lambda: self.root_tokens, _MAX_CONNECTIONS)
 
     def backup(self) -> GroupBackup:
         return GroupBackup(list(self.machine.export()), (self.cluster_id, *self.plan.former_ids))
@@ -224,11 +250,37 @@ class Clusters:
         """``only`` is as in ``Simulation``. ``on_change`` is called after each change of a state machine."""
         self.seed, self.only, self.consensus, self.on_change = seed, only, consensus, on_change
         self.world = World(seed)
-        self.network = GroupNetwork(self.world)
+        self.sockets = Sockets(self.world)
+
+        # Clients and operators run on this loop.
+        self.loop = NetworkLoop(self.sockets, "client")  # type: ignore[abstract]
         self.all: list[SimGroup] = []
         self.running: list[SimGroup] = []
         self.live: dict[str, SimGroup] = {}
         self._sites = 0
+
+    def start_task(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs ``work`` on the loop of the clients. If it raises an error, the run fails."""
+
+        def check(task: asyncio.Task[None]) -> None:
+            if not task.cancelled() and (error := task.exception()) is not None:
+                self.world.fail(error)
+
+        task = self.loop.create_task(work)
+        task.add_done_callback(check)
+        return task
+
+    @contextmanager
+    def playing(self) -> Iterator[None]:
+        """Keeps real clocks out of the run while the block runs, and then ends the clients."""
+        # The two patched functions depend on real clocks: one to share the processor, and one to choose a
+        # revision.
+        with (
+            patch.object(large_requests, "perf_counter", lambda: 0.0),
+            patch.object(restoring, "unused_revision", lambda known, now_s: known + _REVISIONS),
+            closing(self.loop),
+        ):
+            yield
 
     def create(self, name: str, backup: GroupBackup | None = None, site: int = 0) -> SimGroup:
         """Returns a new cluster that isn't started yet. ``site`` is as in ``place``."""
@@ -246,11 +298,8 @@ class Clusters:
 
     def place(self, group: SimGroup, site: int = 0) -> None:
         """Makes the group's next processes listen at the addresses of ``site``, or at new addresses for 0."""
-        for url in group.urls:
-            self.network.servers.pop(url, None)
         self._sites += 1
         group.site = site or self._sites
-        self.network.servers.update(zip(group.urls, group.servers.values(), strict=True))
 
     def destroy(self, group: SimGroup) -> None:
         self.running.remove(group)

@@ -1,6 +1,6 @@
 """A store with several groups of nodes, each a simulated cluster with faults of its own. Shards move between
-them while clients count (``counters``), operators abort moves, and the leaders that move them die. Groups are
-restored, copied and moved to new addresses (``restores``).
+them while clients count (``counters``, ``forwarded_writes``), operators abort moves, and the leaders that
+move them die. Groups are restored, copied and moved to new addresses (``restores``).
 
 After each change of a group's state machine, no shard may be served by two groups that are part of the store,
 and each copy of the table must have one owner for each shard. In the end, the groups are repaired. Then all
@@ -16,12 +16,20 @@ from raftkv.database.sharding.shard_admin import HOME
 from raftkv.kv.machine.sharding.owners import TABLE_KEY, Owner
 from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.sim.node.server import SimServer
-from raftkv.sim.sharding.group_calls import LATEST_COPY_MS
 from raftkv.sim.sharding.group_clusters import Clusters, SimGroup
 from raftkv.sim.sharding.restores import Restores
 from raftkv.sim.workloads.counters import Counters
+from raftkv.sim.workloads.forwarded_writes import ForwardedWrites
+from raftkv.sim.world.sockets import LATEST_MS, SocketFaults
 
 _KEYS = 4
+
+# Each run has one of these mixtures of faults between its groups.
+_SOCKET_FAULTS = (
+    SocketFaults(lost=0.01, late=0.01, delayed=0.02, mean_delay_ms=300.0),
+    SocketFaults(lost=0.03, late=0.05, delayed=0.05),
+    SocketFaults(late=0.15),
+)
 
 # This is the mean pause between two requests of operators.
 _ADMIN_PAUSE_MS = 80.0
@@ -49,6 +57,7 @@ class SimStore:
         for number in range(1, groups + 1):
             self._live[f"g{number}"] = clusters.create(f"g{number}")
         self.clients = Counters(self.world, self._choose, self._is_live, clients=6, keys=_KEYS)
+        self._writes = ForwardedWrites(self.world, self._members, _KEYS)
         self._restores = Restores(clusters, self.clients.forget)
         # A rebalance keeps the mover busy. In runs without any, the clients' shards move much more often.
         self._rebalances = self.world.random.random() < 0.4
@@ -58,27 +67,42 @@ class SimStore:
 
     def play(self) -> None:
         """Runs the simulation to its end, and raises the error if anything goes wrong."""
+        with self._clusters.playing():
+            self._play()
+
+    def _play(self) -> None:
         world, clusters = self.world, self._clusters
         world.note(f"seed {self.seed}")
         duration_ms = max(group.plan.duration_ms for group in self.groups)
         for group in self.groups:
             group.start()
+        clusters.sockets.faults = world.random.choice(_SOCKET_FAULTS)
         self.clients.start()
+        writing = clusters.start_task(self._writes.run())
         self._restores.start(duration_ms)
         self._next_request()
         world.run(duration_ms)
         self.clients.stop()
-        clusters.network.is_reliable = self._is_repaired = self._restores.is_over = True
+        writing.cancel()
+        clusters.sockets.faults = None
+        self._is_repaired = self._restores.is_over = True
         for group in clusters.running:
             group.end_faults()
             group.network.heal_all()
             group.heal(group.servers.values())
-        world.run(world.now_ms + LATEST_COPY_MS)
+        world.run(world.now_ms + LATEST_MS)
         home = self._live[HOME]
         servers = [server for group in self._live.values() for server in group.servers.values()]
         home.until(_SETTLED_WITHIN_MS, self._is_settled, servers, "shards move, or requests are pending")
         self.clients.read_all()
         home.until(_SETTLED_WITHIN_MS, lambda: not self.clients.pending, servers)
+        for group in self.groups:
+            self._writes.check(group.name, group.machine)
+
+    def _members(self) -> list[SimServer]:
+        """Returns the servers of the groups that are part of the store."""
+        members = [group for group in self._live.values() if group.is_member]
+        return [server for group in members for server in group.servers.values()]
 
     def _choose(self, key: bytes) -> SimServer | None:
         """Returns the server for a request for ``key``. Most requests go to the group that serves the key."""

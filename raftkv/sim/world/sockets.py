@@ -1,9 +1,9 @@
-"""TCP connections between programs and nodes, in virtual time.
+"""TCP connections in virtual time: all HTTP of a simulation uses them, from clients and between groups.
 
-Data arrives completely and in order. While a host is cut off, its data waits, as if it were retransmitted.
-When a process ends, the other ends see their connections close. A writer must wait once
-``Sockets.window_bytes`` of its data are unread. A ``Proxy`` may stand between the processes and
-the nodes.
+Data arrives in order. While a host is cut off, its data waits, as if it were retransmitted. When a process
+ends, the other ends see their connections close. A writer must wait once ``Sockets.window_bytes`` of its data
+are unread. A ``Proxy`` may stand between the processes and the nodes. With ``SocketFaults``, data is also
+delayed, lost, and delivered after its sender has given up.
 """
 
 from __future__ import annotations
@@ -24,6 +24,25 @@ Manner = Literal["closes", "drops", "answers"]
 
 _MIN_DELAY_MS, _MEAN_DELAY_MS = 0.5, 1.0
 _HIGH_WATER_BYTES = 64 << 10  # asyncio's default
+
+# Late data arrives within this time. Its receiver sees the end of the connection this much later again.
+LATEST_MS = 1_000.0
+
+
+@dataclass(frozen=True, slots=True)
+class SocketFaults:
+    """The shares of all writes that meet each fault."""
+
+    # The connection breaks, and the data never arrives.
+    lost: float = 0.0
+
+    # The connection breaks for the sender, but the data still arrives later, as if a proxy had held it. If
+    # the sender has repeated a request meanwhile, the receiver gets an old copy.
+    late: float = 0.0
+
+    # The data takes longer, by ``mean_delay_ms`` on average. What follows on its connection waits for it.
+    delayed: float = 0.0
+    mean_delay_ms: float = 30.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,9 +78,25 @@ class Sockets:
         # The proxy only applies to new connections.
         self.proxy: Proxy | None = None
 
+        # The faults apply to all connections.
+        self.faults: SocketFaults | None = None
+
     def delay_ms(self, one: str, other: str) -> float:
         slow_ms = self.slow_ms.get(one, 0.0) + self.slow_ms.get(other, 0.0)
         return _MIN_DELAY_MS + self.world.random.expovariate(1 / _MEAN_DELAY_MS) + slow_ms
+
+    def draw_fault(self, kind: Literal["lost", "late", "delayed"]) -> bool:
+        """Draws whether a write meets the fault ``kind``."""
+        if self.faults is None or self.world.random.random() >= getattr(self.faults, kind):
+            return False
+        self.world.probes[f"data {kind} on a socket"] += 1
+        return True
+
+    def extra_delay_ms(self) -> float:
+        """Draws the time by which a fault delays a write. It is usually 0."""
+        if self.faults is None or not self.draw_fault("delayed"):
+            return 0.0
+        return self.world.random.expovariate(1 / self.faults.mean_delay_ms)
 
     def reconnect(self, host: str) -> None:
         """Ends one of the ``cuts`` of ``host``."""
@@ -123,9 +158,9 @@ class _Pipe:
         self._sockets = sockets
         self._queue: deque[tuple[float, Call]] = deque()
 
-    def send(self, arrive: Call) -> None:
+    def send(self, arrive: Call, extra_ms: float = 0.0) -> None:
         world = self._sockets.world
-        at_ms = world.now_ms + self._sockets.delay_ms(*self.hosts)
+        at_ms = world.now_ms + self._sockets.delay_ms(*self.hosts) + extra_ms
         self._queue.append((at_ms, arrive))
         world.at(at_ms, self.deliver)
 
@@ -145,6 +180,7 @@ class _Socket(asyncio.Transport):
         super().__init__({"peername": (outgoing.hosts[1], 0)})
         self.loop = loop
         self.peer: _Socket | None = None
+        self._sockets = sockets
         self._world = sockets.world
         self._open = sockets.open
         self._outgoing = outgoing
@@ -196,7 +232,8 @@ class _Socket(asyncio.Transport):
         if self not in self._open:
             return
         if size_bytes := min(len(self._unsent), self._window_bytes):
-            self._outgoing.send(partial(self._arrive, bytes(self._unsent[:size_bytes])))
+            data = bytes(self._unsent[:size_bytes])
+            self._outgoing.send(partial(self._arrive, data), self._sockets.extra_delay_ms())
             self._window_bytes -= size_bytes
             del self._unsent[:size_bytes]
         if self._unsent:
@@ -221,8 +258,25 @@ class _Socket(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _arrive(self, data: bytes) -> None:
-        if self.peer is not None:
-            self.peer._receive(data)
+        peer, world = self.peer, self._world
+        if peer is None:
+            return
+        if data and self._sockets.draw_fault("lost"):
+            self._break(peer, "is lost")
+            peer.end_with(b"")
+        elif data and self._sockets.draw_fault("late"):
+            late_ms = world.random.uniform(0, LATEST_MS)
+            self._break(peer, f"arrives {late_ms:.0f} ms later")
+            world.after(late_ms, partial(peer._receive, data))
+            world.after(late_ms + LATEST_MS, partial(peer.end_with, b""))
+        else:
+            peer._receive(data)
+
+    def _break(self, peer: _Socket, fate: str) -> None:
+        """Separates the two ends, and ends the connection at this one. ``fate`` is that of the data."""
+        self._world.note(f"a connection breaks, and data from {self.loop.name} to {peer.loop.name} {fate}")
+        self.peer = peer.peer = None
+        self.end_with(b"")
 
     def _receive(self, data: bytes) -> None:
         self._received_ms = self._world.now_ms

@@ -1,4 +1,4 @@
-"""The transport of simulated clients: as much of HTTP/1.1 as nodes and the simulated proxy use.
+"""The transport of simulated clients and nodes: as much of HTTP/1.1 as nodes and the simulated proxy use.
 
 It replaces aiohttp's client, which needs real sockets. Everything above it is the code of real clients.
 """

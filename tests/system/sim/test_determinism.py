@@ -11,10 +11,14 @@ import pytest
 from raftkv.sim import play
 from tests.support.waiting import DEADLINE_S
 
-SEEDS = (0, 8, 15)  # the last one has archives
-
-
-DIGESTS = f"from raftkv.sim import play; print([play(seed, history=None).digest for seed in {SEEDS}])"
+# These are the arguments of ``play``: the seed, its faults, the consensus, the groups, and the history.
+RUNS = (
+    (0, None, "raft", 1, False),
+    (8, None, "raft", 1, False),
+    (15, None, "raft", 1, True),
+    (5, None, "raft", 3, False),
+)
+DIGESTS = f"from raftkv.sim import play; print([play(*run).digest for run in {RUNS}])"
 
 
 @pytest.mark.deep
@@ -28,6 +32,6 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
         check=True,
         timeout=DEADLINE_S,
     )
-    own = [play(seed, history=None).digest for seed in SEEDS]
+    own = [play(*run).digest for run in RUNS]
     assert done.stdout == f"{own}\n"
-    assert len(set(own)) == len(SEEDS)
+    assert len(set(own)) == len(RUNS)

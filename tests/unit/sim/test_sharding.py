@@ -16,7 +16,10 @@ from tests.support.scale import scaled
 def test_no_seed_fails() -> None:
     """``raftkv simulate --seeds 1000 --groups 3`` plays more."""
     outcomes, probes = Counter[str](), Counter[str]()
-    wanted = ("shards moved", "mover killed", "group replaced", "copy used", "group at new addresses")
+    wanted = (
+        *("shards moved", "mover killed", "group replaced", "copy used", "group at new addresses"),
+        *("write forwarded", "data lost on a socket", "data late on a socket", "data delayed on a socket"),
+    )
     for played, seed in enumerate(range(100)):
         if played >= scaled(8) and all(probes[name] for name in wanted) and outcomes["moved"]:
             break

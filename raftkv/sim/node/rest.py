@@ -1,0 +1,79 @@
+"""The real REST API of a simulated node, and single requests to it over the simulated sockets."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, closing, suppress
+
+from raftkv.api import RestServer
+from raftkv.client.http.transport import NoReply, NotSent, Progress, Response
+from raftkv.client.requests import Reply, Request
+from raftkv.config import Config
+from raftkv.database import NodeDatabase
+from raftkv.errors import NoQuorum, Outcome, TimedOut
+from raftkv.server.os_environment import limits_of
+from raftkv.sim.node.server import SimFrontEnd, SimServer
+from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.transport import SimulatedTransport
+
+# A node that can't answer in time says so at the deadline, so clients wait this much longer.
+_LATE_S = 0.2
+
+
+class RestFrontEnd(SimFrontEnd):
+    """A front end that accepts connections at the node's client address while it is open."""
+
+    def __init__(self, server: SimServer, sockets: Sockets, config: Config, database: NodeDatabase) -> None:
+        super().__init__(server)
+        self._listeners = sockets.listeners
+        self._host = config.listen.host
+        self._rest = RestServer(database, limits_of(config))
+
+    async def open(self) -> None:
+        await super().open()
+        self._listeners[self._host] = self._server.loop, self._rest
+
+    async def close(self) -> None:
+        await super().close()
+        self._listeners.pop(self._host, None)
+
+
+async def exchange(server: SimServer, request: Request, timeout_s: float) -> Reply:
+    """Sends a request once, and returns the response. The running loop must be a ``NetworkLoop``.
+
+    Raises ``NoQuorum`` if the server is down, and ``TimedOut`` if there is no complete response.
+    """
+    query = (*request.query, ("timeout", f"{round(timeout_s * 1000)}ms"))
+    async with _response(server, request._replace(query=query), timeout_s + _LATE_S) as response:
+        body = await response.read()
+    return Reply(server.name, response.status, response.headers, body)
+
+
+async def listen(server: SimServer, request: Request, for_s: float) -> Reply:
+    """Returns the part of a stream that arrives within ``for_s``, or until its connection breaks.
+
+    Raises the same errors as ``exchange`` if the stream doesn't begin.
+    """
+    pieces = []
+    async with _response(server, request, 2 * for_s) as response:
+        with suppress(NoReply, TimeoutError):
+            async with asyncio.timeout(for_s):
+                async for piece in response.pieces:
+                    pieces.append(piece)
+    return Reply(server.name, response.status, response.headers, b"".join(pieces))
+
+
+@asynccontextmanager
+async def _response(server: SimServer, request: Request, within_s: float) -> AsyncIterator[Response]:
+    """Sends a request on a connection of its own. The whole block must end ``within_s``."""
+    url = f"http://{server.context.client_host(server.name)}:2"
+    try:
+        async with asyncio.timeout(within_s):
+            sent = request._replace(repeatable=False)
+            with closing(await SimulatedTransport().send(sent, url, None, Progress())) as response:
+                yield response
+    except NotSent:
+        raise NoQuorum(f"{server.name} is down") from None
+    except (NoReply, TimeoutError):
+        raise TimedOut(f"{server.name} doesn't answer", outcome=Outcome.UNKNOWN) from None

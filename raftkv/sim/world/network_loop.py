@@ -1,0 +1,54 @@
+"""The event loop of a simulated process that has connections."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from typing import Any
+
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.sockets import Sockets
+from raftkv.sim.world.transport import SimulatedTransport
+
+
+class _Task(asyncio.Task[Any]):
+    """A task with a fixed hash, so that sets of tasks have the same order in every run.
+
+    ``asyncio.wait`` and ``TaskGroup`` use such sets.
+    """
+
+    def __init__(self, coro: Any, *, loop: NetworkLoop, **options: Any) -> None:
+        self._number = loop.created_tasks = loop.created_tasks + 1
+        options["name"] = options["name"] or f"Task-{self._number}"
+        super().__init__(coro, loop=loop, **options)
+
+    def __hash__(self) -> int:
+        return self._number
+
+
+class NetworkLoop(VirtualLoop):
+    """A loop that connects through ``sockets``. So do the real HTTP clients that run on it."""
+
+    task_class = _Task
+
+    def __init__(
+        self, sockets: Sockets, name: str, rate: float = 1.0, waited_s: Callable[[], float] = lambda: 0.0
+    ) -> None:
+        super().__init__(sockets.world, name, rate, waited_s)
+        self.sockets = sockets
+        self.created_tasks = 0
+
+    async def create_connection(  # type: ignore[override]
+        self, protocol_factory: Callable[[], asyncio.Protocol], host: str = "", port: int = 0, **options: Any
+    ) -> tuple[asyncio.Transport, asyncio.Protocol]:
+        """Connects to ``host``. Each host has only one port, so ``port`` is ignored."""
+        return await self.sockets.connect(self, host, protocol_factory())
+
+    def client_transport(self) -> SimulatedTransport:
+        """Returns the transport for an HTTP client on this loop (see ``loop_transport.OwnNetwork``)."""
+        return SimulatedTransport()
+
+    def kill(self) -> None:
+        # The connections end first, so that coroutines can't send anything when they are closed.
+        self.sockets.reset_all(self)
+        super().kill()
