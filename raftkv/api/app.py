@@ -48,7 +48,7 @@ from raftkv.api.rest import (
     txn,
     watch,
 )
-from raftkv.api.sharding.forwarding import OF_THE_HOME_CLUSTER, Forwarding
+from raftkv.api.sharding.forwarding import Forwarding
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, MEMBERS, SENDER
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
@@ -66,13 +66,10 @@ from raftkv.errors import (
 
 _METHODS = frozenset({"GET", "HEAD", "PUT", "POST", "PATCH", "DELETE"})
 
-# Routes with these tags concern only this node's cluster, not the other groups of its store.
-_CLUSTER_TAGS = ("nodes", "members")
-
 # A larger response is sent at once, because the byte budget doesn't count it until then.
 _DEFERRED_BYTES = 4 << 10
 
-routes = Routes("nodes")
+routes = Routes("nodes", served_by="own_cluster")
 
 
 @routes.add("GET /openapi.json", returns=json_only("The document", {"type": "object"}), shows_state=True)
@@ -324,7 +321,7 @@ class Dispatcher:
                 # Even a write that needs no body waits for it: ``_cancelled`` relies on that.
                 await request.body(request.limits.max_value_bytes, "the body")
             sharding = self._database.sharding
-            if sharding.shards is None and route.group.tag not in _CLUSTER_TAGS:
+            if sharding.shards is None and route.group.served_by != "own_cluster":
                 await self._rule_out_missed_join(request, route)
             if sharding.shards is None or sharding.shards.is_member:
                 try:
@@ -335,7 +332,7 @@ class Dispatcher:
                 # The exception keeps what the handler has read, so the request waits outside of that block.
                 await request.wait_for_memory(size_bytes)
                 return await self._forwarding.handle(request, route)
-            if not (route.group.tag in _CLUSTER_TAGS or route.confirms_groups):
+            if not (route.group.served_by == "own_cluster" or route.confirms_groups):
                 sharding.require_member()
             return await route.handler(request)
         finally:
@@ -347,7 +344,7 @@ class Dispatcher:
         Its group may have joined a store in a part of the log that the node hasn't applied yet. The node
         would then delete a token only in its own copy of the accounts.
         """
-        if route.group.tag in OF_THE_HOME_CLUSTER:
+        if route.group.served_by == "home_cluster":
             await self._database.accounts.catch_up(request.deadline)
         elif route.method != "GET" and not route.may_only_read:
             # A read checks its keys after it has caught up.

@@ -19,7 +19,7 @@ from raftkv.database.node_interface import members_unknown
 from raftkv.database.status import NodeStatus
 from raftkv.errors import NoQuorum, NoSuccessor
 
-routes = Routes("nodes")
+routes = Routes("nodes", served_by="own_cluster")
 
 T = TypeVar("T")
 

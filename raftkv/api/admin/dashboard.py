@@ -19,7 +19,7 @@ from raftkv.database.rejections import text_or_base64
 from raftkv.errors import NotFound
 from raftkv.kv.store.row import client_key
 
-routes = Routes("nodes")
+routes = Routes("nodes", served_by="own_cluster")
 
 _RECENT_S = 5.0
 _FILE = string("file", "The file's name", text(pattern=r"^[a-z]+\.(js|css|svg)$"), location="path")

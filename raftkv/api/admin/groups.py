@@ -19,7 +19,7 @@ from raftkv.errors import BadRequest, ChangeRefused, NotFound
 from raftkv.kv.machine.sharding.owners import Table
 from raftkv.kv.store.ring import SHARDS
 
-routes = Routes("groups")
+routes = Routes("groups", served_by="home_cluster")
 
 _NAME = string("name", "The group's name", text(), location="path", component="GroupName")
 _SHARD = integer("shard", 0, SHARDS - 1, 0, "The shard", location="path", component="Shard")

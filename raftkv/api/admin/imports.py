@@ -18,7 +18,7 @@ from raftkv.kv.commands.commands import decode_import
 from raftkv.kv.commands.etcd import ImportChanges, ImportLeases
 from raftkv.kv.store.row import FIRST_KEY, client_key, key_text
 
-routes = Routes("nodes", are_large=True)
+routes = Routes("nodes", served_by="own_cluster", are_large=True)
 
 # A part must have room for the largest value that etcd accepts, and for its own fields.
 _OVERHEAD_BYTES = 1 << 10

@@ -20,7 +20,7 @@ from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, Change, Move, Promote, Remove
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, StartError
 
-routes = Routes("members")
+routes = Routes("members", served_by="own_cluster")
 
 _FORCE = flag("force", "Proceed even if too few working voters remain, or history is lost")
 _Address = Annotated[str, Meta(examples=["10.0.0.4:9001"])]

@@ -31,7 +31,7 @@ from raftkv.database.sharding.shard_load import Load
 from raftkv.database.status import NodeStatus
 from raftkv.database.types import Statistics
 
-routes = Routes("nodes")
+routes = Routes("nodes", served_by="own_cluster")
 
 PREFIX = "raftkv_"
 ROLES = ("follower", "pre_candidate", "candidate", "leader")

@@ -17,7 +17,7 @@ from raftkv.api.http.routes import Routes, json_only
 from raftkv.database.etcd.alarms import CORRUPT
 from raftkv.errors import NoQuorum, NotFound, ShuttingDown, TooManyRequests
 
-routes = Routes("nodes")
+routes = Routes("nodes", served_by="own_cluster")
 
 _READY_TIMEOUT_S = 1.0
 _VERBOSE = flag("verbose", "Include the individual checks")

@@ -20,7 +20,7 @@ from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound
 from raftkv.kv.store.row import stored_key
 
-routes = Routes("accounts")
+routes = Routes("accounts", served_by="home_cluster")
 
 _MAX_DOCUMENT_BYTES = 256 << 10
 _ROLE_NAME = account_name("name", "RoleName", "The role's name")

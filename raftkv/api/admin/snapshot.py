@@ -29,7 +29,7 @@ from raftkv.errors import NoQuorum, RevisionCompacted, ShuttingDown, SnapshotFai
 
 logger = get_logger(__name__)
 
-routes = Routes("nodes", are_large=True)
+routes = Routes("nodes", served_by="own_cluster", are_large=True)
 
 _CONTENT_TYPE = "application/vnd.raftkv.snapshot"
 _LOG_TYPE = "application/vnd.raftkv.log"

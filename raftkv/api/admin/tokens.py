@@ -17,7 +17,7 @@ from raftkv.database.auth.account_rows import TOKEN_ID
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import NotFound
 
-routes = Routes("accounts")
+routes = Routes("accounts", served_by="home_cluster")
 
 _MAX_DESCRIPTION_CHARS = 200
 _TOKEN_ID = account_name("id", "TokenId", "The token's id", TOKEN_ID, "is like shop~5f0c1a2b3c4d")

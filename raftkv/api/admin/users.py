@@ -23,7 +23,7 @@ from raftkv.database.auth.passwords import MAX_CHARS, hashed
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound, TimedOut
 
-routes = Routes("accounts")
+routes = Routes("accounts", served_by="home_cluster")
 
 _MIN_PASSWORD_CHARS = 8
 _MAX_LIMIT = 1_000_000_000

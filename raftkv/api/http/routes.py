@@ -16,7 +16,7 @@ from __future__ import annotations
 import re
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, Literal
 
 from aiohttp import web
 from msgspec import Struct
@@ -28,6 +28,14 @@ from raftkv.api.http.request import Body, Request, Signature
 from raftkv.api.http.response import KEY_PATH, KEY_ROUTE
 
 Handler = Callable[[Request], Awaitable[web.StreamResponse]]
+
+ServedBy = Literal["store", "home_cluster", "own_cluster"]
+"""Which group of a sharded store answers a route.
+
+- ``store``: any member of the store. A request that names a shard goes to the group that has that shard.
+- ``home_cluster``: the route changes or shows what the home cluster manages, so other groups forward it.
+- ``own_cluster``: the route is only about this node or its cluster, even if that is no member of its store.
+"""
 
 STORE_HEADERS = ("Raftkv-Revision", "Raftkv-Node", "Raftkv-Leader")
 
@@ -63,12 +71,13 @@ def fields(schema: type[Document], *, required: bool = True) -> Body:
 class Routes:
     """The routes of one module.
 
-    ``tag`` is their group in the OpenAPI document. ``are_large`` says that their requests or responses may
-    need much memory.
+    ``tag`` is only their heading in the OpenAPI document. ``are_large`` says that their requests or responses
+    may need much memory.
     """
 
-    def __init__(self, tag: str, *, are_large: bool = False) -> None:
+    def __init__(self, tag: str, *, served_by: ServedBy = "store", are_large: bool = False) -> None:
         self.tag = tag
+        self.served_by = served_by
         self.are_large = are_large
         self.all: list[Route] = []
 

@@ -53,8 +53,6 @@ from raftkv.kv.store.row import client_key
 
 _NAME_PARAMETERS = (KEY, LOCK_NAME, ELECTION_NAME, SERVICE_NAME)
 
-# Routes with these tags change or show what the home cluster manages.
-OF_THE_HOME_CLUSTER = frozenset({"accounts", "groups"})
 _FIRST_PAUSE_S, _MAX_PAUSE_S = 0.005, 0.08
 # A response that is passed on takes this much in the buffers of both connections.
 _PASSING_BYTES = 1 << 20
@@ -171,7 +169,7 @@ class Forwarding:
         # The home cluster has the leases that were granted before the store was sharded.
         if LEASE_ID in request.signature.in_path:
             return shards.shard_of_lease(request[LEASE_ID]) is None
-        return route.group.tag in OF_THE_HOME_CLUSTER
+        return route.group.served_by == "home_cluster"
 
     def _handle_here(self, request: Request, route: Route) -> Awaitable[web.StreamResponse]:
         """Call the route's handler in this group.

@@ -1,0 +1,33 @@
+"""A route's declaration decides which group answers it. Its heading in the OpenAPI document doesn't."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.api.app import ROUTES
+from tests.support.api.groups import Groups
+
+
+@pytest.fixture(autouse=True, params=["nodes", "accounts", "another heading"])
+def _one_heading_for_all_routes(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
+    for route in ROUTES:
+        monkeypatch.setattr(route.group, "tag", request.param)
+
+
+def test_the_home_cluster_answers_for_the_accounts_and_the_groups(groups: Groups) -> None:
+    for method, path in (("GET", "/v1/users"), ("GET", "/v1/roles"), ("POST", "/v1/moves?dry_run=true")):
+        reply = groups.ask(groups.other, method, path)
+        assert (reply.status, reply.headers.get("raftkv-forwarded")) == (200, "g1"), path
+
+
+def test_each_group_answers_for_its_own_nodes(groups: Groups) -> None:
+    reply = groups.ask(groups.other, "GET", "/livez")
+    assert (reply.status, reply.headers.get("raftkv-forwarded")) == (200, None)
+
+
+def test_a_removed_group_only_answers_for_its_own_nodes(groups: Groups) -> None:
+    assert groups.ask(groups.home, "DELETE", "/v1/groups/g2").status == 200
+    groups.settle()
+    assert groups.ask(groups.other, "GET", "/livez").status == 200
+    for path in ("/v1/kv/k", "/v1/users"):
+        assert groups.ask(groups.other, "GET", path).json["code"] == "not_in_store", path
