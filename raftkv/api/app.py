@@ -25,6 +25,7 @@ from raftkv.api.admin import (
     users,
 )
 from raftkv.api.extension import ClientPort, Extension
+from raftkv.api.http.allowance import SMALL_BYTES, MustWait
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.client_certificates import certificate_required, is_probe
 from raftkv.api.http.connection import Connection
@@ -32,7 +33,6 @@ from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.api.http.parameters import REDIRECT
 from raftkv.api.http.request import Context, Request, timeout_before_login_s
-from raftkv.api.http.reservations import SMALL_BYTES, MustWait
 from raftkv.api.http.response import problem
 from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
 from raftkv.api.rest import (
@@ -132,7 +132,7 @@ class Dispatcher:
                 # A header is invalid, so nothing has been sent yet.
                 await exchange.send(response := self._failed(exchange, error))
         finally:
-            exchange.end()
+            exchange.allowance.release()
         return response
 
     async def _answer(self, exchange: Exchange) -> web.StreamResponse:

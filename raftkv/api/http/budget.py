@@ -1,7 +1,7 @@
 """Limits the memory that clients can make a node use: bodies that are arriving, responses that they haven't
 read, and events for watches. Small requests and responses aren't counted, since their number is limited.
 
-Large reads also reserve their memory (``reservations.py``). Together they get three quarters of the budget,
+Large reads also reserve their memory (``allowance.py``). Together they get three quarters of the budget,
 so their unread responses leave room for other requests.
 
 Streams of etcd's API may stay paused for any time. So the messages that they keep get a quarter of the
@@ -10,7 +10,10 @@ budget, and so does the unread data of their connections (decision 106).
 
 from __future__ import annotations
 
-from raftkv.api.http.reservations import Pool
+import asyncio
+from collections import OrderedDict
+from typing import Protocol
+
 from raftkv.base.text import size_text
 from raftkv.database.auth.usage import require_share
 from raftkv.errors import Overloaded
@@ -79,3 +82,31 @@ class ByteBudget:
                 "ask another node",
                 retry_after_ms=1000,
             )
+
+
+class _Waiter(Protocol):
+    reserved_bytes: int
+
+
+class Pool:
+    """Memory that requests get in turn. A request that needs more than all of it runs alone."""
+
+    def __init__(self, limit_bytes: int) -> None:
+        self.limit_bytes = limit_bytes
+        self.reserved_bytes = 0
+        self.waiting: OrderedDict[_Waiter, tuple[int, asyncio.Future[None]]] = OrderedDict()
+
+    def fits(self, size_bytes: int) -> bool:
+        return not self.reserved_bytes or self.reserved_bytes + size_bytes <= self.limit_bytes
+
+    def serve(self) -> None:
+        """Give memory to the first requests that wait, as far as it lasts."""
+        while self.waiting:
+            waiter, (size_bytes, turn) = next(iter(self.waiting.items()))
+            if not self.fits(size_bytes):
+                return
+            del self.waiting[waiter]
+            if not turn.done():
+                waiter.reserved_bytes = size_bytes
+                self.reserved_bytes += size_bytes
+                turn.set_result(None)

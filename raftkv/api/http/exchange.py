@@ -7,10 +7,10 @@ from http import HTTPStatus
 
 from aiohttp import HttpVersion11, web
 
+from raftkv.api.http.allowance import Allowance
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.budget import ByteBudget
 from raftkv.api.http.connection import Connection
-from raftkv.api.http.reservations import Reservation
 from raftkv.api.http.response import Headers
 from raftkv.base.cluster_id import FORWARDED
 from raftkv.base.packed_headers import PREFER, is_preferred, pack
@@ -29,7 +29,7 @@ class Exchange:
         "_held_bytes",
         "_holder",
         "_pieces",
-        "_reservation",
+        "allowance",
         "budget",
         "connection",
         "error",
@@ -44,6 +44,7 @@ class Exchange:
         self.http = http
         self.connection = connection
         self.budget = budget
+        self.allowance = Allowance(budget.for_groups if FORWARDED in http.headers else budget.for_clients)
 
         # The record is only written if there is an audit log.
         self.record = record
@@ -60,9 +61,6 @@ class Exchange:
 
         # ``in_pieces`` keeps a large response and its body here until ``send``.
         self._pieces: tuple[web.StreamResponse, deque[bytes]] | None = None
-
-        # The reservation is created on demand, because most requests need none.
-        self._reservation: Reservation | None = None
 
     # -- the request ---------------------------------------------------------------------------------------
 
@@ -86,21 +84,6 @@ class Exchange:
         if self._held_bytes:
             self.budget.release(self._holder, self._held_bytes)
             self._held_bytes = 0
-
-    @property
-    def reservation(self) -> Reservation:
-        """The memory that is reserved for the response. ``end`` releases it."""
-        if self._reservation is None:
-            is_forwarded = FORWARDED in self.http.headers
-            self._reservation = Reservation(
-                self.budget.for_groups if is_forwarded else self.budget.for_clients
-            )
-        return self._reservation
-
-    def end(self) -> None:
-        """Release the reserved memory. Call this when the response was sent, or never will be."""
-        if self._reservation is not None:
-            self._reservation.release()
 
     # -- the response --------------------------------------------------------------------------------------
 
@@ -132,8 +115,8 @@ class Exchange:
     async def send(self, response: web.StreamResponse) -> None:
         """Send ``response``, or only its end if it has begun. Raises the same errors as ``begin``."""
         large, self._pieces = self._pieces, None
-        if self._reservation is not None and self._reservation.size_bytes:
-            self._reservation.resize(response.content_length or 0)
+        if self.allowance.reserved_bytes:
+            self.allowance.resize_reservation(response.content_length or 0)
         if not response.prepared:
             await self.begin(response)
         if large is not None and large[0] is response and self.http.method != "HEAD":

@@ -337,7 +337,7 @@ class Request:
         """Reserve memory until the response is sent. Raises ``MustWait``, after which the handler is called
         again. So the first call must come before the handler changes anything.
         """
-        self.exchange.reservation.require(size_bytes)
+        self.exchange.allowance.reserve(size_bytes)
 
     def reserve_from_groups(self, size_bytes: int) -> None:
         """Like ``reserve``, but reserves ``size_bytes`` for each group that the request may ask."""
@@ -346,7 +346,7 @@ class Request:
 
     async def wait_for_memory(self, size_bytes: int) -> None:
         """Prepare another attempt after ``MustWait``. Raises ``Overloaded`` and ``ConnectionError``."""
-        await self.exchange.reservation.take(size_bytes, self.deadline)
+        await self.exchange.allowance.wait_and_reserve(size_bytes, self.deadline)
         self.exchange.connection.open_transport()
         self.exchange.record.commands.clear()
         self._require_credentials()

@@ -182,12 +182,13 @@ class _Sender:
             await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
 
     async def _run(self, source: StreamSource, with_previous: bool) -> None:
-        watch, reservation = source.watch, self._request.exchange.reservation
+        watch = source.watch
+        allowance = self._request.exchange.allowance
         service, members = self._request.database.service, self._request.exchange.extra_headers[MEMBERS]
         await self._write(source.begin())
         while True:
             if size_bytes := watch.load_bytes:
-                await reservation.take(size_bytes)
+                await allowance.wait_and_reserve(size_bytes)
             await watch.load(with_previous=with_previous)
             try:
                 taken = source.take()
@@ -199,13 +200,13 @@ class _Sender:
             # NB: decide this before writing, because the shard may move during the write.
             why = self._why_it_ends(watch, more=taken.more)
             if taken.new_bytes:
-                await reservation.take(taken.new_bytes)
+                await allowance.wait_and_reserve(taken.new_bytes)
             has_sent = await self._write_all(taken.events)
             more = taken.more
 
             # Free the changes before their reservation ends: they may have been loaded from the archive.
             del taken
-            reservation.release()
+            allowance.release_reservation()
             if why is not None:
                 await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
                 return

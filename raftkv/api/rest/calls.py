@@ -252,7 +252,7 @@ class JoinedCalls:
         total_bytes = self.read_bytes + size_bytes
         if size_bytes > _GET_BYTES or total_bytes > _REQUEST_BYTES:
             return False
-        if not self._request.exchange.reservation.maybe_take(total_bytes):
+        if not self._request.exchange.allowance.maybe_reserve(total_bytes):
             return False
         self.read_bytes = total_bytes
         return True

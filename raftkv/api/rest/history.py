@@ -9,6 +9,7 @@ import msgspec
 from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.http.allowance import PAGE_BYTES
 from raftkv.api.http.cursors import CURSOR, Cursor
 from raftkv.api.http.documents import Document, Envelope, Natural, described
 from raftkv.api.http.formats import MSGPACK
@@ -24,7 +25,6 @@ from raftkv.api.http.parameters import (
     parse_key,
 )
 from raftkv.api.http.request import Body, Request
-from raftkv.api.http.reservations import PAGE_BYTES
 from raftkv.api.http.routes import Returns, Routes, structured
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.rollback import RolledBack, differs, roll_back, skip_reason

@@ -9,6 +9,7 @@ from msgspec import UNSET, UnsetType
 from multidict import MultiMapping
 
 from raftkv.api.http.accept import accept_of, favourites
+from raftkv.api.http.allowance import SMALL_BYTES
 from raftkv.api.http.documents import (
     Deleted,
     Document,
@@ -33,7 +34,6 @@ from raftkv.api.http.parameters import (
     integer,
 )
 from raftkv.api.http.request import Body, Request, check_encoding
-from raftkv.api.http.reservations import SMALL_BYTES
 from raftkv.api.http.response import common_headers, content_headers, item_headers, no_such_key
 from raftkv.api.http.routes import STORE_HEADERS, Returns, Routes, structured
 from raftkv.api.rest.conditions import READ_CONDITIONS, WRITE_CONDITIONS, read_condition, write_condition

@@ -10,6 +10,7 @@ from typing import Annotated, Any
 from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, Meta, UnsetType
 
+from raftkv.api.http.allowance import ITEM_BYTES
 from raftkv.api.http.documents import (
     Base64,
     Deleted,
@@ -34,7 +35,6 @@ from raftkv.api.http.parameters import (
     ttl_ms,
 )
 from raftkv.api.http.request import Request
-from raftkv.api.http.reservations import ITEM_BYTES
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database.large_requests import TimeSlice, pause_if_large

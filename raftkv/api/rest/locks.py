@@ -12,6 +12,7 @@ from typing import Annotated, Any, ClassVar
 from aiohttp import web
 from msgspec import UNSET, Meta, UnsetType
 
+from raftkv.api.http.allowance import ITEM_BYTES
 from raftkv.api.http.documents import (
     Base64,
     Data,
@@ -40,7 +41,6 @@ from raftkv.api.http.parameters import (
     ttl_ms,
 )
 from raftkv.api.http.request import Request
-from raftkv.api.http.reservations import ITEM_BYTES
 from raftkv.api.http.response import Holder
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream, streamed

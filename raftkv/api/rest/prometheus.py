@@ -16,10 +16,10 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from raftkv.api.http.allowance import ITEM_BYTES
 from raftkv.api.http.documents import Document
 from raftkv.api.http.parameters import READ, SERVICE_NAME
 from raftkv.api.http.request import Request
-from raftkv.api.http.reservations import ITEM_BYTES
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.rest.pages import read_page
 from raftkv.api.rest.services import StoredInstance

@@ -7,6 +7,7 @@ from typing import Annotated, Any, NamedTuple
 from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.http.allowance import PAGE_BYTES
 from raftkv.api.http.cursors import CURSOR, Cursor
 from raftkv.api.http.documents import (
     BASE64,
@@ -34,7 +35,6 @@ from raftkv.api.http.parameters import (
     text,
 )
 from raftkv.api.http.request import Request
-from raftkv.api.http.reservations import PAGE_BYTES
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.pages import read_page

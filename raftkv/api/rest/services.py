@@ -11,11 +11,11 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta, Struct
 
+from raftkv.api.http.allowance import ITEM_BYTES
 from raftkv.api.http.documents import Deleted, Document, LeaseId, Natural, described
 from raftkv.api.http.formats import IN_JSON, Form
 from raftkv.api.http.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
 from raftkv.api.http.request import Request
-from raftkv.api.http.reservations import ITEM_BYTES
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream
 from raftkv.api.rest.locks import Leased

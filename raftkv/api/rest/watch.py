@@ -18,6 +18,7 @@ import msgspec
 from aiohttp import web
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.http.allowance import PAGE_BYTES, SMALL_BYTES
 from raftkv.api.http.documents import KEY_SCHEMA, Document, Envelope, LeaseId, Natural, Positive
 from raftkv.api.http.events import NDJSON, SSE, StreamEvent
 from raftkv.api.http.limits import ApiLimits
@@ -33,7 +34,6 @@ from raftkv.api.http.parameters import (
     text,
 )
 from raftkv.api.http.request import Request
-from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES
 from raftkv.api.http.routes import Routes
 from raftkv.api.http.streams import CompactedEvent, Progress, TakenEvents, event, open_watch, stream, streamed
 from raftkv.api.rest.key_ranges import key_range

@@ -22,6 +22,7 @@ from typing import Any
 import msgspec
 from aiohttp import web
 
+from raftkv.api.http.allowance import PAGE_BYTES, SMALL_BYTES, MustWait
 from raftkv.api.http.connection import Connection
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.logins import HEADER as AUTHORIZATION
@@ -37,7 +38,6 @@ from raftkv.api.http.parameters import (
     STATE_NAME,
 )
 from raftkv.api.http.request import Request, check_encoding
-from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES, MustWait
 from raftkv.api.http.routes import Route
 from raftkv.api.http.traffic import Traffic
 from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, REQUEST_ID, SENDER
@@ -384,7 +384,7 @@ def _make_room(request: Request, size_bytes: int) -> None:
         return
     if _declared_method(request) == "GET":
         request.reserve_from_groups(max(size_bytes, PAGE_BYTES))
-    elif not request.exchange.reservation.maybe_take(size_bytes):
+    elif not request.exchange.allowance.maybe_reserve(size_bytes):
         # The other group has executed the request, so it can't be repeated. Waiting would tie up that group's
         # memory.
         try:

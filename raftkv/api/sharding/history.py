@@ -9,9 +9,9 @@ from typing import TypeVar
 
 import msgspec
 
+from raftkv.api.http.allowance import PAGE_BYTES
 from raftkv.api.http.cursors import Cursor
 from raftkv.api.http.request import Request
-from raftkv.api.http.reservations import PAGE_BYTES
 from raftkv.api.sharding.forwarding import Attempts
 from raftkv.archive.archive import gone
 from raftkv.database import LINEARIZABLE, prefix_end

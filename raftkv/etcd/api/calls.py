@@ -19,10 +19,10 @@ from math import inf
 from typing import Any, TypeVar
 
 from raftkv.api.extension import ClientPort
+from raftkv.api.http.allowance import ITEM_BYTES, SMALL_BYTES, Allowance
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import SharedEvents
 from raftkv.api.http.logins import count
-from raftkv.api.http.reservations import ITEM_BYTES, SMALL_BYTES, Reservation
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage
 from raftkv.database.etcd.held_rows import HeldRows
@@ -196,7 +196,6 @@ class EtcdCall:
     _returned_bytes = 0
     _peeked: Message | None = None
     _rows: HeldRows | None = None
-    _reservation: Reservation | None = None
     _held_bytes = _waiting_bytes = 0
     _waiter: asyncio.Future[None] | None = None
 
@@ -204,6 +203,7 @@ class EtcdCall:
         self.context = context
         self.method = called
         self.connection = connection
+        self.allowance = Allowance(context.budget.for_clients)
         is_long = called.has_small_requests or called.returns_stream
         self.max_message_bytes = context.max_stream_message_bytes if is_long else context.max_message_bytes
         self.requests: deque[bytes] = deque()
@@ -358,21 +358,6 @@ class EtcdCall:
 
     # -- responses -----------------------------------------------------------------------------------------
 
-    @property
-    def reservation(self) -> Reservation:
-        """The memory that is reserved for the response."""
-        self._reservation = self._reservation or Reservation(self.context.budget.for_clients)
-        return self._reservation
-
-    def reserve(self, size_bytes: int) -> None:
-        """Reserves memory until the call ends.
-
-        Raises ``MustWait``, after which the handler is called again. So the first reservation must come
-        before the handler changes anything. Don't use this in a method that ``waits``.
-        """
-        if size_bytes > SMALL_BYTES:
-            self.reservation.require(size_bytes)
-
     def count(self, items: int, size_bytes: int) -> None:
         """Counts more keys and bytes of the next response towards the byte budget."""
         size_bytes += items * ITEM_BYTES
@@ -393,7 +378,7 @@ class EtcdCall:
 
     def held_rows(self) -> HeldRows:
         """Returns the counter for the memory of the ranges that the call reads."""
-        self._rows = self._rows or HeldRows(self.reserve, self.hold, self.abort)
+        self._rows = self._rows or HeldRows(self.allowance.reserve, self.hold, self.abort)
         return self._rows
 
     def check_written(self) -> None:
@@ -409,8 +394,7 @@ class EtcdCall:
 
     def release(self) -> None:
         """Releases the call's memory, when the call has ended or begins again."""
-        if self._reservation is not None:
-            self._reservation.release()
+        self.allowance.release()
         if self._rows is not None:
             self._rows.close()
             self._rows = None
@@ -472,7 +456,7 @@ class EtcdCall:
         try:
             await self.write_part(pieces, left_bytes)
             if self._returned_bytes:
-                await self.reservation.take(self._returned_bytes)
+                await self.allowance.wait_and_reserve(self._returned_bytes)
         finally:
             self.writing_since_s = inf
             self.context.budget.paused_bytes -= self.paused_bytes
@@ -491,8 +475,8 @@ class EtcdCall:
         budget.paused_bytes = other_bytes + self.paused_bytes
         if self.paused_bytes:
             self.was_paused = True
-            self._returned_bytes = max(self._returned_bytes, self.reservation.size_bytes)
-            self.reservation.release()
+            self._returned_bytes = max(self._returned_bytes, self.allowance.reserved_bytes)
+            self.allowance.release_reservation()
 
     async def write_part(self, pieces: list[bytes], left_bytes: int) -> None:
         """Writes the next pieces of a message, after which ``left_bytes`` follow.

@@ -365,7 +365,7 @@ class _GrpcCall(EtcdCall):
                     while http2.queued_body_size(self.stream) >= left_bytes:
                         await self.wait()
                     return
-            is_in_the_way = budget.is_used_up or (budget.is_awaited and self.reservation.size_bytes > 0)
+            is_in_the_way = budget.is_used_up or (budget.is_awaited and self.allowance.reserved_bytes > 0)
             if not self.paused_bytes and (is_in_the_way or self.context.time() >= end_s):
                 # Go's client resumes after this code.
                 http2.reset_stream(self.stream, ngh2.ErrorCode.INTERNAL_ERROR)

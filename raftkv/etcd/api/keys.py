@@ -58,7 +58,7 @@ async def get(call: EtcdCall, request: Message) -> Fields:
         kvs = await _key_values(call, found.items)
     else:
         for key, item in found.items:
-            call.reserve(len(item.value))
+            call.allowance.reserve(len(item.value))
             call.hold(1, len(item.value))
             kvs = [key_value(key, item)]
     return {"header": call.header(found.revision), "kvs": kvs, "more": found.more, "count": found.count}
@@ -153,7 +153,7 @@ async def write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> An
 
 
 def _reserve(call: EtcdCall, operation: EtcdOperation) -> None:
-    call.reserve(call.database.result_bytes(Etcd(operation)))
+    call.allowance.reserve(call.database.result_bytes(Etcd(operation)))
 
 
 async def _counted(call: EtcdCall, result: Any) -> Any:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from raftkv.api.http.reservations import ITEM_BYTES
+from raftkv.api.http.allowance import ITEM_BYTES
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import NoSuchLease
 from raftkv.etcd.api.calls import EtcdCall, method
@@ -76,7 +76,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
     if found is None:
         return {"header": call.header(), "ID": request.ID, "TTL": -1}
     keys = list(call.database.leased_keys(request.ID, FIRST_KEY)) if request.keys else []
-    call.reserve(size_bytes := _REFERENCE_BYTES * len(keys) + sum(map(len, keys)))
+    call.allowance.reserve(size_bytes := _REFERENCE_BYTES * len(keys) + sum(map(len, keys)))
     call.hold(1, size_bytes)
     return {
         "header": call.header(),
@@ -93,7 +93,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
 @method("etcdserverpb.Lease.LeaseLeases", "lease/leases", "kv/lease/leases", is_read=True)
 async def list_leases(call: EtcdCall, request: Message) -> Fields:
     await call.database.service.barrier(call.deadline)
-    call.reserve(ITEM_BYTES * call.context.database.statistics().leases)
+    call.allowance.reserve(ITEM_BYTES * call.context.database.statistics().leases)
     ids = await call.database.etcd.lease_ids()
     call.hold(len(ids), 0)
     return {"header": call.header(), "leases": await TimeSlice().collect({"ID": each} for each in ids)}

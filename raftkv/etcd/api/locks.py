@@ -80,7 +80,7 @@ async def get_leader(call: EtcdCall, request: Message) -> Fields:
     revision = call.database.revision
     if (leader := await _first(call, _candidates(call, request.name))) is None:
         raise Status(Code.UNKNOWN, "election: no leader")
-    call.reserve(len(leader[1].value))
+    call.allowance.reserve(len(leader[1].value))
     return {"header": call.header(revision), "kv": key_value(*leader)}
 
 
@@ -219,16 +219,16 @@ async def _announce(
             seen, size_bytes = (leader[0], leader[1].mod_revision), len(leader[1].value)
             if seen == before:
                 return seen
-            if call.reservation.maybe_take(size_bytes):
+            if call.allowance.maybe_reserve(size_bytes):
                 # The observer keeps the value and its encoded message.
                 call.unsent_bytes = 2 * size_bytes
                 await call.send({"header": call.header(query.revision), "kv": key_value(*leader)})
                 return seen
             del leader
-            await call.reservation.take(size_bytes)
+            await call.allowance.wait_and_reserve(size_bytes)
         return None
     finally:
-        call.reservation.release()
+        call.allowance.release_reservation()
 
 
 def _candidates(call: EtcdCall, name: bytes) -> EtcdRange:

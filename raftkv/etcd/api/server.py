@@ -8,9 +8,9 @@ from typing import Any
 from urllib.parse import urlencode
 
 from raftkv.api.extension import ClientPort
+from raftkv.api.http.allowance import SMALL_BYTES, MustWait
 from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
 from raftkv.api.http.logins import STATE_TIMEOUT_S, count
-from raftkv.api.http.reservations import SMALL_BYTES, MustWait
 from raftkv.base.logs import get_logger
 from raftkv.database import Database
 from raftkv.database.authorized import UserDatabase
@@ -172,7 +172,7 @@ class EtcdServer:
 
         # The exception keeps what the handler has read, so the call waits outside of that block.
         call.release()
-        await call.reservation.take(size_bytes, call.deadline)
+        await call.allowance.wait_and_reserve(size_bytes, call.deadline)
         if call.is_outdated:
             raise Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again")
         return await method.handler(call, request)

@@ -17,7 +17,7 @@ from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import partial
 
-from raftkv.api.http.reservations import PAGE_BYTES, SMALL_BYTES
+from raftkv.api.http.allowance import PAGE_BYTES, SMALL_BYTES
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice, next_slice
 from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated, UserLimit
@@ -211,7 +211,7 @@ class _Stream:
         try:
             await self._pull_with_memory(watched, until)
         finally:
-            self._call.reservation.release()
+            self._call.allowance.release_reservation()
             self._call.unsent_bytes = 0
 
     async def _pull_with_memory(self, watched: _Watched, until: int) -> None:
@@ -223,7 +223,7 @@ class _Stream:
             await asyncio.sleep(_PAUSE_S)
             return self._wake(watched.id)
         if size_bytes := opened.load_bytes:
-            await call.reservation.take(size_bytes)
+            await call.allowance.wait_and_reserve(size_bytes)
         await opened.load(with_previous=watched.with_previous)
         try:
             changes, more = opened.pull(until)
@@ -269,7 +269,7 @@ class _Stream:
         if total_bytes > LARGE_BYTES:
             await next_slice()
         if total_bytes > SMALL_BYTES and _name_of(call, changes[0], with_previous) not in context.events:
-            await call.reservation.take(min(total_bytes, PAGE_BYTES))
+            await call.allowance.wait_and_reserve(min(total_bytes, PAGE_BYTES))
         while total_bytes > _SMALL_BYTES and context.budget.is_used_up:
             await asyncio.sleep(_PAUSE_S)
             await next_slice()

@@ -16,7 +16,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.http.reservations import Reservation
+from raftkv.api.http.allowance import Allowance
 from raftkv.errors import NoQuorum, Outcome, ShardMoved, TimedOut
 from raftkv.kv.store.ring import shard_of
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
@@ -213,7 +213,7 @@ def test_large_reads_are_sent_alone(node: RestNode) -> None:
 def test_gets_do_not_wait_for_memory(node: RestNode) -> None:
     node.store.put(b"k", b"v" * 16_000, None)
     pool = node.budget.for_clients
-    Reservation(pool).resize(pool.limit_bytes)
+    Allowance(pool).resize_reservation(pool.limit_bytes)
     assert kinds(joined(node, [GET] * 9)) == [*["get"] * 8, "alone"]
 
 

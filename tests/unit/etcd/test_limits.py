@@ -8,7 +8,7 @@ from itertools import pairwise
 import ngh2
 import pytest
 
-from raftkv.api.http.reservations import SMALL_BYTES
+from raftkv.api.http.allowance import SMALL_BYTES
 from raftkv.database.large_requests import next_slice
 from raftkv.etcd.api.calls import PART_BYTES
 from raftkv.etcd.formats.messages import Protobuf, class_of

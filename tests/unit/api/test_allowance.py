@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from raftkv.api.http.reservations import SMALL_BYTES, MustWait, Pool, Reservation
+from raftkv.api.http.allowance import SMALL_BYTES, Allowance, MustWait
+from raftkv.api.http.budget import Pool
 from tests.support.virtual_time import settle
 
 MIB = 1 << 20
@@ -14,13 +15,15 @@ MIB = 1 << 20
 
 async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() -> None:
     pool = Pool(4 * MIB)
-    first, huge, second, third = (Reservation(pool) for _ in range(4))
-    first.require(2 * MIB)
-    waits = [asyncio.create_task(each.take(size)) for each, size in ((huge, 9 * MIB), (second, MIB))]
+    first, huge, second, third = (Allowance(pool) for _ in range(4))
+    first.reserve(2 * MIB)
+    waits = [
+        asyncio.create_task(each.wait_and_reserve(size)) for each, size in ((huge, 9 * MIB), (second, MIB))
+    ]
     await settle()
     with pytest.raises(MustWait):
-        third.require(MIB)
-    third.require(SMALL_BYTES)
+        third.reserve(MIB)
+    third.reserve(SMALL_BYTES)
     assert pool.reserved_bytes == 2 * MIB
     waits[0].cancel()
     await waits[1]
@@ -29,11 +32,11 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
 
 async def test_a_request_that_has_memory_never_waits_and_a_huge_one_runs_alone() -> None:
     pool = Pool(4 * MIB)
-    first, huge = Reservation(pool), Reservation(pool)
-    first.require(MIB)
-    waiting = asyncio.create_task(huge.take(9 * MIB))
+    first, huge = Allowance(pool), Allowance(pool)
+    first.reserve(MIB)
+    waiting = asyncio.create_task(huge.wait_and_reserve(9 * MIB))
     await settle()
-    first.require(5 * MIB)
+    first.reserve(5 * MIB)
     first.release()
     await waiting
     assert pool.reserved_bytes == 9 * MIB

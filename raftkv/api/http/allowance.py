@@ -1,0 +1,112 @@
+"""Large reads reserve their memory before they use it, and wait for it in turn (decision 85).
+
+A handler calls ``Allowance.reserve`` as soon as it knows that it needs much memory, and before it has
+changed anything. If there is none, ``MustWait`` unwinds the handler, which frees what it has read. The server
+then waits for the memory, and calls the handler again. Streams wait between their events instead.
+
+Rules:
+
+- Up to ``SMALL_BYTES`` need no reservation, so small requests never wait.
+- A request that has memory never waits for more: its reservation grows, and later requests wait longer.
+- Requests of other groups have their own pool, and never ask a further group. So no wait is circular.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from math import inf
+
+from raftkv.api.http.budget import Pool
+from raftkv.base.text import size_text
+from raftkv.errors import Overloaded
+
+SMALL_BYTES = 128 << 10
+# A page of a list has this much of keys and values.
+PAGE_BYTES = 4 << 20
+# A key in a response takes this much memory, besides its own bytes.
+ITEM_BYTES = 400
+
+# A request that has waited keeps this share of its time for its work.
+_WORKING_SHARE = 0.25
+
+
+class MustWait(Exception):
+    """Raised if a handler lacks ``size_bytes`` of memory.
+
+    The handler has changed nothing, and must be called again once the memory is reserved.
+    """
+
+    def __init__(self, size_bytes: int) -> None:
+        super().__init__(f"{size_bytes} bytes must be reserved")
+        self.size_bytes = size_bytes
+
+
+class Allowance:
+    """The memory of one request or stream. Its owner must ``release`` it."""
+
+    # The amounts have defaults in the class, because most requests never change them.
+    reserved_bytes = 0
+
+    def __init__(self, pool: Pool) -> None:
+        """Reservations come from ``pool``."""
+        self._pool = pool
+
+    def release(self) -> None:
+        """Return all memory. Call this when the response was sent, or never will be."""
+        if self.reserved_bytes:
+            self.resize_reservation(0)
+
+    # -- memory that will be used --------------------------------------------------------------------------
+
+    def reserve(self, size_bytes: int) -> None:
+        """Reserve at least ``size_bytes`` in total.
+
+        Raises ``MustWait`` if that isn't possible now, after which the handler is called again. So the first
+        reservation must come before the handler changes anything. A stream uses ``wait_and_reserve`` instead.
+        """
+        if size_bytes > SMALL_BYTES and not self.maybe_reserve(size_bytes):
+            raise MustWait(size_bytes)
+
+    def maybe_reserve(self, size_bytes: int) -> bool:
+        """Like ``reserve``, but returns whether the memory is reserved, instead of raising."""
+        if size_bytes <= max(SMALL_BYTES, self.reserved_bytes):
+            return True
+        if not self.reserved_bytes and (self._pool.waiting or not self._pool.fits(size_bytes)):
+            return False
+        self.resize_reservation(size_bytes)
+        return True
+
+    async def wait_and_reserve(self, size_bytes: int, deadline: float = inf) -> None:
+        """Wait until at least ``size_bytes`` are reserved.
+
+        Raises ``Overloaded`` shortly before ``deadline``.
+        """
+        if self.maybe_reserve(size_bytes):
+            return
+        pool, loop = self._pool, asyncio.get_running_loop()
+        pool.waiting[self] = size_bytes, (turn := loop.create_future())
+        try:
+            async with asyncio.timeout(
+                None if deadline == inf else (deadline - loop.time()) * (1 - _WORKING_SHARE)
+            ):
+                await turn
+        except TimeoutError:
+            raise Overloaded(
+                f"other large reads use the {size_text(pool.limit_bytes)} that this node has for them "
+                "(--max-buffer-bytes), so the request wasn't executed: try again in a moment, read less at "
+                "once, or ask another node",
+                retry_after_ms=1000,
+            ) from None
+        finally:
+            pool.waiting.pop(self, None)
+            pool.serve()
+
+    def resize_reservation(self, size_bytes: int) -> None:
+        """Set the reservation to ``size_bytes`` without waiting, because that memory is already in use."""
+        self._pool.reserved_bytes += size_bytes - self.reserved_bytes
+        self.reserved_bytes = size_bytes
+        self._pool.serve()
+
+    def release_reservation(self) -> None:
+        if self.reserved_bytes:
+            self.resize_reservation(0)
