@@ -155,7 +155,7 @@ class Dispatcher:
                 )
             traffic.ended += 1
             connection.handling = None
-            exchange.release()
+            exchange.allowance.release_held()
         if traffic.is_draining:
             response.force_close()
 
@@ -230,7 +230,7 @@ class Dispatcher:
 
         Thousands of requests may have been admitted while there was still room.
         """
-        exchange.release()
+        exchange.allowance.release_held()
         try:
             self._budget.check()
         except Overloaded as error:

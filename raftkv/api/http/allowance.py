@@ -16,9 +16,10 @@ from __future__ import annotations
 import asyncio
 from math import inf
 
-from raftkv.api.http.budget import Pool
+from raftkv.api.http.budget import ByteBudget
 from raftkv.base.text import size_text
 from raftkv.errors import Overloaded
+from raftkv.kv.store.fair_share import NO_USER
 
 SMALL_BYTES = 128 << 10
 # A page of a list has this much of keys and values.
@@ -46,15 +47,39 @@ class Allowance:
 
     # The amounts have defaults in the class, because most requests never change them.
     reserved_bytes = 0
+    _held_bytes = 0
 
-    def __init__(self, pool: Pool) -> None:
-        """Reservations come from ``pool``."""
-        self._pool = pool
+    # The held bytes count towards this user's share.
+    _holder = NO_USER
+
+    def __init__(self, budget: ByteBudget, *, is_forwarded: bool = False) -> None:
+        """``is_forwarded`` says that the request comes from another group."""
+        self.budget = budget
+        self._pool = budget.for_groups if is_forwarded else budget.for_clients
 
     def release(self) -> None:
         """Return all memory. Call this when the response was sent, or never will be."""
         if self.reserved_bytes:
             self.resize_reservation(0)
+        if self._held_bytes:
+            self.release_held()
+
+    # -- memory that is in use -----------------------------------------------------------------------------
+
+    def hold(self, size_bytes: int, user: str = NO_USER) -> None:
+        """Count ``size_bytes`` more towards the byte budget and ``user``'s share of it, if both have room.
+
+        Raises ``Overloaded`` if the budget is used up, and ``UserLimit`` if the user's share is.
+        """
+        self.budget.hold(user, size_bytes)
+        self._holder = user
+        self._held_bytes += size_bytes
+
+    def release_held(self) -> None:
+        """Return the bytes that ``hold`` has counted."""
+        if self._held_bytes:
+            self.budget.release(self._holder, self._held_bytes)
+            self._held_bytes = 0
 
     # -- memory that will be used --------------------------------------------------------------------------
 

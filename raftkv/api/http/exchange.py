@@ -16,7 +16,6 @@ from raftkv.base.cluster_id import FORWARDED
 from raftkv.base.packed_headers import PREFER, is_preferred, pack
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import RaftkvError
-from raftkv.kv.store.fair_share import NO_USER
 
 # Parts of a stream are joined up to this size. Larger parts aren't copied.
 JOINED_BYTES = 16 << 10
@@ -26,11 +25,8 @@ class Exchange:
     """One request on a connection, from its headers until its response is sent."""
 
     __slots__ = (
-        "_held_bytes",
-        "_holder",
         "_pieces",
         "allowance",
-        "budget",
         "connection",
         "error",
         "extra_headers",
@@ -43,8 +39,7 @@ class Exchange:
     ) -> None:
         self.http = http
         self.connection = connection
-        self.budget = budget
-        self.allowance = Allowance(budget.for_groups if FORWARDED in http.headers else budget.for_clients)
+        self.allowance = Allowance(budget, is_forwarded=FORWARDED in http.headers)
 
         # The record is only written if there is an audit log.
         self.record = record
@@ -54,10 +49,6 @@ class Exchange:
 
         # ``error`` is set if the response reports an error.
         self.error: RaftkvError | None = None
-        self._held_bytes = 0
-
-        # The held bytes count towards this user's share.
-        self._holder = NO_USER
 
         # ``in_pieces`` keeps a large response and its body here until ``send``.
         self._pieces: tuple[web.StreamResponse, deque[bytes]] | None = None
@@ -69,21 +60,6 @@ class Exchange:
         http = self.http
         if http.headers.get("Expect", "").lower() == "100-continue" and http.version >= HttpVersion11:
             self.connection.open_transport().write(b"HTTP/1.1 100 Continue\r\n\r\n")
-
-    def hold(self, size_bytes: int, user: str = NO_USER) -> None:
-        """Count ``size_bytes`` of this request towards the node's memory budget and ``user``'s share of it.
-
-        Raises ``Overloaded`` if the budget is used up, and ``UserLimit`` if the user's share is.
-        """
-        self.budget.hold(user, size_bytes)
-        self._holder = user
-        self._held_bytes += size_bytes
-
-    def release(self) -> None:
-        """Return the bytes that ``hold`` has counted to the memory budget."""
-        if self._held_bytes:
-            self.budget.release(self._holder, self._held_bytes)
-            self._held_bytes = 0
 
     # -- the response --------------------------------------------------------------------------------------
 

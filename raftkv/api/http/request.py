@@ -331,7 +331,7 @@ class Request:
 
     def hold(self, size_bytes: int) -> None:
         """Count so many bytes towards the byte budget until the response. Raises ``Overloaded``."""
-        self.exchange.hold(size_bytes, self.database.user)
+        self.exchange.allowance.hold(size_bytes, self.database.user)
 
     def reserve(self, size_bytes: int) -> None:
         """Reserve memory until the response is sent. Raises ``MustWait``, after which the handler is called

@@ -275,7 +275,7 @@ class _Sender:
             was_counted = event.readers > 0
             event.readers += change
             if was_counted != (event.readers > 0):
-                self._request.exchange.budget.add(change * len(event.encoded(self._media_type)))
+                self._request.exchange.allowance.budget.add(change * len(event.encoded(self._media_type)))
 
 
 # -- in the OpenAPI document -------------------------------------------------------------------------------

@@ -203,7 +203,7 @@ class EtcdCall:
         self.context = context
         self.method = called
         self.connection = connection
-        self.allowance = Allowance(context.budget.for_clients)
+        self.allowance = Allowance(context.budget)
         is_long = called.has_small_requests or called.returns_stream
         self.max_message_bytes = context.max_stream_message_bytes if is_long else context.max_message_bytes
         self.requests: deque[bytes] = deque()

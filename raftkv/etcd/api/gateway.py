@@ -180,13 +180,13 @@ class _HttpCall(EtcdCall):
             if len(body.rest) > 2 * self.max_message_bytes:
                 raise too_large((http.content_length or len(body.rest)) * 3 // 4, self.max_message_bytes)
             if len(body.rest) > most_bytes and not self.method.has_small_requests:
-                self._exchange.hold(len(body.rest) - most_bytes)
+                self._exchange.allowance.hold(len(body.rest) - most_bytes)
                 most_bytes = len(body.rest)
         if body.rest.strip() or not is_stream:
             self.feed(bytes(body.rest))
 
     def release_request(self) -> None:
-        self._exchange.release()
+        self._exchange.allowance.release_held()
 
     async def write(self, pieces: Sequence[Piece]) -> None:
         await super().write([b'{"result":', *pieces, self._end] if self.method.returns_stream else pieces)

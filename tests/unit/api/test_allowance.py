@@ -7,15 +7,16 @@ import asyncio
 import pytest
 
 from raftkv.api.http.allowance import SMALL_BYTES, Allowance, MustWait
-from raftkv.api.http.budget import Pool
+from raftkv.api.http.budget import ByteBudget
 from tests.support.virtual_time import settle
 
 MIB = 1 << 20
 
 
 async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() -> None:
-    pool = Pool(4 * MIB)
-    first, huge, second, third = (Allowance(pool) for _ in range(4))
+    budget = ByteBudget(8 * MIB)
+    pool = budget.for_clients
+    first, huge, second, third = (Allowance(budget) for _ in range(4))
     first.reserve(2 * MIB)
     waits = [
         asyncio.create_task(each.wait_and_reserve(size)) for each, size in ((huge, 9 * MIB), (second, MIB))
@@ -31,8 +32,9 @@ async def test_smaller_requests_do_not_overtake_and_one_that_leaves_makes_way() 
 
 
 async def test_a_request_that_has_memory_never_waits_and_a_huge_one_runs_alone() -> None:
-    pool = Pool(4 * MIB)
-    first, huge = Allowance(pool), Allowance(pool)
+    budget = ByteBudget(8 * MIB)
+    pool = budget.for_clients
+    first, huge = Allowance(budget), Allowance(budget)
     first.reserve(MIB)
     waiting = asyncio.create_task(huge.wait_and_reserve(9 * MIB))
     await settle()

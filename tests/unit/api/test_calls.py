@@ -213,7 +213,7 @@ def test_large_reads_are_sent_alone(node: RestNode) -> None:
 def test_gets_do_not_wait_for_memory(node: RestNode) -> None:
     node.store.put(b"k", b"v" * 16_000, None)
     pool = node.budget.for_clients
-    Allowance(pool).resize_reservation(pool.limit_bytes)
+    Allowance(node.budget).resize_reservation(pool.limit_bytes)
     assert kinds(joined(node, [GET] * 9)) == [*["get"] * 8, "alone"]
 
 

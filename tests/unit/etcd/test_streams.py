@@ -207,7 +207,7 @@ def test_a_paused_watcher_neither_delays_others_nor_ends_for_them(
     with watching(node, gateway, over_grpc) as revisions:
         revision = put(node, MIB)
         node.wait(lambda: pool.reserved_bytes)
-        node.run((large_read := Allowance(pool)).wait_and_reserve(pool.limit_bytes))
+        node.run((large_read := Allowance(node.budget)).wait_and_reserve(pool.limit_bytes))
         loop.call(node.budget.add, 1 << 30)
         loop.skip(5)
         loop.call(node.budget.add, -1 << 30)
