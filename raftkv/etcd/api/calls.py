@@ -196,7 +196,7 @@ class EtcdCall:
     _returned_bytes = 0
     _peeked: Message | None = None
     _rows: HeldRows | None = None
-    _held_bytes = _waiting_bytes = 0
+    _waiting_bytes = 0
     _waiter: asyncio.Future[None] | None = None
 
     def __init__(self, context: CallContext, called: Method, connection: Any) -> None:
@@ -360,15 +360,13 @@ class EtcdCall:
 
     def count(self, items: int, size_bytes: int) -> None:
         """Counts more keys and bytes of the next response towards the byte budget."""
-        size_bytes += items * ITEM_BYTES
-        self._held_bytes += size_bytes
-        self.context.budget.add(size_bytes)
+        self.allowance.count_response(size_bytes + items * ITEM_BYTES)
 
     def hold(self, items: int, size_bytes: int) -> None:
         """Counts keys and bytes like ``count``, and raises an error if there is no memory for them."""
-        self.count(items, size_bytes)
+        self.allowance.count_response(size_bytes + items * ITEM_BYTES)
         if self.context.budget.is_used_up and self._is_large:
-            if self._held_bytes > self.context.limits.max_buffer_bytes // 2:
+            if self.allowance.response_bytes > self.context.limits.max_buffer_bytes // 2:
                 text = (
                     "raftkv: the response needs too much memory, for its number of keys or for values that "
                     "have been replaced: read in pages (limit), or raise --max-buffer-bytes"
@@ -384,13 +382,13 @@ class EtcdCall:
     def check_written(self) -> None:
         """Raises an error if other requests have left no memory for the response to an applied write."""
         budget = self.context.budget
-        if budget.is_used_up and self._is_large and budget.is_used_up_without(self._held_bytes):
+        if budget.is_used_up and self._is_large and budget.is_used_up_without(self.allowance.response_bytes):
             text = "raftkv: the request was executed, but its response was dropped (--max-buffer-bytes)"
             raise Status(Code.RESOURCE_EXHAUSTED, text, Outcome.UNKNOWN)
 
     @property
     def _is_large(self) -> bool:
-        return self._held_bytes > (_TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES)
+        return self.allowance.response_bytes > (_TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES)
 
     def release(self) -> None:
         """Releases the call's memory, when the call has ended or begins again."""
@@ -398,14 +396,13 @@ class EtcdCall:
         if self._rows is not None:
             self._rows.close()
             self._rows = None
-        if self._held_bytes or self._waiting_bytes:
-            self.context.budget.add(-self._held_bytes - self._waiting_bytes)
-            self._held_bytes = self._waiting_bytes = 0
+        if self._waiting_bytes:
+            self._count_waiting(-self._waiting_bytes)
 
     @property
     def is_in_pieces(self) -> bool:
         """Whether the next response is encoded in pieces, so that its fields may be ``Repeated``."""
-        return self._held_bytes > SMALL_BYTES
+        return self.allowance.response_bytes > SMALL_BYTES
 
     async def encode(self, response: Fields) -> list[Piece]:
         if not self.is_in_pieces:
@@ -418,9 +415,11 @@ class EtcdCall:
 
         A message begins with its length, so all pieces are encoded before the first is sent.
         """
-        data, most_bytes = encode(), self.context.limits.max_buffer_bytes
+        data = encode()
+        most_bytes = self.context.limits.max_buffer_bytes
+        kept_bytes = self.allowance.response_bytes
         has_room = self.context.budget.used_bytes < most_bytes // 2
-        if self._held_bytes <= SMALL_BYTES or (has_room and self._held_bytes < most_bytes // _KEPT_SHARE):
+        if kept_bytes <= SMALL_BYTES or (has_room and kept_bytes < most_bytes // _KEPT_SHARE):
             self.count(0, len(data))
             return data
         self.count(1, 0)
@@ -432,7 +431,7 @@ class EtcdCall:
 
     async def send_encoded(self, pieces: Sequence[Piece]) -> None:
         await self.write(pieces)
-        self.count(0, -self._held_bytes)
+        self.allowance.count_response(-self.allowance.response_bytes)
 
     async def write(self, pieces: Sequence[Piece]) -> None:
         """Writes one encoded message, as fast as the client reads. Raises ConnectionError if it is gone."""
@@ -469,7 +468,9 @@ class EtcdCall:
         The stream's waiting requests count, too. So call this again after each request: it may end the pause.
         """
         budget = self.context.budget
-        size_bytes = max(self.unsent_bytes, self._held_bytes) + self._waiting_bytes + QUEUED_BYTES
+        size_bytes = (
+            max(self.unsent_bytes, self.allowance.response_bytes) + self._waiting_bytes + QUEUED_BYTES
+        )
         other_bytes = budget.paused_bytes - self.paused_bytes
         self.paused_bytes = size_bytes if other_bytes + size_bytes <= budget.max_paused_bytes else 0
         budget.paused_bytes = other_bytes + self.paused_bytes
