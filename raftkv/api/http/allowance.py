@@ -47,6 +47,7 @@ class Allowance:
 
     # The amounts have defaults in the class, because most requests never change them.
     reserved_bytes = 0
+    received_bytes = 0
     response_bytes = 0
     _held_bytes = 0
 
@@ -64,8 +65,10 @@ class Allowance:
             self.resize_reservation(0)
         if self._held_bytes:
             self.release_held()
-        if self.response_bytes:
-            self.count_response(-self.response_bytes)
+        if counted_bytes := self.received_bytes + self.response_bytes:
+            self.budget.add(-counted_bytes)
+            self.received_bytes = 0
+            self.response_bytes = 0
 
     # -- memory that is in use -----------------------------------------------------------------------------
 
@@ -83,6 +86,11 @@ class Allowance:
         if self._held_bytes:
             self.budget.release(self._holder, self._held_bytes)
             self._held_bytes = 0
+
+    def count_received(self, change_bytes: int) -> None:
+        """Add ``change_bytes``, which may be negative, to the messages that the client has sent."""
+        self.received_bytes += change_bytes
+        self.budget.add(change_bytes)
 
     def count_response(self, change_bytes: int) -> None:
         """Add ``change_bytes``, which may be negative, to the response that is being built or sent."""

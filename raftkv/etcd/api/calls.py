@@ -196,7 +196,6 @@ class EtcdCall:
     _returned_bytes = 0
     _peeked: Message | None = None
     _rows: HeldRows | None = None
-    _waiting_bytes = 0
     _waiter: asyncio.Future[None] | None = None
 
     def __init__(self, context: CallContext, called: Method, connection: Any) -> None:
@@ -247,17 +246,13 @@ class EtcdCall:
             return
         self.requests.append(request)
         if self.method.takes_stream:
-            self._count_waiting(len(request) + _MESSAGE_BYTES)
+            self.allowance.count_received(len(request) + _MESSAGE_BYTES)
             most_bytes = SMALL_BYTES if self.context.budget.is_used_up else _MAX_WAITING_BYTES
-            if self._waiting_bytes > min(most_bytes, self.max_waiting_bytes):
+            if self.allowance.received_bytes > min(most_bytes, self.max_waiting_bytes):
                 self.abort(Status(Code.UNAVAILABLE, "raftkv: too many requests of this stream are waiting"))
             elif self.paused_bytes:
                 self.pause()
         self.wake()
-
-    def _count_waiting(self, change_bytes: int) -> None:
-        self._waiting_bytes += change_bytes
-        self.context.budget.add(change_bytes)
 
     def end(self) -> None:
         self.has_ended = True
@@ -298,7 +293,7 @@ class EtcdCall:
         """Removes the first of the ``requests``, and returns it decoded."""
         data, is_stream = self.requests.popleft(), self.method.takes_stream
         if is_stream:
-            self._count_waiting(-len(data) - _MESSAGE_BYTES)
+            self.allowance.count_received(-len(data) - _MESSAGE_BYTES)
         if self.is_compressed:
             data = self.decompress(data)
         self.request_bytes = len(data)
@@ -391,13 +386,17 @@ class EtcdCall:
         return self.allowance.response_bytes > (_TINY_BYTES if self.connection.unread_bytes else SMALL_BYTES)
 
     def release(self) -> None:
-        """Releases the call's memory, when the call has ended or begins again."""
-        self.allowance.release()
+        """Releases the call's memory, when the call has ended."""
         if self._rows is not None:
             self._rows.close()
             self._rows = None
-        if self._waiting_bytes:
-            self._count_waiting(-self._waiting_bytes)
+        self.allowance.release()
+
+    def release_response(self) -> None:
+        """Releases all memory except that of the request, before the handler is called again."""
+        received_bytes = self.allowance.received_bytes
+        self.release()
+        self.allowance.count_received(received_bytes)
 
     @property
     def is_in_pieces(self) -> bool:
@@ -469,7 +468,9 @@ class EtcdCall:
         """
         budget = self.context.budget
         size_bytes = (
-            max(self.unsent_bytes, self.allowance.response_bytes) + self._waiting_bytes + QUEUED_BYTES
+            max(self.unsent_bytes, self.allowance.response_bytes)
+            + self.allowance.received_bytes
+            + QUEUED_BYTES
         )
         other_bytes = budget.paused_bytes - self.paused_bytes
         self.paused_bytes = size_bytes if other_bytes + size_bytes <= budget.max_paused_bytes else 0

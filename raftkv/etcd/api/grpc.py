@@ -156,7 +156,8 @@ class GrpcConnection(asyncio.Protocol):
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.needs_leader = headers.get(b"hasleader") == b"true"
             call.is_compressed = headers.get(b"grpc-encoding") == b"gzip"
-            call.count_requests(0 if method.waits else _CALL_BYTES)
+            if not method.waits:
+                call.allowance.count_received(_CALL_BYTES)
             server.start(call)
 
     def _reject(self, stream: int, error: Status) -> None:
@@ -253,16 +254,10 @@ class _GrpcCall(EtcdCall):
     _has_head = _is_cancelled = False
     # This is the beginning of an incomplete message.
     _partial: bytearray | None = None
-    # The call and its request count this much in the byte budget.
-    _counted_bytes = 0
-
-    def count_requests(self, size_bytes: int) -> None:
-        self.context.budget.add(size_bytes - self._counted_bytes)
-        self._counted_bytes = size_bytes
 
     def release_request(self) -> None:
         self._partial = None
-        self.count_requests(0)
+        self.allowance.count_received(-self.allowance.received_bytes)
 
     def arrived(self, data: bytes, *, is_last: bool) -> None:
         if self.failure is None and not self.has_ended:
@@ -293,9 +288,10 @@ class _GrpcCall(EtcdCall):
             self._hold_request(len(data))
 
     def _hold_request(self, size_bytes: int) -> None:
-        if size_bytes > max(self._counted_bytes, _CALL_BYTES) and not self.method.has_small_requests:
+        counted_bytes = self.allowance.received_bytes
+        if size_bytes > max(counted_bytes, _CALL_BYTES) and not self.method.has_small_requests:
             self.context.budget.check()
-            self.count_requests(size_bytes)
+            self.allowance.count_received(size_bytes - counted_bytes)
 
     def decompress(self, request: bytes) -> bytes:
         if type(request) is not _Gzipped:
@@ -375,7 +371,6 @@ class _GrpcCall(EtcdCall):
     def finish(self, response: list[bytes], error: Status | None) -> None:
         connection, http2 = self.connection, self.connection.http2
         del connection.calls[self.stream]
-        self.count_requests(0)
         trailers = _OK if error is None else _trailers(self._for_retry(error))
         try:
             if response:

@@ -104,7 +104,7 @@ class EtcdServer:
                 raise call.failure
             call.task = asyncio.current_task(self._loop)
             response = await self._handle(call)
-            if not method.is_read:
+            if call.allowance.response_bytes and not method.is_read:
                 call.check_written()
             pieces = [] if response is None else await call.encode(response)
             if sum(map(len, pieces)) > SMALL_BYTES:
@@ -171,7 +171,7 @@ class EtcdServer:
             size_bytes = need.size_bytes
 
         # The exception keeps what the handler has read, so the call waits outside of that block.
-        call.release()
+        call.release_response()
         await call.allowance.wait_and_reserve(size_bytes, call.deadline)
         if call.is_outdated:
             raise Status(Code.UNAVAILABLE, "raftkv: the cluster has changed: call again")
