@@ -30,7 +30,7 @@ from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.client_certificates import certificate_required, is_probe
 from raftkv.api.http.connection import Connection
 from raftkv.api.http.exchange import Exchange
-from raftkv.api.http.logins import STATE_TIMEOUT_S, count
+from raftkv.api.http.logins import HttpCredentials
 from raftkv.api.http.parameters import REDIRECT
 from raftkv.api.http.request import Context, Request, timeout_before_login_s
 from raftkv.api.http.response import problem
@@ -105,6 +105,7 @@ class Dispatcher:
         self._database, self._service = port.database, port.database.service
         self._budget = port.clients.budget
         self._common_headers = port.clients.common_headers
+        self._admission = port.admission
         self._logins = port.logins
         self._audit = port.audit
         self._guard = port.guard
@@ -258,37 +259,30 @@ class Dispatcher:
     async def _database_for(self, exchange: Exchange, route: Route | None) -> Database:
         """Return the database with the permissions of the request's user.
 
-        ``route`` is None if no route matches. Raises ``Unauthenticated``, ``TooManyLogins`` and
-        ``UserLimit``, and ``PermissionDenied`` for a user without any role.
+        ``route`` is None if no route matches. Raises the errors of ``Admission.admit``.
         """
-        http, accounts = exchange.http, self._database.accounts
+        record = exchange.record
+        accounts = self._database.accounts
         if route is not None and route.is_open:
             # Open routes, such as health checks, aren't worth an audit record.
-            exchange.record.is_written = True
-            return self._database
-        if accounts.is_open:
-            exchange.record.database = self._database
+            record.is_written = True
             return self._database
         shows_state = route is not None and route.shows_state
-        wait_s = STATE_TIMEOUT_S if shows_state else timeout_before_login_s(http, self._context.limits)
-        deadline = asyncio.get_running_loop().time() + wait_s
-        if not (accounts.required or shows_state):
-            await accounts.settle(deadline)
-        if not accounts.required:
-            exchange.record.database = self._database
+
+        # A node that has just started shows its state at once.
+        if accounts.is_open or (shows_state and not accounts.required):
+            record.database = self._database
             return self._database
+        http = exchange.http
         may_only_read = route is not None and route.may_only_read
-        database = await self._logins.check(
-            http, deadline, shows_state=shows_state, may_only_read=may_only_read
+        record.database = await self._admission.admit(
+            HttpCredentials(self._logins, http, record),
+            exchange.connection,
+            timeout_before_login_s(http, self._context.limits),
+            is_write=http.method not in ("GET", "HEAD", "OPTIONS") and not may_only_read,
+            shows_state=shows_state,
         )
-        exchange.record.database = database
-        if not (database.session.is_root or database.sharding.has_accounts):
-            # This group no longer gets changes of the accounts, so the user may have been deleted.
-            database.sharding.require_member()
-        database.session.require_role()
-        if database.session.usage is not None:
-            count(database.session.usage, exchange.connection)
-        return database
+        return record.database
 
     async def _call(self, exchange: Exchange, method: str, match: Match) -> web.StreamResponse:
         http, route = exchange.http, match.methods.get(method)

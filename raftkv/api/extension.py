@@ -8,6 +8,7 @@ from typing import Protocol
 
 from aiohttp import web
 
+from raftkv.api.http.admission import Admission
 from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.connection_limits import Clients
 from raftkv.api.http.exchange import Exchange
@@ -26,6 +27,7 @@ class ClientPort:
     limits: ApiLimits
     clients: Clients
     guard: Guard
+    admission: Admission
     logins: Logins
     traffic: Traffic
     audit: AuditLog | None

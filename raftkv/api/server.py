@@ -12,6 +12,7 @@ from dataclasses import replace
 
 from raftkv.api.app import Dispatcher, MonitoringDispatcher
 from raftkv.api.extension import ClientPort, Extension
+from raftkv.api.http.admission import Admission
 from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.connection import Connection, http_server
 from raftkv.api.http.connection_limits import Clients, Refusal
@@ -48,7 +49,10 @@ class RestServer:
         service, guard = database.service, Guard(database, limits.allow_host, limits.allow_origin)
         self.clients = Clients(limits, service.cluster_id)
         self.traffic = Traffic(service.histograms)
-        port = ClientPort(database, limits, self.clients, guard, Logins(database), self.traffic, audit)
+        admission = Admission(database)
+        port = ClientPort(
+            database, limits, self.clients, guard, admission, Logins(database), self.traffic, audit
+        )
         self.extension = None if extension is None else extension(port)
         self._database = database
         self._forwarding = Forwarding(database, self.traffic)

@@ -13,7 +13,6 @@ import asyncio
 import binascii
 from base64 import b64decode
 from collections.abc import Callable
-from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, cast
 from urllib.parse import quote, unquote
@@ -21,6 +20,7 @@ from urllib.parse import quote, unquote
 from aiohttp import web
 from multidict import MultiMapping
 
+from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.connection import Connection, address_of
 from raftkv.base.certificate_names import NODE_URI, common_name, is_node
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, SENDER
@@ -29,14 +29,10 @@ from raftkv.database.auth.accounts import ROOT
 from raftkv.database.auth.etcd_logins import PREFIX as LOGIN_PREFIX
 from raftkv.database.auth.passwords import Source
 from raftkv.database.auth.sessions import Authentication, Session
-from raftkv.database.auth.usage import Usage
 from raftkv.database.authorized import UserDatabase
-from raftkv.errors import RaftkvError, Unauthenticated
+from raftkv.errors import Unauthenticated
 
 HEADER = "Authorization"
-
-# A request that only shows the node's state waits this long for the latest users and tokens.
-STATE_TIMEOUT_S = 0.5
 
 # A node has several tokens while the root token is being replaced.
 _MAX_NODE_TOKENS = 16
@@ -47,8 +43,10 @@ _ETCD_ONLY_PREFIX = "\n"
 
 
 class Logins:
+    """Checks credentials for all APIs of a node. ``database`` has no user's restrictions."""
+
     def __init__(self, database: NodeDatabase) -> None:
-        self._database = database
+        self.database = database
         self._authentication = Authentication(database.accounts)
 
         # The key is the header's value, or a NUL and the name in a certificate, or two NULs for a node's
@@ -73,28 +71,6 @@ class Logins:
         """Return the database of the user that a verified certificate names, or None if ``name`` is empty."""
         return self._find_or_check(f"\0{name}", self._authentication.by_certificate, name) if name else None
 
-    async def check(
-        self, http: web.BaseRequest, deadline: float, *, shows_state: bool, may_only_read: bool
-    ) -> UserDatabase:
-        """Catch up with the changes of users and tokens if necessary, and then ``find`` the user's database.
-
-        Raises the errors of ``find`` and ``catch_up``. ``Route`` describes the options.
-        """
-        is_write = http.method not in ("GET", "HEAD", "OPTIONS") and not may_only_read
-        if not self._database.accounts.are_known(for_write=is_write) and self._depends_on_accounts(http):
-            await self.catch_up(deadline, shows_state=shows_state)
-        database = await self.find(http)
-
-        # The forwarding node has already counted the request towards the user's limits.
-        if self.is_forwarded_by_node(http):
-            session = replace(database.session, is_counted=False)
-
-            # The user's name may be vouched for only by the node's own token, which can be revoked.
-            if CERTIFIED in http.headers:
-                session = session.only_while(lambda: self.is_forwarded_by_node(http))
-            return UserDatabase(self._database, session)
-        return database
-
     def is_forwarded_by_node(self, http: web.BaseRequest) -> bool:
         """Whether a node has forwarded the request, as its certificate or the root token proves."""
         if FORWARDED not in http.headers:
@@ -106,15 +82,7 @@ class Logins:
         """The address of the client, also of a forwarded request."""
         return http.headers[FORWARDED] if self.is_forwarded_by_node(http) else address_of(http.transport)
 
-    async def catch_up(self, deadline: float, *, shows_state: bool) -> None:
-        """Wait until this node knows all earlier changes of the accounts.
-
-        With ``shows_state``, errors such as a lost quorum are ignored.
-        """
-        with suppress(RaftkvError) if shows_state else nullcontext():
-            await self._database.accounts.catch_up(deadline)
-
-    def _depends_on_accounts(self, http: web.BaseRequest) -> bool:
+    def depends_on_accounts(self, http: web.BaseRequest) -> bool:
         """Whether the request has credentials other than the root token, which the accounts must verify."""
         if HEADER not in http.headers:
             return CERTIFIED in http.headers or bool(_certificate(http.transport))
@@ -179,21 +147,19 @@ class Logins:
         ``find``.
         """
         if (session := self._authentication.by_token_of(source[1], password)) is not None:
-            return password, UserDatabase(self._database, session)
+            return password, UserDatabase(self.database, session)
         session = await self._authentication.by_password(source, password)
-        token = await self._database.etcd_logins.create(
-            session, asyncio.get_running_loop().time() + timeout_s
-        )
-        return token, UserDatabase(self._database, session)
+        token = await self.database.etcd_logins.create(session, asyncio.get_running_loop().time() + timeout_s)
+        return token, UserDatabase(self.database, session)
 
     async def of_etcd_token(self, token: str, deadline: float) -> UserDatabase:
         """Return the database for a token from ``log_in``, or any raftkv token. Raises
         ``Unauthenticated``.
         """
-        logins, is_login = self._database.etcd_logins, token.startswith(LOGIN_PREFIX)
+        logins, is_login = self.database.etcd_logins, token.startswith(LOGIN_PREFIX)
         if is_login and not logins.use(token):
             # Another node may have just created the token.
-            await self._database.accounts.catch_up(deadline)
+            await self.database.accounts.catch_up(deadline)
             if not logins.use(token):
                 raise Unauthenticated("the token is unknown, or has expired")
         found = self._known.get(name := _ETCD_ONLY_PREFIX + token)
@@ -216,8 +182,42 @@ class Logins:
     def _remember(self, credentials: str, session: Session) -> UserDatabase:
         if len(self._known) >= _MAX_KNOWN:
             self._known.clear()
-        found = self._known[credentials] = UserDatabase(self._database, session)
+        found = self._known[credentials] = UserDatabase(self.database, session)
         return found
+
+
+class HttpCredentials:
+    """The ``admission.Credentials`` in an HTTP request. Its user is noted in ``record``."""
+
+    __slots__ = ("_http", "_logins", "_record")
+
+    def __init__(self, logins: Logins, http: web.BaseRequest, record: AuditRecord) -> None:
+        self._logins = logins
+        self._http = http
+        self._record = record
+
+    def depend_on_accounts(self) -> bool:
+        return self._logins.depends_on_accounts(self._http)
+
+    async def find_user(self, deadline: float) -> UserDatabase:
+        """Raises the errors of ``Logins.find``, and ``NotInStore``."""
+        logins = self._logins
+        http = self._http
+        database = await logins.find(http)
+
+        # The forwarding node has already counted the request towards the user's limits.
+        if FORWARDED in http.headers and logins.is_forwarded_by_node(http):
+            session = replace(database.session, is_counted=False)
+
+            # The user's name may be vouched for only by the node's own token, which can be revoked.
+            if CERTIFIED in http.headers:
+                session = session.only_while(lambda: logins.is_forwarded_by_node(http))
+            database = UserDatabase(logins.database, session)
+        self._record.database = database
+        if not (database.session.is_root or database.sharding.has_accounts):
+            # This group no longer gets changes of the accounts, so the user may have been deleted.
+            database.sharding.require_member()
+        return database
 
 
 def user_headers(connection: Connection, authorization: str | None) -> dict[str, str]:
@@ -248,17 +248,6 @@ def _certificate_name(transport: Any) -> str | None:
 def _certificate(transport: Any) -> Any:
     """Return the client's certificate, if it has presented one."""
     return None if transport is None else transport.get_extra_info("peercert")
-
-
-def count(usage: Usage, connection: Connection) -> None:
-    """Count a request towards its user's limits. Raises ``UserLimit``.
-
-    A connection belongs to the user who sent the last request on it.
-    """
-    if connection.usage is not usage and connection.usage is not None:
-        connection.usage.disconnected(connection)
-    usage.request(connection, asyncio.get_running_loop().time())
-    connection.usage = usage
 
 
 def _parse_basic(credentials: str) -> tuple[str, str]:

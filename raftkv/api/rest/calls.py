@@ -23,6 +23,7 @@ from urllib.parse import quote, urlencode
 from aiohttp.web import StreamResponse
 from msgspec import UNSET, Meta, UnsetType
 
+from raftkv.api.http.admission import count_request
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.documents import (
     Deleted,
@@ -34,7 +35,6 @@ from raftkv.api.http.documents import (
     described,
     has_bytes,
 )
-from raftkv.api.http.logins import count
 from raftkv.api.http.parameters import IDEMPOTENCY_KEY, MAX_REVISION, READ
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import KEY_PATH, KEY_ROUTE, Problem, problem_fields
@@ -241,7 +241,7 @@ class JoinedCalls:
             self._has_admission = False
             return
         if session.usage is not None:
-            count(session.usage, self._request.exchange.connection)
+            count_request(session.usage, self._request.exchange.connection)
         self._request.context.take_share(session.user)
         self._extra_shares += 1
 

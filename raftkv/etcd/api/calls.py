@@ -19,10 +19,10 @@ from math import inf
 from typing import Any, TypeVar
 
 from raftkv.api.extension import ClientPort
+from raftkv.api.http.admission import count_request
 from raftkv.api.http.allowance import ITEM_BYTES, SMALL_BYTES, Allowance
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import SharedEvents
-from raftkv.api.http.logins import count
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage
 from raftkv.database.etcd.held_rows import HeldRows
@@ -333,7 +333,7 @@ class EtcdCall:
             return most
         for admitted in range(0 if self.is_throttled else most):
             try:
-                count(self.usage, self.connection)
+                count_request(self.usage, self.connection)
             except UserLimit as error:
                 self.is_throttled = True
                 asyncio.get_running_loop().call_later((error.retry_after_ms or 1000) / 1000, self._continue)

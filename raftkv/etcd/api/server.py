@@ -10,9 +10,7 @@ from urllib.parse import urlencode
 from raftkv.api.extension import ClientPort
 from raftkv.api.http.allowance import SMALL_BYTES, MustWait
 from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
-from raftkv.api.http.logins import STATE_TIMEOUT_S, count
 from raftkv.base.logs import get_logger
-from raftkv.database import Database
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
 from raftkv.errors import (
@@ -68,7 +66,8 @@ class EtcdServer:
         self.context = CallContext(port)
         self.read_groups = ReadGroups(self.context, self.run)
         self._database, self._limits = port.database, port.limits
-        self._logins, self._traffic = port.logins, port.traffic
+        self._admission = port.admission
+        self._traffic = port.traffic
         self._service, self._accounts = port.database.service, port.database.accounts
         self._audit = port.audit
         self._loop = asyncio.get_running_loop()
@@ -240,8 +239,16 @@ class EtcdServer:
 
         Returns False if the call was rejected within its stream, as etcd does.
         """
+        if (transport := call.connection.transport) is None:
+            raise ConnectionResetError("the client is gone")
         try:
-            call.database = await self._database_for(call)
+            call.database = await self._admission.admit(
+                _EtcdCredentials(call, transport),
+                call.connection,
+                self.context.timeout_s,
+                is_write=not call.method.is_read,
+                shows_state=call.method.shows_state,
+            )
         except (Status, Unauthenticated, PermissionDenied) as error:
             if call.method.handler is not watch.watch:
                 raise
@@ -249,39 +256,9 @@ class EtcdServer:
             self._admit_anonymous(call)
             await watch.reject(call, status_of(error))
             return False
+        if (session := call.database.session) is not None:
+            call.usage = session.usage
         return True
-
-    async def _database_for(self, call: EtcdCall) -> Database:
-        accounts, method, transport = self._accounts, call.method, call.connection.transport
-        if transport is None:
-            raise ConnectionResetError("the client is gone")
-        deadline = self._loop.time() + STATE_TIMEOUT_S if method.shows_state else call.deadline
-        if not accounts.are_known(for_write=not method.is_read):
-            await self._logins.catch_up(deadline, shows_state=method.shows_state)
-        if not accounts.required:
-            return self._database
-        if call.token:
-            database = await self._logins.of_etcd_token(call.token, deadline)
-        else:
-            database = self._database_of_certificate(transport)
-
-        # The audit log needs the user, even if the call is rejected now.
-        call.database = database
-        database.session.require_role()
-        call.usage = database.session.usage
-        if call.usage is not None and call.connection.transport is not None:
-            count(call.usage, call.connection)
-        return database
-
-    def _database_of_certificate(self, transport: Any) -> UserDatabase:
-        try:
-            database = self._logins.of_certificate(transport)
-        except Unauthenticated as error:
-            # For etcd, such a certificate names a user without permissions.
-            raise PermissionDenied(error.detail) from None
-        if database is None:
-            raise invalid("user name is empty")
-        return database
 
     # -- calls that wait -----------------------------------------------------------------------------------
 
@@ -342,6 +319,38 @@ class EtcdServer:
         """Ends the calls that wait, because the node is stopping."""
         self.context.draining.set()
         in_batches(lambda call: call.abort(Status(Code.UNAVAILABLE, STOPPED)), self._waiting)
+
+
+class _EtcdCredentials:
+    """The ``admission.Credentials`` of a call: its token, or else the certificate of its ``transport``."""
+
+    __slots__ = ("_call", "_transport")
+
+    def __init__(self, call: EtcdCall, transport: Any) -> None:
+        self._call = call
+        self._transport = transport
+
+    def depend_on_accounts(self) -> bool:
+        return True
+
+    async def find_user(self, deadline: float) -> UserDatabase:
+        call = self._call
+        if call.token:
+            database = await call.context.logins.of_etcd_token(call.token, deadline)
+        else:
+            database = self._database_of_certificate()
+        call.database = database
+        return database
+
+    def _database_of_certificate(self) -> UserDatabase:
+        try:
+            database = self._call.context.logins.of_certificate(self._transport)
+        except Unauthenticated as error:
+            # For etcd, such a certificate names a user without permissions.
+            raise PermissionDenied(error.detail) from None
+        if database is None:
+            raise invalid("user name is empty")
+        return database
 
 
 def _is_revoked_in_pause(call: EtcdCall) -> bool:

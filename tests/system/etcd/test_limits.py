@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 import pytest
 
-from raftkv.api.http import logins
+from raftkv.api.http import admission
 from raftkv.etcd.api import watch
 from tests.support.api.client import request_bytes
 from tests.support.api.node import RestNode
@@ -217,8 +217,8 @@ def test_each_message_counts_as_a_request(
     gateway: Server, rpc: Grpc, monkeypatch: pytest.MonkeyPatch, name: str, message: dict[str, Any]
 ) -> None:
     log_in_with_limits(gateway, rpc, ["all"], requests_per_s=100)
-    admitted, count = [], logins.count
-    monkeypatch.setattr("raftkv.etcd.api.calls.count", lambda *given: admitted.append(count(*given)))
+    admitted, count = [], admission.count_request
+    monkeypatch.setattr("raftkv.etcd.api.calls.count_request", lambda *given: admitted.append(count(*given)))
     stream = rpc.stream(name, *[message] * 110)
     for _ in range(110):  # beyond the limit, they wait instead of failing
         next(stream)

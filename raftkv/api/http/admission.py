@@ -1,0 +1,110 @@
+"""Who may make a request, and how many. All APIs of the client port share these rules (decision 112).
+
+Whatever carries a request, it takes these steps:
+
+1. ``Admission.admit`` finds its user, and applies that user's limits. The API only says how its
+   ``Credentials`` name a user. The database that it gets back checks the permissions.
+2. An ``Allowance`` keeps the request's memory, until ``release``.
+3. ``Traffic`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
+
+If an admitted request carries further ones, such as joined calls or the messages of a stream, each of them is
+counted with ``count_request``.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext, suppress
+from typing import Protocol
+
+from raftkv.database import Database
+from raftkv.database.auth.usage import Usage
+from raftkv.database.authorized import UserDatabase
+from raftkv.errors import RaftkvError
+
+# A request that only shows the node's state waits this long for the latest users and tokens.
+_STATE_TIMEOUT_S = 0.5
+
+
+class Credentials(Protocol):
+    """What a request presents to name its user, in the form that its API has for that."""
+
+    def depend_on_accounts(self) -> bool:
+        """Whether the user can only be found with recent accounts."""
+        ...
+
+    async def find_user(self, deadline: float) -> UserDatabase:
+        """Return the user's database, and note it for the audit log, because the request may yet be rejected.
+
+        Raises a ``RaftkvError`` if the credentials are missing or invalid.
+        """
+        ...
+
+
+class UserConnection(Protocol):
+    """A client's connection. When it is lost, it must call ``usage.disconnected``."""
+
+    # This is the usage of the last user with limits who sent a request on the connection.
+    usage: Usage | None
+
+    @property
+    def transport(self) -> object:
+        """None if the client is gone."""
+        ...
+
+
+class Admission:
+    """Admits the requests of one port. ``database`` has no user's restrictions."""
+
+    def __init__(self, database: Database) -> None:
+        self._database = database
+        self._accounts = database.accounts
+
+    async def admit(
+        self,
+        credentials: Credentials,
+        connection: UserConnection,
+        timeout_s: float,
+        *,
+        is_write: bool,
+        shows_state: bool,
+    ) -> Database:
+        """Return the database with the permissions of a request's user.
+
+        If this node may have missed changes of the accounts, it first catches up, for at most ``timeout_s``.
+        A request that ``shows_state`` of the node or its cluster waits only briefly, and needs no quorum.
+
+        While ``accounts.is_open``, this returns the node's own database, so a caller may skip it.
+
+        Raises the errors of ``Credentials.find_user`` and ``Accounts.catch_up``, ``PermissionDenied`` for a
+        user without any role, and ``UserLimit``.
+        """
+        accounts = self._accounts
+        deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
+        if accounts.required:
+            must_catch_up = not accounts.are_known(for_write=is_write) and credentials.depend_on_accounts()
+        else:
+            # A node that has just started may yet learn that credentials are required.
+            must_catch_up = not accounts.settles()
+        if must_catch_up:
+            with suppress(RaftkvError) if shows_state else nullcontext():
+                await accounts.catch_up(deadline)
+        if not accounts.required:
+            return self._database
+        database = await credentials.find_user(deadline)
+        session = database.session
+        session.require_role()
+        if session.usage is not None:
+            count_request(session.usage, connection)
+        return database
+
+
+def count_request(usage: Usage, connection: UserConnection) -> None:
+    """Count a request towards its user's limits. Raises ``UserLimit``.
+
+    A connection belongs to the user who sent the last request on it.
+    """
+    if connection.usage is not usage and connection.usage is not None:
+        connection.usage.disconnected(connection)
+    usage.request(connection, asyncio.get_running_loop().time())
+    connection.usage = usage
