@@ -112,7 +112,7 @@ class Dispatcher:
         self._traffic = port.traffic
         self._forwarding = forwarding
         self._extension = extension
-        self._context = Context(port.limits, forwarding, port.traffic, port.audit)
+        self._context = Context(port.limits, port.admission, forwarding, port.traffic, port.audit)
         self._router = Router(self.routes)
 
     async def handle(self, http: web.BaseRequest, connection: Connection) -> web.StreamResponse:
@@ -309,7 +309,7 @@ class Dispatcher:
         ):
             return _closed_if_body_may_follow(http, self._redirected(http, leader))
         user = database.user
-        self._context.take_share(user)
+        self._admission.take_share(user)
         try:
             if route.signature.body is None and route.method != "GET":
                 # Even a write that needs no body waits for it: ``_cancelled`` relies on that.
@@ -330,7 +330,7 @@ class Dispatcher:
                 sharding.require_member()
             return await route.handler(request)
         finally:
-            self._context.in_progress.add(user, -1)
+            self._admission.return_share(user)
 
     async def _rule_out_missed_join(self, request: Request, route: Route) -> None:
         """Catch up with the log before this node acts as the whole store.

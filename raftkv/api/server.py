@@ -49,7 +49,7 @@ class RestServer:
         service, guard = database.service, Guard(database, limits.allow_host, limits.allow_origin)
         self.clients = Clients(limits, service.cluster_id)
         self.traffic = Traffic(service.histograms)
-        admission = Admission(database)
+        admission = Admission(database, limits.max_connections)
         port = ClientPort(
             database, limits, self.clients, guard, admission, Logins(database), self.traffic, audit
         )
@@ -60,7 +60,8 @@ class RestServer:
         self._http = http_server(self._dispatcher.handle)
         limits = replace(limits, max_connections=_MONITORING_CONNECTIONS, client_cert_auth=False)
         self._monitors = Clients(limits, service.cluster_id)
-        port = replace(port, limits=limits, clients=self._monitors, audit=None)
+        admission = Admission(database, limits.max_connections)
+        port = replace(port, limits=limits, clients=self._monitors, admission=admission, audit=None)
         self._monitoring = http_server(MonitoringDispatcher(port, self._forwarding, self.extension).handle)
 
     def __call__(self) -> asyncio.Protocol:

@@ -4,8 +4,10 @@ Whatever carries a request, it takes these steps:
 
 1. ``Admission.admit`` finds its user, and applies that user's limits. The API only says how its
    ``Credentials`` name a user. The database that it gets back checks the permissions.
-2. An ``Allowance`` keeps the request's memory, until ``release``.
-3. ``Traffic`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
+2. ``Admission.take_share`` limits how many requests the user has in progress, until ``return_share``. Only
+   etcd's API skips this step.
+3. An ``Allowance`` keeps the request's memory, until ``release``.
+4. ``Traffic`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
 If an admitted request carries further ones, such as joined calls or the messages of a stream, each of them is
 counted with ``count_request``.
@@ -18,9 +20,10 @@ from contextlib import nullcontext, suppress
 from typing import Protocol
 
 from raftkv.database import Database
-from raftkv.database.auth.usage import Usage
+from raftkv.database.auth.usage import Usage, require_share
 from raftkv.database.authorized import UserDatabase
 from raftkv.errors import RaftkvError
+from raftkv.kv.store.fair_share import NO_USER, FairShares
 
 # A request that only shows the node's state waits this long for the latest users and tokens.
 _STATE_TIMEOUT_S = 0.5
@@ -56,9 +59,14 @@ class UserConnection(Protocol):
 class Admission:
     """Admits the requests of one port. ``database`` has no user's restrictions."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, max_connections: int) -> None:
         self._database = database
         self._accounts = database.accounts
+        self._max_connections = max_connections
+
+        # This counts the requests and joined calls in progress. A connection that has any of them is never
+        # closed to make room.
+        self._in_progress = FairShares()
 
     async def admit(
         self,
@@ -97,6 +105,16 @@ class Admission:
         if session.usage is not None:
             count_request(session.usage, connection)
         return database
+
+    def take_share(self, user: str) -> None:
+        """Count a request of ``user`` as in progress, until ``return_share``. Raises ``UserLimit``."""
+        if user != NO_USER:
+            what = "requests in progress (--max-connections)"
+            require_share(self._in_progress, user, self._max_connections, what)
+        self._in_progress.add(user, 1)
+
+    def return_share(self, user: str, requests: int = 1) -> None:
+        self._in_progress.add(user, -requests)
 
 
 def count_request(usage: Usage, connection: UserConnection) -> None:

@@ -18,6 +18,7 @@ from aiohttp.web import Response
 from msgspec import Struct
 from multidict import MultiMapping
 
+from raftkv.api.http.admission import Admission
 from raftkv.api.http.audit import AuditLog
 from raftkv.api.http.documents import Document, Schema
 from raftkv.api.http.events import SharedEvents, StreamEvent
@@ -41,7 +42,6 @@ from raftkv.api.http.traffic import Traffic
 from raftkv.base.cluster_id import FORWARDED, REQUEST_ID
 from raftkv.base.text import over_limit, size_text
 from raftkv.database import Consistency, Database, Freshness
-from raftkv.database.auth.usage import require_share
 from raftkv.database.history.moments import Moment
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
 from raftkv.errors import (
@@ -53,7 +53,6 @@ from raftkv.errors import (
     UnsupportedMediaType,
 )
 from raftkv.kv.commands.commands import UserCommand
-from raftkv.kv.store.fair_share import FairShares
 
 T = TypeVar("T")
 D = TypeVar("D", bound=Document)
@@ -111,6 +110,7 @@ class Context:
     """What the requests of one node share."""
 
     limits: ApiLimits
+    admission: Admission
     forwarding: Forwarder
     traffic: Traffic
     audit: AuditLog | None = None
@@ -118,18 +118,6 @@ class Context:
 
     # This many backups are being sent.
     backups: int = 0
-    # ``in_progress`` counts the requests and joined calls in progress. A connection that has any of them is
-    # never closed to make room.
-    in_progress: FairShares = field(default_factory=FairShares)
-
-    def take_share(self, user: str) -> None:
-        """Count a request of ``user`` in ``in_progress``. Raises ``UserLimit``.
-
-        The caller must subtract the request when it ends.
-        """
-        most = self.limits.max_connections
-        require_share(self.in_progress, user, most, "requests in progress (--max-connections)")
-        self.in_progress.add(user, 1)
 
 
 class WriteOptions(TypedDict):

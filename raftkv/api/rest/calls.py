@@ -193,7 +193,7 @@ class JoinedCalls:
                     self._failed(at, error)
                 del self._writes[at]
         finally:
-            self._request.context.in_progress.add(self._database.user, -self._extra_shares)
+            self._request.context.admission.return_share(self._database.user, self._extra_shares)
             for at, write in self._writes.items():
                 write.cancel()
                 self._record(at, None)
@@ -242,7 +242,7 @@ class JoinedCalls:
             return
         if session.usage is not None:
             count_request(session.usage, self._request.exchange.connection)
-        self._request.context.take_share(session.user)
+        self._request.context.admission.take_share(session.user)
         self._extra_shares += 1
 
     def _maybe_reserve(self, size_bytes: int) -> bool:
