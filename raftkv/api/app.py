@@ -32,7 +32,7 @@ from raftkv.api.http.connection import Connection
 from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.logins import HttpCredentials
 from raftkv.api.http.parameters import REDIRECT
-from raftkv.api.http.request import Context, Request, timeout_before_login_s
+from raftkv.api.http.request import Context, Request, timeout_before_login_s, timeout_s
 from raftkv.api.http.response import problem
 from raftkv.api.http.routes import Match, Route, Router, Routes, json_only
 from raftkv.api.rest import (
@@ -109,10 +109,12 @@ class Dispatcher:
         self._logins = port.logins
         self._audit = port.audit
         self._guard = port.guard
+        self._requires_certificate = port.limits.client_cert_auth
         self._traffic = port.traffic
         self._forwarding = forwarding
         self._extension = extension
         self._context = Context(port.limits, port.admission, forwarding, port.traffic, port.audit)
+        self._default_timeout_s = timeout_s(port.limits)
         self._router = Router(self.routes)
 
     async def handle(self, http: web.BaseRequest, connection: Connection) -> web.StreamResponse:
@@ -195,7 +197,7 @@ class Dispatcher:
                 exchange.extra_headers |= self._guard.cors_headers(http.headers)
             if SENDER in http.headers:
                 exchange.extra_headers[SENDER] = str(self._database.sharding.identity)
-            if self._lacks_certificate(exchange) and not is_probe(http):
+            if self._requires_certificate and _lacks_certificate(exchange) and not is_probe(http):
                 raise certificate_required()
             if extension is not None:
                 return await extension.handle(exchange)
@@ -216,15 +218,6 @@ class Dispatcher:
             raise
         except Exception as error:
             return self._failed(exchange, error)
-
-    def _lacks_certificate(self, exchange: Exchange) -> bool:
-        """Whether this node requires a certificate and the client has none.
-
-        The certificate of a forwarding node doesn't count as the client's.
-        """
-        headers, connection = exchange.http.headers, exchange.connection
-        is_missing = FORWARDED in headers and CERTIFIED not in headers
-        return connection.lacks_certificate or (is_missing and self._context.limits.client_cert_auth)
 
     def _check_memory(self, exchange: Exchange) -> None:
         """Raise ``Overloaded`` if there is no memory for a large response.
@@ -275,10 +268,12 @@ class Dispatcher:
             return self._database
         http = exchange.http
         may_only_read = route is not None and route.may_only_read
+        has_query = bool(http.rel_url.raw_query_string)
+        wait_s = timeout_before_login_s(http, self._context.limits) if has_query else self._default_timeout_s
         record.database = await self._admission.admit(
             HttpCredentials(self._logins, http, record),
             exchange.connection,
-            timeout_before_login_s(http, self._context.limits),
+            wait_s,
             is_write=http.method not in ("GET", "HEAD", "OPTIONS") and not may_only_read,
             shows_state=shows_state,
         )
@@ -383,6 +378,12 @@ def refusal_at_metrics_port(http: web.BaseRequest) -> web.Response | None:
         return None
     detail = "this port only has /metrics, /health, /livez and /readyz: use the node's client port"
     return _closed_if_body_may_follow(http, problem(NotFound(detail)))
+
+
+def _lacks_certificate(exchange: Exchange) -> bool:
+    """Whether the client has no certificate. That of a forwarding node doesn't count as the client's."""
+    headers = exchange.http.headers
+    return exchange.connection.lacks_certificate or (FORWARDED in headers and CERTIFIED not in headers)
 
 
 def _not_found(http: web.BaseRequest) -> NotFound:

@@ -25,9 +25,10 @@ from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import SharedEvents
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage
+from raftkv.database.authorized import UserDatabase
 from raftkv.database.etcd.held_rows import HeldRows
 from raftkv.database.large_requests import TimeSlice, next_slice
-from raftkv.errors import Outcome, RaftkvError, UserLimit
+from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimit
 from raftkv.etcd.api.status import Code, Status, invalid
 from raftkv.etcd.formats.messages import POOL, Deferred, Descriptor, Fields, Format, Message, Piece
 from raftkv.kv.commands.commands import Etcd, UserCommand
@@ -239,6 +240,32 @@ class EtcdCall:
             self.context.audit.write(record, 200 if error is None else error.status, error)
         self.operation, self.query = None, ""
 
+    # -- the call as ``admission.Credentials`` -------------------------------------------------------------
+
+    def depend_on_accounts(self) -> bool:
+        return True
+
+    async def find_user(self, deadline: float) -> UserDatabase:
+        """Returns the database of the user that the token names, or else the client's certificate."""
+        if self.token:
+            database = await self.context.logins.of_etcd_token(self.token, deadline)
+        else:
+            database = self._database_of_certificate()
+        self.database = database
+        return database
+
+    def _database_of_certificate(self) -> UserDatabase:
+        if self.connection.transport is None:
+            raise ConnectionResetError("the client is gone")
+        try:
+            database = self.context.logins.of_certificate(self.connection.transport)
+        except Unauthenticated as error:
+            # For etcd, such a certificate names a user without permissions.
+            raise PermissionDenied(error.detail) from None
+        if database is None:
+            raise invalid("user name is empty")
+        return database
+
     # -- requests ------------------------------------------------------------------------------------------
 
     def feed(self, request: bytes) -> None:
@@ -404,7 +431,7 @@ class EtcdCall:
         return self.allowance.response_bytes > SMALL_BYTES
 
     async def encode(self, response: Fields) -> list[Piece]:
-        if not self.is_in_pieces:
+        if self.allowance.response_bytes <= SMALL_BYTES:
             return [self.format.encode(self.method.response, response)]
         pieces = self.format.pieces(self.method.response, response, self.make_piece)
         return list(filter(None, await TimeSlice().collect(pieces)))

@@ -11,7 +11,6 @@ from raftkv.api.extension import ClientPort
 from raftkv.api.http.allowance import SMALL_BYTES, MustWait
 from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
 from raftkv.base.logs import get_logger
-from raftkv.database.authorized import UserDatabase
 from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
 from raftkv.errors import (
     NoQuorum,
@@ -25,7 +24,7 @@ from raftkv.errors import (
 from raftkv.etcd.api import auth, health, keys, leases, locks, maintenance, members, watch
 from raftkv.etcd.api.calls import CallContext, EtcdCall
 from raftkv.etcd.api.read_groups import ReadGroups
-from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, invalid, status_of, too_large
+from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, status_of, too_large
 from raftkv.etcd.formats.messages import Fields, Message
 from raftkv.kv.store.fair_share import FairShares, share_used_up
 
@@ -125,7 +124,8 @@ class EtcdServer:
             self._traffic.timed("POST", method.grpc_path, call.began_s)
         elif call in self._waiting:
             self._forget_waiting(call)
-        self._anonymous_calls.pop(call, None)
+        if self._anonymous_calls:
+            self._anonymous_calls.pop(call, None)
         if not is_recorded:
             call.record(status)
         if status is not None and status.detail in _AUTH_ERRORS and method.grpc_path.startswith(_RECIPES):
@@ -239,12 +239,13 @@ class EtcdServer:
 
         Returns False if the call was rejected within its stream, as etcd does.
         """
-        if (transport := call.connection.transport) is None:
+        connection = call.connection
+        if connection.transport is None:
             raise ConnectionResetError("the client is gone")
         try:
             call.database = await self._admission.admit(
-                _EtcdCredentials(call, transport),
-                call.connection,
+                call,
+                connection,
                 self.context.timeout_s,
                 is_write=not call.method.is_read,
                 shows_state=call.method.shows_state,
@@ -319,38 +320,6 @@ class EtcdServer:
         """Ends the calls that wait, because the node is stopping."""
         self.context.draining.set()
         in_batches(lambda call: call.abort(Status(Code.UNAVAILABLE, STOPPED)), self._waiting)
-
-
-class _EtcdCredentials:
-    """The ``admission.Credentials`` of a call: its token, or else the certificate of its ``transport``."""
-
-    __slots__ = ("_call", "_transport")
-
-    def __init__(self, call: EtcdCall, transport: Any) -> None:
-        self._call = call
-        self._transport = transport
-
-    def depend_on_accounts(self) -> bool:
-        return True
-
-    async def find_user(self, deadline: float) -> UserDatabase:
-        call = self._call
-        if call.token:
-            database = await call.context.logins.of_etcd_token(call.token, deadline)
-        else:
-            database = self._database_of_certificate()
-        call.database = database
-        return database
-
-    def _database_of_certificate(self) -> UserDatabase:
-        try:
-            database = self._call.context.logins.of_certificate(self._transport)
-        except Unauthenticated as error:
-            # For etcd, such a certificate names a user without permissions.
-            raise PermissionDenied(error.detail) from None
-        if database is None:
-            raise invalid("user name is empty")
-        return database
 
 
 def _is_revoked_in_pause(call: EtcdCall) -> bool:
