@@ -126,3 +126,7 @@ def count_request(usage: Usage, connection: UserConnection) -> None:
         connection.usage.disconnected(connection)
     usage.request(connection, asyncio.get_running_loop().time())
     connection.usage = usage
+
+    # The client may have left while its request waited. Then nothing else would end the connection's count.
+    if connection.transport is None:
+        usage.disconnected(connection)

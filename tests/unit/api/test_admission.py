@@ -1,0 +1,77 @@
+"""REST, joined calls and etcd's API admit a user's requests by the same rules."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from contextlib import closing
+from math import inf
+
+import pytest
+
+from tests.support.api.accounts import ROOT_TOKEN, Accounts, create_accounts
+from tests.support.api.barriers import HeldBarriers
+from tests.support.api.client import Connection, request_bytes
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+Sent = tuple[str, str, bytes]
+
+_CALLS = [{"get": {"key": "k"}}, {"get": {"key": "k"}}]
+PUT: Sent = ("PUT", "/v1/kv/k", b"v")
+JOINED_GETS: Sent = ("POST", "/v1/calls", json.dumps({"calls": _CALLS}).encode())
+ETCD_PUT: Sent = ("POST", "/v3/kv/put", b'{"key": "aw=="}')
+
+in_each_api = pytest.mark.parametrize("sent", [PUT, JOINED_GETS, ETCD_PUT], ids=["REST", "joined", "etcd"])
+
+
+@pytest.fixture
+def node(loop: MemoryLoop) -> Iterator[RestNode]:
+    with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node:
+        yield node
+
+
+@pytest.fixture
+def accounts(node: RestNode) -> Accounts:
+    return create_accounts(node)
+
+
+def limit(node: RestNode, user: str, **limits: int) -> None:
+    accounts = node.service.database.accounts
+    node.run(accounts.put_user(user, roles=None, password=None, limits=limits, deadline=inf))
+
+
+@in_each_api
+def test_all_apis_use_up_the_same_rate(node: RestNode, accounts: Accounts, sent: Sent) -> None:
+    limit(node, "everywhere", requests_per_s=2)
+    method, path, body = sent
+    user = accounts.headers["everywhere"]
+    with Connection(node) as client:
+        assert client.request("GET", "/v1/kv/k", user).status == 404
+        assert client.request(method, path, user, body).status < 300
+        assert client.request("GET", "/v1/kv/k", user).json["code"] == "user_limit"
+
+
+@in_each_api
+def test_a_client_that_leaves_before_it_is_counted_keeps_no_connection(
+    node: RestNode, accounts: Accounts, monkeypatch: pytest.MonkeyPatch, sent: Sent
+) -> None:
+    limit(node, "everywhere", connections=1)
+    method, path, body = sent
+    user = accounts.headers["everywhere"]
+
+    # A write is counted after the node has caught up with the accounts, and a joined get after its barrier.
+    node.service.staleness = 60_000.0
+    with monkeypatch.context() as patches:
+        barriers = HeldBarriers(node, patches)
+        with Connection(node) as client:
+            client.send(request_bytes(method, path, user, body))
+            barriers.wait_for(1)
+            (lost,) = node.connections
+            node.loop.call(lost.transport.abort)
+            node.wait(lambda: lost.transport is None)
+    node.service.staleness = 0.0
+    barriers.release(0)
+    node.wait(lambda: node.is_idle)
+    with Connection(node) as client:
+        assert client.request("PUT", "/v1/kv/k", user, b"v").status < 300
