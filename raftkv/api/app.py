@@ -108,7 +108,7 @@ class Dispatcher:
         self._admission = port.admission
         self._logins = port.logins
         self._audit = port.audit
-        self._guard = port.guard
+        self._origin_check = port.origin_check
         self._requires_certificate = port.limits.client_cert_auth
         self._traffic = port.traffic
         self._forwarding = forwarding
@@ -194,14 +194,14 @@ class Dispatcher:
         http = exchange.http
         try:
             if "Origin" in http.headers:
-                exchange.extra_headers |= self._guard.cors_headers(http.headers)
+                exchange.extra_headers |= self._origin_check.cors_headers(http.headers)
             if SENDER in http.headers:
                 exchange.extra_headers[SENDER] = str(self._database.sharding.identity)
             if self._requires_certificate and _lacks_certificate(exchange) and not is_probe(http):
                 raise certificate_required()
             if extension is not None:
                 return await extension.handle(exchange)
-            self._guard.check(http)
+            self._origin_check.check(http)
             if http.method == "OPTIONS":
                 return await self._options(exchange, match)
             response = await self._call(exchange, http.method, match)
@@ -241,7 +241,7 @@ class Dispatcher:
         """
         http = exchange.http
         if "Access-Control-Request-Method" in http.headers:
-            return self._guard.preflight(http.headers)
+            return self._origin_check.preflight(http.headers)
         if http.rel_url.raw_path in ("/", "*"):
             return await self._call(exchange, "GET", self._router.find("/readyz"))
         await self._database_for(exchange, None)

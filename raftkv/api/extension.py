@@ -14,7 +14,7 @@ from raftkv.api.http.connection_limits import Clients
 from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.logins import Logins
-from raftkv.api.http.origin_check import Guard
+from raftkv.api.http.origin_check import OriginCheck
 from raftkv.api.http.traffic import Traffic
 from raftkv.database import NodeDatabase
 
@@ -26,7 +26,7 @@ class ClientPort:
     database: NodeDatabase
     limits: ApiLimits
     clients: Clients
-    guard: Guard
+    origin_check: OriginCheck
     admission: Admission
     logins: Logins
     traffic: Traffic

@@ -18,7 +18,7 @@ from raftkv.api.http.connection import Connection, http_server
 from raftkv.api.http.connection_limits import Clients, Refusal
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.logins import Logins
-from raftkv.api.http.origin_check import Guard
+from raftkv.api.http.origin_check import OriginCheck
 from raftkv.api.http.traffic import Traffic
 from raftkv.api.sharding.forwarding import Forwarding
 from raftkv.database import NodeDatabase
@@ -46,12 +46,13 @@ class RestServer:
         extension: Callable[[ClientPort], Extension] | None = None,
     ) -> None:
         """``extension`` creates another API that shares the port."""
-        service, guard = database.service, Guard(database, limits.allow_host, limits.allow_origin)
+        service = database.service
+        origin_check = OriginCheck(database, limits.allow_host, limits.allow_origin)
         self.clients = Clients(limits, service.cluster_id)
         self.traffic = Traffic(service.histograms)
         admission = Admission(database, limits.max_connections)
         port = ClientPort(
-            database, limits, self.clients, guard, admission, Logins(database), self.traffic, audit
+            database, limits, self.clients, origin_check, admission, Logins(database), self.traffic, audit
         )
         self.extension = None if extension is None else extension(port)
         self._database = database

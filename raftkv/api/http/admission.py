@@ -1,16 +1,16 @@
-"""Who may make a request, and how many. All APIs of the client port share these rules (decision 112).
+"""Who may make a request, and how many. All APIs of the client port share these rules (decision 113).
 
 Whatever carries a request, it takes these steps:
 
 1. ``Admission.admit`` finds its user, and applies that user's limits. The API only says how its
-   ``Credentials`` name a user. The database that it gets back checks the permissions.
+   ``RequestCredentials`` name a user. The database that it gets back checks the permissions.
 2. ``Admission.take_share`` limits how many requests the user has in progress, until ``return_share``. Only
    etcd's API skips this step.
 3. An ``Allowance`` keeps the request's memory, until ``release``.
 4. ``Traffic`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
-If an admitted request carries further ones, such as joined calls or the messages of a stream, each of them is
-counted with ``count_request``.
+An admitted request may carry further ones, such as joined calls or the messages of a stream. For each of
+them, ``count_request`` replaces the first step.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from raftkv.kv.store.fair_share import NO_USER, FairShares
 _STATE_TIMEOUT_S = 0.5
 
 
-class Credentials(Protocol):
+class RequestCredentials(Protocol):
     """What a request presents to name its user, in the form that its API has for that."""
 
     def depend_on_accounts(self) -> bool:
@@ -70,7 +70,7 @@ class Admission:
 
     async def admit(
         self,
-        credentials: Credentials,
+        credentials: RequestCredentials,
         connection: UserConnection,
         timeout_s: float,
         *,
@@ -84,7 +84,7 @@ class Admission:
 
         While ``accounts.is_open``, this returns the node's own database, so a caller may skip it.
 
-        Raises the errors of ``Credentials.find_user`` and ``Accounts.catch_up``, ``PermissionDenied`` for a
+        Raises the errors of ``RequestCredentials.find_user`` and ``Accounts.catch_up``, ``PermissionDenied`` for a
         user without any role, and ``UserLimit``.
         """
         accounts = self._accounts

@@ -187,7 +187,7 @@ class Logins:
 
 
 class HttpCredentials:
-    """The ``admission.Credentials`` in an HTTP request. Its user is noted in ``record``."""
+    """The ``admission.RequestCredentials`` in an HTTP request. Its user is noted in ``record``."""
 
     __slots__ = ("_http", "_logins", "_record")
 

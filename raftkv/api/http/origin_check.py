@@ -53,7 +53,7 @@ _HOST = re.compile(r"(\[[0-9A-Fa-f:.]+(?:%[\w.~%-]+)?\]|[^\s:/?#@\[\]]*)(?::[0-9
 _PRIVATE = (".localhost", ".local", ".internal", ".svc")
 
 
-class Guard:
+class OriginCheck:
     """Checks the host, the origin and the cluster that a request names.
 
     ``hosts`` are accepted in addition to the cluster's own names; ``*.example.com`` means all names below

@@ -54,7 +54,7 @@ _WHOLE_BATCH = re.compile(f"[0-9a-f]{{{2 * FINGERPRINT_BYTES}}}( [0-9]{{1,3}}:[0
 _MOVING = "shards are moving, and some are served by no group at the moment"
 
 
-class Applied(NamedTuple):
+class AppliedBatch(NamedTuple):
     # ``operations`` also counts conditions and nested operations.
     operations: int
 
@@ -67,7 +67,7 @@ class Applied(NamedTuple):
 
 async def apply_operations(
     request: Request, operations: Sequence[OneOperation], idempotency_key: str | None, limits: ApiLimits
-) -> tuple[BatchResult, Applied]:
+) -> tuple[BatchResult, AppliedBatch]:
     """Check and apply a batch, with or without shards.
 
     Raises the errors of ``Parser`` and ``apply_batch``.
@@ -91,7 +91,7 @@ async def apply_operations(
     if request.database.sharding.shards is None:
         if reads is not None:
             result = await read_batch(request.database, reads, deadline=request.deadline)
-            return result, Applied(parser.operations, None, has_writes)
+            return result, AppliedBatch(parser.operations, None, has_writes)
         result = await apply_batch(
             request.database,
             parts,
@@ -99,7 +99,7 @@ async def apply_operations(
             deadline=request.deadline,
             idempotency_key=idempotency_key,
         )
-        return result, Applied(parser.operations, None, has_writes)
+        return result, AppliedBatch(parser.operations, None, has_writes)
 
     # The ranges of other groups have an unknown size, so this reserves the most that they can need.
     if parser.items and not request.is_forwarded:
@@ -107,7 +107,7 @@ async def apply_operations(
     sharded = ShardedBatch(request, operations, None if only_reads else idempotency_key, reads)
     result = await sharded.apply(parts)
     moved = sharded.moved if request.is_forwarded else None
-    return result, Applied(parser.operations, moved, has_writes, sharded.groups)
+    return result, AppliedBatch(parser.operations, moved, has_writes, sharded.groups)
 
 
 class ShardedBatch:

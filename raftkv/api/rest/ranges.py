@@ -56,7 +56,7 @@ routes = Routes("keys", are_large=True)
 _MAX_PAGE_ITEMS = 1_000
 
 
-class _Part(NamedTuple):
+class _PagePart(NamedTuple):
     """A page of keys, or the part of a page that one group of a sharded store contributes."""
 
     found: Listing
@@ -156,7 +156,7 @@ async def list_keys(request: Request) -> StreamResponse:
         raise BadRequest("the cursor belongs to a listing in the other direction")
     max_bytes = None if keys_only else PAGE_BYTES
 
-    async def read() -> _Part:
+    async def read() -> _PagePart:
         view = request.database.view(start, end, revision, partial=True)
         found = Listing([], [], None)
         if limit:
@@ -173,7 +173,7 @@ async def list_keys(request: Request) -> StreamResponse:
             )
         elif not view.is_in_memory:
             request.reserve(ARCHIVE_READ_BYTES)
-        return _Part(found, await view.count() if request[_COUNT] else 0, view.revision, is_kept=True)
+        return _PagePart(found, await view.count() if request[_COUNT] else 0, view.revision, is_kept=True)
 
     if moments := cursor.moments[:1] if cursor and cursor.moments else () if at is None else (at,):
         whole = await _read_history(request, (start, end), moments, max_bytes)
@@ -182,7 +182,7 @@ async def list_keys(request: Request) -> StreamResponse:
         found = merged([part.found for part in parts], limit, max_bytes, reverse=reverse)
 
         # Across groups, later pages are read at later revisions.
-        whole = _Part(found, sum(part.keys for part in parts), parts[0].revision, is_kept=False)
+        whole = _PagePart(found, sum(part.keys for part in parts), parts[0].revision, is_kept=False)
     else:
         await request.refresh()
         whole = await read()
@@ -225,7 +225,7 @@ async def delete_keys(request: Request) -> Response:
 
 async def _read_history(
     request: Request, keys: tuple[bytes, bytes | None], moments: tuple[Moment, ...], max_bytes: int | None
-) -> _Part:
+) -> _PagePart:
     history = HistoryRange(request, keys, moments, request[CURSOR], reverse=request[_REVERSE])
     found, count = Listing([], [], None), 0
     if limit := request[_LIMIT]:
@@ -234,15 +234,15 @@ async def _read_history(
     if request[_COUNT]:
         history = HistoryRange(request, keys, history.moments)
         count = await history.count()
-    return _Part(found, count, history.revisions[0], is_kept=False, moments=history.moments)
+    return _PagePart(found, count, history.revisions[0], is_kept=False, moments=history.moments)
 
 
-def _part_in(page: dict[str, Any], limits: ApiLimits) -> _Part:
+def _part_in(page: dict[str, Any], limits: ApiLimits) -> _PagePart:
     """Parse a page in another group's response."""
     items = [pair_in(each) for each in page["items"]]
     rest = None if page["cursor"] is None else Cursor.parse(page["cursor"].encode(), limits).bound
     found = Listing(items, [stored_key(each) for each in page.get("prefixes", [])], rest)
-    return _Part(found, page.get("count", 0), page["revision"], is_kept=False)
+    return _PagePart(found, page.get("count", 0), page["revision"], is_kept=False)
 
 
 def _prefix(folder: bytes, form: Form) -> Any:

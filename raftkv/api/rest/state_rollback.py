@@ -23,7 +23,7 @@ Apply = Callable[[Transaction], Awaitable[bool]]
 """Applies a transaction, and returns whether its conditions held."""
 
 
-class Write(NamedTuple):
+class PlannedWrite(NamedTuple):
     """A planned write of one key.
 
     ``mod_revision`` is the key's current one, or 0 if the key doesn't exist. ``size_bytes`` is the size of
@@ -47,7 +47,7 @@ class StatePlan(NamedTuple):
     mod_revision: int = 0
     old_parts: tuple[bytes, ...] = ()
     new_parts: tuple[bytes, ...] = ()
-    writes: tuple[Write, ...] = ()
+    writes: tuple[PlannedWrite, ...] = ()
     growth_bytes: int = 0
 
     def reason_for(self, key: bytes) -> Reason | None:
@@ -110,7 +110,7 @@ class StateRollbacks:
         if any(each.is_gone for each in state.then):
             return StatePlan(keys, "gone" if any(each.may_be_permanent for each in state.then) else "leased")
         old_parts, new_parts = (keys.parts_named_by(each.item) for each in state.then)
-        writes: list[Write] = []
+        writes: list[PlannedWrite] = []
         growth_bytes = 0
         for key in dict.fromkeys((keys.state, *old_parts, *new_parts)):
             _, now, (target, previewed) = state if key == keys.state else await self._read(key)
@@ -125,7 +125,7 @@ class StateRollbacks:
             # NB: an earlier attempt may have written a part, and removed it again.
             if not is_same(previewed.item, now) or (key == keys.state and previewed.change is not None):
                 return StatePlan(keys, "changed")
-            writes.append(Write(key, _revision_of(now), target.item and len(target.item.value)))
+            writes.append(PlannedWrite(key, _revision_of(now), target.item and len(target.item.value)))
             growth_bytes += _size_of(target.item) - _size_of(now)
         if writes:
             # A state that the preview has shown as locked stays as it is, even if it was unlocked since.
@@ -164,7 +164,7 @@ class StateRollbacks:
         await _remove_early_parts(plan, early, apply)
         return False
 
-    async def _transaction(self, compares: list[Comparison], writes: Iterable[Write]) -> Transaction:
+    async def _transaction(self, compares: list[Comparison], writes: Iterable[PlannedWrite]) -> Transaction:
         found = Transaction([*compares])
         for key, mod_revision, size_bytes in writes:
             found.compares.append(_has_revision(key, mod_revision))
@@ -178,7 +178,7 @@ class StateRollbacks:
         return found
 
 
-async def _remove_early_parts(plan: StatePlan, early: Iterable[Write], apply: Apply) -> None:
+async def _remove_early_parts(plan: StatePlan, early: Iterable[PlannedWrite], apply: Apply) -> None:
     """Delete the parts that a failed rollback has stored, unless the state has changed.
 
     A state that has changed either names these parts now, or its write has removed them.

@@ -46,18 +46,18 @@ routes = Routes("keys", are_large=True)
 _ID = re.compile(r"([0-9]{1,18})(?:\.([1-9][0-9]{0,8}))?")
 
 
-class Point(NamedTuple):
+class ResumePoint(NamedTuple):
     """A position in a stream: after all changes up to ``revision``, and ``events`` of the next revision."""
 
     revision: int
     events: int = 0
 
     @staticmethod
-    def parse(data: bytes, _: ApiLimits) -> Point:
+    def parse(data: bytes, _: ApiLimits) -> ResumePoint:
         match = _ID.fullmatch(decoded(data).strip())
         if match is None or (match[2] and not int(match[1])):
             raise BadRequest(f"Last-Event-ID isn't the id of an event: {decoded(data)[:40]!r}")
-        return Point(int(match[1]) - 1, int(match[2])) if match[2] else Point(int(match[1]))
+        return ResumePoint(int(match[1]) - 1, int(match[2])) if match[2] else ResumePoint(int(match[1]))
 
     @property
     def id(self) -> str:
@@ -72,11 +72,11 @@ _FROM = integer(
     "from", 1, MAX_REVISION, None, "Start with the changes of this revision. Default: new changes"
 )
 _PREV = flag("prev", "Add the previous value to each event, as `prev`")
-_LAST_EVENT_ID: Parameter[Point | None] = Parameter(
+_LAST_EVENT_ID: Parameter[ResumePoint | None] = Parameter(
     "Last-Event-ID",
     "Continue after this event. Takes precedence over `from`",
     text(pattern="^[0-9]{1,18}(\\.[1-9][0-9]{0,8})?$"),
-    Point.parse,
+    ResumePoint.parse,
     None,
     "header",
 )
@@ -138,11 +138,11 @@ async def watch(request: Request) -> web.StreamResponse:
     await request.refresh()
     first = request[_FROM] or request.database.revision + 1
     # NB: an EventSource that reconnects repeats its first query, and adds the later Last-Event-ID.
-    point = request[_LAST_EVENT_ID] or Point(first - 1)
+    point = request[_LAST_EVENT_ID] or ResumePoint(first - 1)
     asked = point.revision or 1
     if (here := request.database.sharding.revision(start, end, asked)) != asked:
         # The shard came from another group, and nothing has changed between the two revisions.
-        point = Point(here)
+        point = ResumePoint(here)
     await request.database.require_history(point.revision, request.deadline)
     with open_watch(request, start, end, point.revision) as watching:
         return await stream(request, Changes(request, watching, point), with_previous=request[_PREV])
@@ -160,7 +160,7 @@ def _range_of(request: Request) -> tuple[bytes, bytes | None]:
 class Changes:
     """The source of a watch's stream: all changes after ``point``."""
 
-    def __init__(self, request: Request, watch: Watch, point: Point) -> None:
+    def __init__(self, request: Request, watch: Watch, point: ResumePoint) -> None:
         self.watch = watch
         self._point = point
         self._with_prev = request[_PREV]
@@ -193,7 +193,7 @@ class Changes:
         events, new_bytes = self._events_after(self._point, pulled.changes), self._new_bytes(pulled.changes)
         position = until if left_at is not None and not pulled.more else min(self.watch.position, until)
         if position > self._point.revision:
-            self._point = Point(position)
+            self._point = ResumePoint(position)
         return TakenEvents(events, pulled.more and position < until, new_bytes)
 
     def _new_bytes(self, changes: Sequence[Change]) -> int:
@@ -203,7 +203,7 @@ class Changes:
             return 0
         revision, key, _, _ = changes[0]
         is_alone = len(changes) == 1 or changes[1][0] != revision
-        point = Point(revision) if is_alone else Point(revision - 1, 1)
+        point = ResumePoint(revision) if is_alone else ResumePoint(revision - 1, 1)
         is_shared = (point.id, key, self._with_prev) in self._events
         return 0 if is_shared else min(size_bytes, PAGE_BYTES)
 
@@ -211,7 +211,7 @@ class Changes:
         _, key, old, new = change
         return len(key) + len(new or b"") + (len(old or b"") if self._with_prev else 0)
 
-    def _events_after(self, point: Point, changes: Sequence[Change]) -> Iterator[StreamEvent]:
+    def _events_after(self, point: ResumePoint, changes: Sequence[Change]) -> Iterator[StreamEvent]:
         end = 0
 
         # A revision may be huge, so its end is found by bisection, without visiting all its changes.
@@ -227,7 +227,7 @@ class Changes:
         """
         for count, at in enumerate(indexes[skipped:], start=skipped + 1):
             revision, key, _, _ = change = changes[at]
-            point = Point(revision) if count == len(indexes) else Point(revision - 1, count)
+            point = ResumePoint(revision) if count == len(indexes) else ResumePoint(revision - 1, count)
             make = partial(_event, point.id, change, with_prev=self._with_prev)
             yield self._events.get((point.id, key, self._with_prev), make, self._size_of(change))
 

@@ -240,7 +240,7 @@ class EtcdCall:
             self.context.audit.write(record, 200 if error is None else error.status, error)
         self.operation, self.query = None, ""
 
-    # -- the call as ``admission.Credentials`` -------------------------------------------------------------
+    # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
 
     def depend_on_accounts(self) -> bool:
         return True

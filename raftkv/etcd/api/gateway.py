@@ -39,19 +39,19 @@ _READ_BYTES = 8 << 10
 class Gateway:
     def __init__(self, port: ClientPort) -> None:
         self.server = EtcdServer(port)
-        self._guard = port.guard
+        self._origin_check = port.origin_check
 
     async def handle(self, exchange: Exchange) -> web.StreamResponse:
         http, path = exchange.http, exchange.http.rel_url.raw_path
         try:
-            self._guard.check(http)
+            self._origin_check.check(http)
             if http.method == "POST":
                 check_document_type(http.headers)
         except RaftkvError as error:
             exchange.error = status = status_of(error)
             return _failure(status)
         if http.method == "OPTIONS":
-            return self._guard.preflight(http.headers)
+            return self._origin_check.preflight(http.headers)
         if path in ("/version", "/health"):
             exchange.record.is_written = True
             return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")

@@ -105,7 +105,7 @@ async def delete(call: EtcdCall, request: Message) -> Fields:
 
 @method("etcdserverpb.KV.Txn", "kv/txn")
 async def transact(call: EtcdCall, request: Message) -> Fields:
-    parsed = _Parser(call)
+    parsed = _TxnParser(call)
     operation = call.operation = await parsed.txn(request)
     if parsed.writes:
         call.check_write_size()
@@ -245,7 +245,7 @@ def _compare(compare: Message) -> Compare:
     return Compare(start, target, relation, getattr(compare, _OPERANDS[target]), end)
 
 
-class _Parser:
+class _TxnParser:
     """Reads a transaction, and notes what all of its branches do."""
 
     def __init__(self, call: EtcdCall) -> None:

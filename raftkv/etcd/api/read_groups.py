@@ -26,7 +26,7 @@ MAX_GROUPED = 512
 # Without a leader for so long, calls wait by themselves, and each is checked first.
 _MAX_STALENESS_MS = 500
 
-_Group = OrderedDict[EtcdCall, None]
+_ReadGroup = OrderedDict[EtcdCall, None]
 
 
 class ReadGroups:
@@ -36,8 +36,8 @@ class ReadGroups:
         self._context = context
         self._run = run
         self._loop = asyncio.get_running_loop()
-        self._open: _Group = OrderedDict()
-        self._closed: dict[asyncio.Future[None], _Group] = {}
+        self._open: _ReadGroup = OrderedDict()
+        self._closed: dict[asyncio.Future[None], _ReadGroup] = {}
 
     def add(self, call: EtcdCall) -> None:
         """Run a ``Range`` call whose headers have arrived."""
@@ -56,7 +56,7 @@ class ReadGroups:
 
     async def _run_group(self) -> None:
         arrived, self._open = self._open, OrderedDict()
-        group: _Group = OrderedDict()
+        group: _ReadGroup = OrderedDict()
         room = self._room()
         for call in arrived:
             if len(group) < room and _needs_barrier(call):
@@ -96,7 +96,7 @@ class ReadGroups:
             return 0
         return MAX_GROUPED - sum(map(len, self._closed.values()))
 
-    def _separate_all(self, group: _Group) -> None:
+    def _separate_all(self, group: _ReadGroup) -> None:
         for call in group:
             self._loop.create_task(self._run(call))
         group.clear()

@@ -57,7 +57,7 @@ _PAUSE_S = 0.05
 
 @method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
 async def watch(call: EtcdCall) -> None:
-    with closing(_Stream(call)) as stream:
+    with closing(_WatchStream(call)) as stream:
         await stream.run()
 
 
@@ -97,7 +97,7 @@ class _Watched:
     is_quiet: bool = True
 
 
-class _Stream:
+class _WatchStream:
     def __init__(self, call: EtcdCall) -> None:
         self._call = call
         self._watches: dict[int, _Watched] = {}
