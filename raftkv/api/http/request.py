@@ -322,9 +322,7 @@ class Request:
         self.exchange.allowance.hold(size_bytes, self.database.user)
 
     def reserve(self, size_bytes: int) -> None:
-        """Reserve memory until the response is sent. Raises ``MustWait``, after which the handler is called
-        again. So the first call must come before the handler changes anything.
-        """
+        """Reserve memory until the response is sent. Raises ``MustWait``: see ``Allowance.reserve``."""
         self.exchange.allowance.reserve(size_bytes)
 
     def reserve_from_groups(self, size_bytes: int) -> None:

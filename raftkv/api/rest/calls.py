@@ -193,7 +193,8 @@ class JoinedCalls:
                     self._failed(at, error)
                 del self._writes[at]
         finally:
-            self._request.context.admission.return_share(self._database.user, self._extra_shares)
+            if self._extra_shares:
+                self._request.context.admission.return_share(self._database.user, self._extra_shares)
             for at, write in self._writes.items():
                 write.cancel()
                 self._record(at, None)
