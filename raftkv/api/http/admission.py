@@ -16,6 +16,7 @@ them, ``count_request`` replaces the first step.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Hashable
 from contextlib import nullcontext, suppress
 from typing import Protocol
 
@@ -44,7 +45,7 @@ class RequestCredentials(Protocol):
         ...
 
 
-class UserConnection(Protocol):
+class UserConnection(Hashable, Protocol):
     """A client's connection. When it is lost, it must call ``usage.disconnected``."""
 
     # This is the usage of the last user with limits who sent a request on the connection.
@@ -84,8 +85,8 @@ class Admission:
 
         While ``accounts.is_open``, this returns the node's own database, so a caller may skip it.
 
-        Raises the errors of ``RequestCredentials.find_user`` and ``Accounts.catch_up``, ``PermissionDenied`` for a
-        user without any role, and ``UserLimit``.
+        Raises the errors of ``RequestCredentials.find_user`` and ``Accounts.catch_up``,
+        ``PermissionDenied`` for a user without any role, and ``UserLimit``.
         """
         accounts = self._accounts
         deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)

@@ -69,7 +69,7 @@ class Method:
     - ``is_read``: the method changes nothing.
     - ``is_open``: it needs no credentials.
     - ``shows_state``: it shows the state of the node or its cluster, even without a quorum.
-    - ``waits``: it may take any time.
+    - ``waits``: it may take any time. Its handler must not raise ``MustWait``.
     - ``is_probe``: it doesn't use the store, and isn't audited.
     - ``has_value``: it waits, but its request may be large, so its handler calls ``release_request`` first.
     """
@@ -494,11 +494,8 @@ class EtcdCall:
         The stream's waiting requests count, too. So call this again after each request: it may end the pause.
         """
         budget = self.context.budget
-        size_bytes = (
-            max(self.unsent_bytes, self.allowance.response_bytes)
-            + self.allowance.received_bytes
-            + QUEUED_BYTES
-        )
+        sending_bytes = max(self.unsent_bytes, self.allowance.response_bytes)
+        size_bytes = sending_bytes + self.allowance.received_bytes + QUEUED_BYTES
         other_bytes = budget.paused_bytes - self.paused_bytes
         self.paused_bytes = size_bytes if other_bytes + size_bytes <= budget.max_paused_bytes else 0
         budget.paused_bytes = other_bytes + self.paused_bytes

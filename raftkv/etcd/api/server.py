@@ -124,8 +124,7 @@ class EtcdServer:
             self._traffic.timed("POST", method.grpc_path, call.began_s)
         elif call in self._waiting:
             self._forget_waiting(call)
-        if self._anonymous_calls:
-            self._anonymous_calls.pop(call, None)
+        self._anonymous_calls.pop(call, None)
         if not is_recorded:
             call.record(status)
         if status is not None and status.detail in _AUTH_ERRORS and method.grpc_path.startswith(_RECIPES):
