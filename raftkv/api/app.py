@@ -109,7 +109,6 @@ class Dispatcher:
         self._logins = port.logins
         self._audit = port.audit
         self._origin_check = port.origin_check
-        self._requires_certificate = port.limits.client_cert_auth
         self._traffic = port.traffic
         self._forwarding = forwarding
         self._extension = extension
@@ -197,7 +196,7 @@ class Dispatcher:
                 exchange.extra_headers |= self._origin_check.cors_headers(http.headers)
             if SENDER in http.headers:
                 exchange.extra_headers[SENDER] = str(self._database.sharding.identity)
-            if self._requires_certificate and _lacks_certificate(exchange) and not is_probe(http):
+            if self._context.limits.client_cert_auth and _lacks_certificate(exchange) and not is_probe(http):
                 raise certificate_required()
             if extension is not None:
                 return await extension.handle(exchange)

@@ -33,7 +33,7 @@ class FairShares:
         self.total += amount
         if user == NO_USER:
             return
-        if held := self[user] + amount:
+        if held := self._by_user.get(user, 0) + amount:
             self._by_user[user] = held
         else:
             self._by_user.pop(user, None)
@@ -49,11 +49,12 @@ class FairShares:
 
     def admits(self, user: str, capacity: int) -> bool:
         """Whether ``user`` may have more of a table that has room for ``capacity``."""
-        if self[user] < capacity - self.total:
+        held = self._by_user.get(user, 0)
+        if held < capacity - self.total:
             return True
         # Shards that move may bring more than half for one user. That must not lock the others out.
         excess = max(0, max(self._by_user.values(), default=0) - (capacity + 1) // 2)
-        return self[user] < capacity - self.total + excess
+        return held < capacity - self.total + excess
 
 
 def share_used_up(user: str, what: str) -> str:
