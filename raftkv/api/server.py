@@ -1,7 +1,7 @@
 """The server of the client port: accepts connections, and ends them when the node stops.
 
 Each request takes the same path: ``Connection``, aiohttp's ``web.Server``, ``Dispatcher``, and its handler
-(decisions 1 and 13).
+(decision 1).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Remembers in a few ranges which keys have given way, however many they were (decision 86). No I/O.
+"""Remembers in a few ranges which keys have given way, however many they were (decision 67). No I/O.
 
 Keys *give way* if the archive is too large: they lose their changes before any other key does. These are the
 keys of busy prefixes, and keys with a lease.

@@ -1,4 +1,4 @@
-"""Opens an SQLite file in which every page has a checksum (decision 86).
+"""Opens an SQLite file in which every page has a checksum (decision 67).
 
 SQLite's own extension ``cksumvfs`` verifies each page that is read, before SQLite interprets it. So the
 checksums cover tables, indexes, sizes and the schema alike. This module checks what the extension leaves out.

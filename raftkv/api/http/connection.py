@@ -1,4 +1,4 @@
-"""A client's connection: a plain asyncio protocol in front of aiohttp's (decision 13).
+"""A client's connection: a plain asyncio protocol in front of aiohttp's (decision 1).
 
 aiohttp parses all requests, writes their responses, and answers invalid HTTP. This protocol passes everything
 on to aiohttp, and adds what aiohttp has no option for:

@@ -123,7 +123,7 @@ class Exchange:
         ``ConnectionError``.
 
         aiohttp would copy a chunk for each client. But thousands of them may share an event, and a revision
-        can have gigabytes. So a large chunk is written to the transport (decision 12).
+        can have gigabytes. So a large chunk is written to the transport (decision 1).
         """
         size_bytes = sum(map(len, pieces))
         if size_bytes <= JOINED_BYTES and not (left_bytes or has_begun):

@@ -1,7 +1,7 @@
 """Looks after the objects of a continuous backup: finds missing and damaged ones, and deletes old ones.
 
 A listing shows what is missing, and reading shows what is damaged. If the newest moment of a cluster needs
-such an object, the cluster's copier is notified and takes a new snapshot (decision 104).
+such an object, the cluster's copier is notified and takes a new snapshot (decision 66).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""A worker's loop asks for its next job in the write that acknowledges the last one (decision 98).
+"""A worker's loop asks for its next job in the write that acknowledges the last one (decision 62).
 
 The loop may never come for that job: it may end, pause, or be held up by the gate. So a task in the
 background withdraws each request that the loop doesn't take soon. That costs the job no attempt.

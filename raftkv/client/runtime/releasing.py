@@ -1,4 +1,4 @@
-"""How long an orderly stop waits for a cluster that doesn't answer (decision 93)."""
+"""How long an orderly stop waits for a cluster that doesn't answer (decision 88)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Long work in *slices* of a few milliseconds, between which the node does other things (decision 69).
+"""Long work in *slices* of a few milliseconds, between which the node does other things (decision 17).
 
 Such work is a generator that yields at the end of each slice. Its result never depends on where the slices
 end, so nodes needn't agree on that. Whenever it yields, readers must find the store at a whole revision.

@@ -1,4 +1,4 @@
-"""What a job costs, and that a loop which asks ahead for its next job harms no job (decision 98)."""
+"""What a job costs, and that a loop which asks ahead for its next job harms no job (decision 62)."""
 
 from __future__ import annotations
 
