@@ -20,7 +20,7 @@ from raftkv.database.sharding.groups import unpack_call
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.database.sharding.shard_load import NO_LOAD, Load, total
 from raftkv.errors import RaftkvError, WrongStep
-from raftkv.kv.machine.sharding.owners import Group, Owner, Table
+from raftkv.kv.machine.sharding.owners import GroupEntry, Owner, Table
 from raftkv.kv.store.ring import SHARDS
 
 routes = Routes("shards", are_large=True)
@@ -123,7 +123,7 @@ async def get_shards(request: Request) -> Response:
     # A store that isn't sharded is shown as a single group that owns all shards.
     if table is None:
         url = service.client_url(service.node_id)
-        group = Group(service.cluster_id, service.cluster_id, (url,) if url else ())
+        group = GroupEntry(service.cluster_id, service.cluster_id, (url,) if url else ())
         table = Table(HOME, {HOME: group}, [Owner(HOME)] * SHARDS, service.cluster_id)
     shown = Shards.of(table)
     if request[_LOAD] and request.database.sharding.shards is not None:

@@ -20,7 +20,7 @@ from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.steps import Step
 from raftkv.kv.machine.restore import unused_revision
-from raftkv.kv.machine.sharding.owners import Group, GroupIdentity, Table, recovered
+from raftkv.kv.machine.sharding.owners import GroupEntry, GroupIdentity, Table, recovered
 from raftkv.kv.machine.shards import Affiliation, GroupStatus
 
 logger = get_logger(__name__)
@@ -279,7 +279,7 @@ class Confirmation:
         """
         home = found[old.home].state.cluster_id
         groups = {
-            name: Group(states[name].shards.affiliation.group_id, each.state.cluster_id, each.urls)
+            name: GroupEntry(states[name].shards.affiliation.group_id, each.state.cluster_id, each.urls)
             for name, each in found.items()
         }
         if _incarnations(now.groups) == _incarnations(groups):
@@ -355,5 +355,5 @@ def _check_named(unnamed: Sequence[str]) -> None:
         )
 
 
-def _incarnations(groups: Mapping[str, Group]) -> set[str]:
+def _incarnations(groups: Mapping[str, GroupEntry]) -> set[str]:
     return {group.cluster_id for group in groups.values()}

@@ -19,7 +19,7 @@ from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.operations import Compare, Put, Relation, Target, Txn
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.sharding.owners import TABLE_KEY, GroupIdentity, Table
-from raftkv.kv.machine.sharding.owners import Group as TableGroup
+from raftkv.kv.machine.sharding.owners import GroupEntry as TableGroup
 from raftkv.kv.machine.shards import GroupStatus
 from raftkv.kv.store.ring import spread
 

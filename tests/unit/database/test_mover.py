@@ -14,7 +14,7 @@ from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.commands import Grant, encode
 from raftkv.kv.commands.operations import Condition, ConditionKind, DeleteRange, Put
-from raftkv.kv.machine.sharding.owners import Group
+from raftkv.kv.machine.sharding.owners import GroupEntry
 from raftkv.kv.store.locks import LOCK, LockId
 from raftkv.kv.store.ring import shard_of
 from tests.support.database.sharded import ShardedStore
@@ -211,5 +211,5 @@ async def test_a_store_never_has_shards_without_a_table() -> None:
     store = ShardedStore()
     home = store.services[HOME]
     await home.propose(encode_step(home.cluster_id, steps.Begin, HOME, ["http://n1:8001"]))
-    assert store.table.groups[HOME] == Group(home.cluster_id, home.cluster_id, ("http://n1:8001",))
+    assert store.table.groups[HOME] == GroupEntry(home.cluster_id, home.cluster_id, ("http://n1:8001",))
     assert {owner.group for owner in store.table.owners} == {HOME}

@@ -12,7 +12,7 @@ from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.idempotency.numbers import ClientRow, pack_client
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.sharding.owners import Group, Owner, Table
+from raftkv.kv.machine.sharding.owners import GroupEntry, Owner, Table
 from raftkv.kv.store.ring import SHARDS, shard_of
 from raftkv.kv.store.row import pack_row
 from tests.support.kv.encoded import encode_delete, encode_grant, encode_level, encode_put, encode_step
@@ -23,7 +23,7 @@ SHARD = shard_of(KEY)
 LEASE = 300 * SHARDS + SHARD
 ROW = pack_row(b"v", 1, 1, 1, None, LEASE)
 CLIENT = pack_client(ClientRow("0" * 32, 5, 1, ()))
-TABLE = Table("g1", {"g1": Group("group", "former", ())}, [Owner("g1")] * SHARDS, "store", SHARDS)
+TABLE = Table("g1", {"g1": GroupEntry("group", "former", ())}, [Owner("g1")] * SHARDS, "store", SHARDS)
 NUMBERS = (-1, 0, 1, 2, SHARDS, 1 << 62, (1 << 64) - 1, 1.5, float("inf"), float("nan"))
 WRONG = (*NUMBERS, True, None, b"", b"k", "", "a", [], [1], [KEY, b"row"], [KEY, None], {}, b"\x09" * SHARDS)
 

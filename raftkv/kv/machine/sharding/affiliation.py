@@ -11,7 +11,7 @@ from itertools import compress
 from typing import assert_never
 
 from raftkv.kv.commands import steps
-from raftkv.kv.machine.sharding.owners import TABLE_KEY, Group, Owner, Table
+from raftkv.kv.machine.sharding.owners import TABLE_KEY, GroupEntry, Owner, Table
 from raftkv.kv.machine.shards import Affiliation, GroupStatus, Holding, Shards, Stage
 from raftkv.kv.machine.state import State
 from raftkv.kv.store.lease import MAX_OWN_ID, MIN_ID, NO_SHARD
@@ -68,7 +68,7 @@ def _begin(state: State, home: str, name: str, urls: tuple[str, ...]) -> str:
         return _unless_repeated(state.shards, begun)
     if why := _become_group(state, begun, _OWNED):
         return why
-    table = Table(name, {name: Group(home, home, urls)}, [Owner(name)] * SHARDS, home, first_lease)
+    table = Table(name, {name: GroupEntry(home, home, urls)}, [Owner(name)] * SHARDS, home, first_lease)
     state.store.put(TABLE_KEY, table.encode(), None)
     return ""
 

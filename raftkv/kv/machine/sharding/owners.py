@@ -66,7 +66,7 @@ class GroupIdentity(NamedTuple):
         return GroupIdentity(store, group, incarnation)
 
 
-class Group(NamedTuple):
+class GroupEntry(NamedTuple):
     """A group in the table."""
 
     id: str
@@ -82,7 +82,7 @@ class Table(NamedTuple):
     """The table of a store's groups and of the shards' owners. ``home`` names the group that keeps it."""
 
     home: str
-    groups: Mapping[str, Group]
+    groups: Mapping[str, GroupEntry]
     # There is one owner for each shard.
     owners: Sequence[Owner]
     store_id: str = ""
@@ -131,7 +131,7 @@ class Table(NamedTuple):
         names: dict[int | None, str] = {at: name for at, (name, *_) in enumerate(groups)} | {None: ""}
         return Table(
             home,
-            {name: Group(*fields) for name, *fields in groups},
+            {name: GroupEntry(*fields) for name, *fields in groups},
             [
                 Owner(names[a], epoch, names[b], gives_up, names[c], names[d], refusal)
                 for a, epoch, b, gives_up, c, d, refusal in owners
