@@ -19,7 +19,7 @@ from raftkv.base.durations import seconds
 from raftkv.consensus.types import NodeId
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.programs.cluster import SimCluster
-from raftkv.sim.programs.history import Call as ClientCall
+from raftkv.sim.programs.history import ClientCall
 from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
 from raftkv.sim.world.plan import ScheduledFault

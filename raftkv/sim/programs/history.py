@@ -23,7 +23,7 @@ Range = tuple[bytes, bytes | None]
 
 
 @dataclass(slots=True, eq=False)
-class Call:
+class ClientCall:
     """A call of a method of ``AsyncClient``. ``result`` may be an exception."""
 
     process: str
@@ -37,16 +37,16 @@ class Call:
 class CallHistory:
     def __init__(self, world: World) -> None:
         self._world = world
-        self._calls: list[Call] = []
+        self._calls: list[ClientCall] = []
 
-    def begin(self, process: str, method: str, arguments: Mapping[str, Any]) -> Call:
+    def begin(self, process: str, method: str, arguments: Mapping[str, Any]) -> ClientCall:
         if isinstance(value := arguments.get("value"), dict | list):
             # The program may change the document before the history is checked.
             arguments = {**arguments, "value": deepcopy(value)}
-        self._calls.append(Call(process, method, arguments, self._world.now_ms / 1000))
+        self._calls.append(ClientCall(process, method, arguments, self._world.now_ms / 1000))
         return self._calls[-1]
 
-    def end(self, call: Call, result: object) -> None:
+    def end(self, call: ClientCall, result: object) -> None:
         call.ended_s, call.result = self._world.now_ms / 1000, result
 
     def operations(self) -> list[history.Operation]:
@@ -60,7 +60,7 @@ class CallHistory:
         ]
 
 
-def _changed_otherwise(call: Call) -> Iterator[Range]:
+def _changed_otherwise(call: ClientCall) -> Iterator[Range]:
     given = call.arguments
     match call.method:
         case "put" | "delete" if not any(map(given.get, ("ttl", "lease", "idempotency_key"))):
@@ -92,7 +92,7 @@ def _ranges(parts: Iterable[object]) -> Iterator[Range]:
                 yield key_bytes(key), key_bytes(key) + b"\0"
 
 
-def _action(call: Call) -> history.Get | history.Put | history.Delete | None:
+def _action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
     given, condition = call.arguments, None
     if given.get("if_absent"):
         condition = history.Condition(history.ConditionKind.ABSENT)
@@ -109,7 +109,7 @@ def _action(call: Call) -> history.Get | history.Put | history.Delete | None:
             return None
 
 
-def _operation(call: Call, action: history.Action) -> history.Operation:
+def _operation(call: ClientCall, action: history.Action) -> history.Operation:
     result: history.Result
     match found := call.result.item if isinstance(call.result, results.ReadResult) else call.result:
         case results.Item():

@@ -23,7 +23,7 @@ from raftkv.client.async_client import ENDPOINTS_VARIABLE, AsyncClient
 from raftkv.sim.programs.cluster import SimCluster
 from raftkv.sim.programs.conditions import Conditions, RunFailure, summary
 from raftkv.sim.programs.faults import ProgramFaults
-from raftkv.sim.programs.history import Call, CallHistory
+from raftkv.sim.programs.history import CallHistory, ClientCall
 from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, is_crash
 from raftkv.sim.programs.processes import Process
 from raftkv.sim.report import gc_disabled
@@ -78,7 +78,7 @@ class ProgramRun:
         self.processes: dict[str, Process] = {}
 
         # These writes wait for their responses. Each has its process's loop and its text for the story.
-        self.writes: dict[Call, tuple[ProgramLoop, str]] = {}
+        self.writes: dict[ClientCall, tuple[ProgramLoop, str]] = {}
 
         # This maps each lease to its process, and to the lock that the process holds with it.
         self.leases: dict[int, tuple[str, str]] = {}
