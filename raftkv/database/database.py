@@ -25,6 +25,7 @@ from raftkv.archive.archive import Archive
 from raftkv.base.text import size_text
 from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.etcd_logins import EtcdLogins
+from raftkv.database.auth.permissions import KeySet
 from raftkv.database.consistency import (
     LINEARIZABLE,
     Consistency,
@@ -34,7 +35,6 @@ from raftkv.database.consistency import (
     compacted,
     wait_until_fresh,
 )
-from raftkv.database.deletions import check_deletion, deleted_ranges
 from raftkv.database.etcd.operations import EtcdOperations
 from raftkv.database.exemptions import Exemptions
 from raftkv.database.fingerprint import fingerprint_of
@@ -59,8 +59,10 @@ from raftkv.errors import (
     QuotaExceeded,
     RevisionCompacted,
     ShuttingDown,
+    TooCostly,
     TooManyRequests,
 )
+from raftkv.kv.commands import cost
 from raftkv.kv.commands.commands import (
     AsUser,
     Grant,
@@ -69,7 +71,7 @@ from raftkv.kv.commands.commands import (
     UserCommand,
     encode,
 )
-from raftkv.kv.commands.operations import Operation, Put
+from raftkv.kv.commands.operations import DeleteRange, Operation, Put, Txn
 from raftkv.kv.commands.results import Failure, OperationResult
 from raftkv.kv.idempotency.numbers import applied_once
 from raftkv.kv.machine.machine import KvMachine
@@ -414,7 +416,7 @@ class NodeDatabase:
         if isinstance(command, Put):
             adds_bytes = len(command.key) + len(command.value)
         elif ranges := deleted_ranges(command):
-            await check_deletion(self, self._machine, ranges, deadline, idempotency_key, user=user)
+            await self._check_deletion(KeySet(ranges), deadline, idempotency_key, user)
         if (exempt := self._exemptions.find(command, adds_bytes)) and not self._exemptions.admits(exempt):
             # Catch up, because this node may still have keys that were deleted.
             await self.service.barrier(deadline)
@@ -453,6 +455,34 @@ class NodeDatabase:
         if self._exemptions.find(command, adds_bytes) or (adds_bytes and not self._admits(adds_bytes)):
             return None
         return asyncio.ensure_future(self.service.propose(encoded, deadline))
+
+    async def _check_deletion(
+        self, ranges: KeySet, deadline: float, idempotency_key: str | None, user: str
+    ) -> None:
+        """Raises ``TooCostly`` if ``ranges`` hold more keys than one request can delete.
+
+        That spares the log a command that would be rejected.
+        """
+        if self._can_delete(ranges):
+            return
+
+        # Catch up, because this node may still have keys that were deleted.
+        await self.service.barrier(deadline)
+        if not self._can_delete(ranges) and not self.has_applied(idempotency_key, user):
+            keys = sum(self._machine.store.count(*each) for each in ranges)
+            raise TooCostly(
+                f"{keys} keys are too many to delete atomically: the limit is about "
+                f"{cost.deletion_limits(self._machine.work_limit)}. Nothing was deleted. To delete them in "
+                "pages, use raftkv delete --prefix or Client.delete_prefix, or repeat "
+                f'DELETE /v1/kv?prefix=...&limit={cost.MAX_DELETED} until "more" is false',
+                extra={"keys": keys},
+            )
+
+    def _can_delete(self, ranges: KeySet) -> bool:
+        """Returns whether the keys are few enough to delete. With leases, they may still cost too much."""
+        keys = sum(self._machine.store.count(*each) for each in ranges)
+        steps = cost.OPERATION + cost.RANGE + (cost.VISITED + cost.TAKEN + cost.REMOVED) * keys
+        return steps <= self._machine.work_limit
 
     def _take(
         self, command: UserCommand, idempotency_key: str | None, user: str, fingerprint: bytes | None
@@ -572,6 +602,15 @@ def _applied_once(command: UserCommand, key: str, fingerprint: bytes | None) -> 
             f"Idempotency-Key must be 1 to {_MAX_KEY_CHARS} printable ASCII characters, such as a UUID"
         )
     return applied_once(key, fingerprint or fingerprint_of(encode(command)), command)
+
+
+def deleted_ranges(command: UserCommand) -> list[tuple[bytes, bytes | None]]:
+    """The ranges that a command deletes completely, whatever is stored. An end of None means no end."""
+    if isinstance(command, DeleteRange) and not command.limit:
+        return [(command.start, command.end)]
+    if isinstance(command, Txn) and not command.compares:
+        return [each for operation in command.then for each in deleted_ranges(operation)]
+    return []
 
 
 class WriteSpace:

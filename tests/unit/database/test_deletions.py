@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.database.deletions import deleted_ranges
+from raftkv.database.database import deleted_ranges
 from raftkv.kv.commands.commands import Batch, UserCommand
 from raftkv.kv.commands.operations import Compare, DeleteRange, Relation, Target, Txn
 
