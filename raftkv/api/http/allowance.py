@@ -1,7 +1,7 @@
 """The memory of one request, whichever API it belongs to. ``budget.py`` has that of the whole node.
 
 Memory that is already in use is counted. ``Allowance.hold`` may reject it, and the ``count_`` methods never
-do. Large reads reserve their memory before they use it, and wait for it in turn (decision 85).
+do. Large reads reserve their memory before they use it, and wait for it in turn (decision 72).
 
 A handler calls ``Allowance.reserve`` as soon as it knows that it needs much memory, and before it has
 changed anything. If there is none, ``MustWait`` unwinds the handler, which frees what it has read. The server
