@@ -9,7 +9,7 @@ from functools import partial
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.client.http.transport import CLOSED, Closed, Progress, Response, Transport
+from raftkv.client.http.transport import CLOSED, Closed, Response, SendProgress, Transport
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.interface import Runtime
@@ -44,7 +44,7 @@ class _LosingTransport(SimulatedTransport):
         self._world = clusters.world
 
     async def send(
-        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
         with closing(await super().send(request, endpoint, tls, progress)) as response:
             body = await response.read()

@@ -23,8 +23,8 @@ from raftkv.client.http.transport import (
     MAX_IDLE_S,
     NOT_HTTP,
     NoReply,
-    Progress,
     Response,
+    SendProgress,
     broken,
     target_of,
 )
@@ -61,7 +61,7 @@ class AiohttpTransport:
         notify_after_fork(self)
 
     async def send(
-        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
         session = self._sessions.get(request.repeatable) or await self._open(reuses=request.repeatable)
         if endpoint not in self._proxies:
@@ -159,7 +159,7 @@ def _origin_of(endpoint: str) -> str:
 
 
 async def _note_connection(_: object, trace: SimpleNamespace, __: object, *, is_reused: bool) -> None:
-    progress: Progress = trace.trace_request_ctx["progress"]
+    progress: SendProgress = trace.trace_request_ctx["progress"]
     progress.is_connected, progress.is_reused = True, is_reused
 
 

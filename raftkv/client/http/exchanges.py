@@ -17,8 +17,8 @@ from raftkv.client.http.transport import (
     Closed,
     NoReply,
     NotSent,
-    Progress,
     Response,
+    SendProgress,
     Transport,
 )
 from raftkv.client.requests import Request
@@ -104,7 +104,7 @@ class Exchanges:
         while True:
             if self._is_closed:
                 raise RuntimeError("this client is closed")
-            progress = Progress()
+            progress = SendProgress()
             try:
                 left_s = deadline - runtime.time()
                 return await self._send(
@@ -125,7 +125,7 @@ class Exchanges:
         self,
         request: Request,
         endpoint: str,
-        progress: Progress,
+        progress: SendProgress,
         take: Callable[[Response], Awaitable[T]],
         *,
         limit_s: float,
@@ -152,7 +152,7 @@ class Exchanges:
             if timer is not None:
                 timer.cancel()
 
-    async def _send_with_tls(self, request: Request, endpoint: str, progress: Progress) -> Response:
+    async def _send_with_tls(self, request: Request, endpoint: str, progress: SendProgress) -> Response:
         """Sends a request over TLS. If the node rejects a new certificate, the former one is tried.
 
         The node may lack the new CA yet, or its clock may be behind. But the former context isn't used if it

@@ -8,7 +8,7 @@ import ssl
 from typing import Protocol, runtime_checkable
 
 from raftkv.client.http.aiohttp_transport import AiohttpTransport
-from raftkv.client.http.transport import Progress, Response, Transport
+from raftkv.client.http.transport import Response, SendProgress, Transport
 from raftkv.client.requests import Request
 
 
@@ -32,7 +32,7 @@ class LoopTransport:
         self._transport: Transport | None = None
 
     async def send(
-        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
         loop = asyncio.get_running_loop()
         if self._transport is None or loop is not self._loop:

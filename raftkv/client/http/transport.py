@@ -80,7 +80,7 @@ class Response(NamedTuple):
         return b"".join([piece async for piece in self.pieces])
 
 
-class Progress:
+class SendProgress:
     """How far a transport has come with a request. It sets both fields before it sends the first byte."""
 
     is_connected = False
@@ -90,7 +90,7 @@ class Progress:
 
 class Transport(Protocol):
     async def send(
-        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
         """Sends a request, and returns the response when its head arrives. Raises ``NotSent`` or ``NoReply``.
 

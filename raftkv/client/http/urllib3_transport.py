@@ -35,8 +35,8 @@ from raftkv.client.http.transport import (
     Closed,
     NoReply,
     NotSent,
-    Progress,
     Response,
+    SendProgress,
     broken,
     target_of,
 )
@@ -57,7 +57,7 @@ _SLOW_CONNECT_S = 60.0
 _WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 # This passes the request's progress and the transport's sockets to the connection that urllib3 chooses.
-_sending: ContextVar[tuple[Progress, WeakSet[_Socket]]] = ContextVar("raftkv_sending")
+_sending: ContextVar[tuple[SendProgress, WeakSet[_Socket]]] = ContextVar("raftkv_sending")
 
 
 class _Route(NamedTuple):
@@ -77,7 +77,7 @@ class Urllib3Transport:
         notify_after_fork(self)
 
     async def send(
-        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
         pool, _, proxy = self._route(endpoint, tls, reuses=request.repeatable)
         # NB: http.client encodes headers as Latin-1, and nodes expect UTF-8.

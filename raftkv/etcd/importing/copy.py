@@ -57,7 +57,7 @@ _QUEUED_REVISIONS = 500
 
 Changes = queue.Queue[list[Version] | Exception]
 Advance = Callable[[int], None]
-Progress = Callable[[str, int | None], AbstractContextManager[Advance]]
+ShowProgress = Callable[[str, int | None], AbstractContextManager[Advance]]
 """Begins a long step, given its unit and its total, if known. ``Advance`` gets each further amount."""
 
 
@@ -84,7 +84,7 @@ class Copy:
     These methods raise ``ImportFailed`` and ``RaftkvError``.
     """
 
-    def __init__(self, client: Client, progress: Progress, say: Callable[[str], None]) -> None:
+    def __init__(self, client: Client, progress: ShowProgress, say: Callable[[str], None]) -> None:
         """``say`` gets warnings and notes for the operator, as they arise."""
         # Everything up to this revision of etcd is copied.
         self.revision = 1

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 
 from raftkv.api import RestServer
-from raftkv.client.http.transport import NoReply, NotSent, Progress, Response
+from raftkv.client.http.transport import NoReply, NotSent, Response, SendProgress
 from raftkv.client.requests import Reply, Request
 from raftkv.config import Config
 from raftkv.database import NodeDatabase
@@ -71,7 +71,7 @@ async def _response(server: SimServer, request: Request, within_s: float) -> Asy
     try:
         async with asyncio.timeout(within_s):
             sent = request._replace(repeatable=False)
-            with closing(await SimulatedTransport().send(sent, url, None, Progress())) as response:
+            with closing(await SimulatedTransport().send(sent, url, None, SendProgress())) as response:
                 yield response
     except NotSent:
         raise NoQuorum(f"{server.name} is down") from None

@@ -16,8 +16,8 @@ from raftkv.client.http.transport import (
     MAX_IDLE_S,
     Closed,
     NoReply,
-    Progress,
     Response,
+    SendProgress,
     not_connected,
     target_of,
 )
@@ -46,7 +46,7 @@ class SimulatedTransport:
         self._idle: dict[str, list[_Connection]] = {}  # by endpoint
 
     async def send(
-        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: Progress
+        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
         idle = self._take_idle(endpoint) if request.repeatable else None
         connection = idle or await self._connect(endpoint)
