@@ -36,7 +36,7 @@ from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import RaftkvError
 
 Missed = Literal["once", "all", "skip"]
-Record = dict[str, Any]
+_Document = dict[str, Any]
 KEPT_RUNS = 100
 
 # With missed="skip", a run may still begin this late.
@@ -168,7 +168,7 @@ class Schedule:
             else:
                 run = await self._run(part, leadership, state, due, attempt=1)
 
-    def _is_repeated(self, run: Record) -> bool:
+    def _is_repeated(self, run: _Document) -> bool:
         is_open = run["status"] != "succeeded" and not run.get("is_final")
         return self._retry and is_open and run.get("used", self._max_attempts) < self._max_attempts
 
@@ -182,11 +182,11 @@ class Schedule:
                 await leadership.wait_lost()
         leadership.check()
 
-    async def _take_over(self, leadership: AsyncLeadership) -> tuple[Record, Record | None]:
+    async def _take_over(self, leadership: AsyncLeadership) -> tuple[_Document, _Document | None]:
         """Returns the state and the last run. If the schedule is unchanged, so is its next instant."""
         now = await self._clock.read()
         stored = {item.key: item.json() async for item in self._calls.scan(self._prefix)}
-        state: Record = stored.get(self._state_key, {"runs": 0})
+        state: _Document = stored.get(self._state_key, {"runs": 0})
         setting = {"cron": self._cron.expression, "timezone": self._cron.timezone}
         if state | setting != state:
             state |= setting | {"last": max(now, state.get("last", 0))}
@@ -210,13 +210,13 @@ class Schedule:
         return state, run
 
     async def _run(
-        self, part: Part, leadership: AsyncLeadership, state: Record, due: float, *, attempt: int
-    ) -> Record:
+        self, part: Part, leadership: AsyncLeadership, state: _Document, due: float, *, attempt: int
+    ) -> _Document:
         """Claim an attempt at the instant ``due``, and make it. Returns its record."""
         state["runs"] += 1
         key, local = self._run_key(state["runs"]), self._cron.local(due)
         process = this_process().decode(errors="replace")
-        run: Record = {"due": local.isoformat(), "status": "running", "process": process}
+        run: _Document = {"due": local.isoformat(), "status": "running", "process": process}
         run |= {"started": self._now(), "attempt": attempt, "used": attempt}
         oldest = Delete(self._run_key(state["runs"] - KEPT_RUNS))
         async with part.recording():
@@ -258,14 +258,14 @@ class Schedule:
             raise error
         return error
 
-    async def _give_back(self, part: Part, leadership: AsyncLeadership, key: str, run: Record) -> None:
+    async def _give_back(self, part: Part, leadership: AsyncLeadership, key: str, run: _Document) -> None:
         """Record that a run was stopped, which uses no attempt. If this fails, it counts as a crash."""
         with suppress(RaftkvError, TimeoutError):
             async with part.recording() if part.is_stopping else self._runtime.timeout(_RECORD_S):
                 await self._end(leadership, key, run, "interrupted", used=run["used"] - 1)
 
     async def _end(
-        self, leadership: AsyncLeadership, key: str, run: Record, status: str, **more: object
+        self, leadership: AsyncLeadership, key: str, run: _Document, status: str, **more: object
     ) -> None:
         run.update(status=status, **more)
         await self._write(leadership, _put(key, run))
@@ -290,7 +290,7 @@ class Schedule:
         return f"{self._prefix}runs/{number:012}"
 
 
-def _put(key: str, document: Record) -> Put:
+def _put(key: str, document: _Document) -> Put:
     return Put(key, json.dumps(document), "application/json")
 
 
