@@ -11,7 +11,7 @@ from raftkv.database.terraform import StateKeys
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.commands.operations import Delete, Put, Txn
 from raftkv.sim.history.clients import Age, Keys, Time
-from raftkv.sim.history.model import Moment, Rollback
+from raftkv.sim.history.model import AskedMoment, Rollback
 from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, LARGE_BYTES, HistoryPlan
 from raftkv.sim.history.run import HistoryRun
 from raftkv.sim.history.workload import JOBS, SETTING_KEYS, SETTINGS
@@ -58,7 +58,7 @@ class Stage(HistoryRun):
                 server.take_snapshot()
         await asyncio.sleep(0.5)
 
-    async def ask_all(self, when: Moment | Time | Age) -> None:
+    async def ask_all(self, when: AskedMoment | Time | Age) -> None:
         for server in self.clusters.members():
             with suppress(RevisionCompacted):
                 await self.clients.preview(server, SETTINGS, when)

@@ -23,7 +23,7 @@ from raftkv.client.requests import Query, Request, read_error
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import NotFound, RaftkvError
 from raftkv.sim.history.groups import HistoryClusters
-from raftkv.sim.history.model import Event, Moment, Rollback, Shown, Version
+from raftkv.sim.history.model import AskedMoment, Event, Rollback, Shown, Version
 from raftkv.sim.node.rest import exchange, listen
 from raftkv.sim.node.server import EPOCH_MS, SimServer
 
@@ -69,8 +69,8 @@ class Age(NamedTuple):
 class Preview(NamedTuple):
     """The moments of a diff. ``unknown`` has the keys or prefixes about which the member knows nothing."""
 
-    since: Moment
-    until: Moment
+    since: AskedMoment
+    until: AskedMoment
     unknown: list[bytes]
 
 
@@ -109,9 +109,11 @@ class HistoryClients:
             pages.append(await self.call(server, route, query | more))
         return pages
 
-    def _moment(self, when: Moment | Time | Age, text: str, asked_ms: float, answered_ms: float) -> Moment:
+    def _moment(
+        self, when: AskedMoment | Time | Age, text: str, asked_ms: float, answered_ms: float
+    ) -> AskedMoment:
         """Returns what ``when`` may mean in a request. ``text`` is how later requests name the moment."""
-        if isinstance(when, Moment):
+        if isinstance(when, AskedMoment):
             return when
         earliest_ms, latest_ms = self._period(when, asked_ms, answered_ms)
         error_ms = _JUMP_ERROR_MS if self._clusters.jumps else _ROUNDING_MS
@@ -149,7 +151,7 @@ class HistoryClients:
 
     # -- reads -----------------------------------------------------------------------------------------------
 
-    async def read(self, server: SimServer, keys: Keys, when: Moment | Time) -> None:
+    async def read(self, server: SimServer, keys: Keys, when: AskedMoment | Time) -> None:
         """Reads a key or a list as it was at ``when``, and checks the answer."""
         asked_ms, found, revision = self._world.now_ms, {}, 0
         if keys.kind == "key":
@@ -170,17 +172,17 @@ class HistoryClients:
                 raise InvariantBroken(f"history: a list of {server.name} isn't that of revision {revision}")
         self._world.probes["past read by revision" if moment.text.isdigit() else "past read by moment"] += 1
 
-    async def preview(self, server: SimServer, keys: Keys, when: Moment | Time | Age) -> Preview:
+    async def preview(self, server: SimServer, keys: Keys, when: AskedMoment | Time | Age) -> Preview:
         """Requests a diff from ``when`` to now, and checks it."""
         asked_ms = self._world.now_ms
         pages = await self._pages(server, "GET /v1/diff", {**keys.query, "from": _text(when)})
         return self._check_diff(server, keys, pages, self._pinned(when, pages[0], asked_ms), asked_ms)
 
-    def _pinned(self, when: Moment | Time | Age, page: Document, asked_ms: float) -> Moment:
+    def _pinned(self, when: AskedMoment | Time | Age, page: Document, asked_ms: float) -> AskedMoment:
         return self._moment(when, page["from_moment"], asked_ms, self._world.now_ms)
 
     def _check_diff(
-        self, server: SimServer, keys: Keys, pages: Sequence[Document], since: Moment, asked_ms: float
+        self, server: SimServer, keys: Keys, pages: Sequence[Document], since: AskedMoment, asked_ms: float
     ) -> Preview:
         model, name = self._model, server.name
         until = model.during(pages[0]["to_moment"], asked_ms, self._world.now_ms)
@@ -260,7 +262,7 @@ class HistoryClients:
 
     # -- changes ---------------------------------------------------------------------------------------------
 
-    async def roll_back(self, server: SimServer, keys: Keys, to: Preview | Moment | Time) -> list[bytes]:
+    async def roll_back(self, server: SimServer, keys: Keys, to: Preview | AskedMoment | Time) -> list[bytes]:
         """Rolls keys back, checks the result, and returns the keys that were skipped."""
         asked_ms, model = self._world.now_ms, self._model
         if isinstance(to, Preview):
@@ -290,8 +292,8 @@ def _query_of(values: Document) -> Query:
     return tuple((name, value if isinstance(value, bytes) else str(value)) for name, value in values.items())
 
 
-def _text(when: Moment | Time | Age) -> str:
-    if isinstance(when, Moment):
+def _text(when: AskedMoment | Time | Age) -> str:
+    if isinstance(when, AskedMoment):
         return when.text
     return as_text(when.wall_ms) if isinstance(when, Time) else f"{when.ms}ms"
 

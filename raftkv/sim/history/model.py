@@ -74,7 +74,7 @@ class Version:
 
 
 @dataclass(slots=True, eq=False)
-class Moment:
+class AskedMoment:
     """A moment that requests name by ``text``. ``admits`` tells whether a version may have been current."""
 
     text: str
@@ -92,8 +92,8 @@ class Rollback:
     """A rollback that may still write."""
 
     covers: Callable[[bytes], bool]
-    target: Moment
-    previewed: Moment
+    target: AskedMoment
+    previewed: AskedMoment
     began_ms: float
 
 
@@ -135,20 +135,24 @@ class HistoryModel:
 
     # -- moments ---------------------------------------------------------------------------------------------
 
-    def during(self, text: str, asked_ms: float, answered_ms: float = inf) -> Moment:
+    def during(self, text: str, asked_ms: float, answered_ms: float = inf) -> AskedMoment:
         """Returns the moment that "now" means in a request."""
-        return Moment(text, lambda each: each.since_ms <= answered_ms and each.until_ms >= asked_ms, asked_ms)
+        return AskedMoment(
+            text, lambda each: each.since_ms <= answered_ms and each.until_ms >= asked_ms, asked_ms
+        )
 
-    def after(self, version: Version) -> Moment:
+    def after(self, version: Version) -> AskedMoment:
         """Returns the moment that the revision of ``version`` names."""
         order = version.order
-        return Moment(
+        return AskedMoment(
             str(version.revision),
             lambda each: each.order <= order and (each.next is None or each.next.order > order),
             version.since_ms,
         )
 
-    def between(self, text: str, earliest_ms: float, latest_ms: float, answered_ms: float = inf) -> Moment:
+    def between(
+        self, text: str, earliest_ms: float, latest_ms: float, answered_ms: float = inf
+    ) -> AskedMoment:
         """Returns the moment that a time or an age names.
 
         A change may count once it is proposed, and must count once it is applied.
@@ -161,15 +165,17 @@ class HistoryModel:
                 and each.until_ms >= earliest_ms
             )
 
-        return Moment(text, admits, earliest_ms)
+        return AskedMoment(text, admits, earliest_ms)
 
-    def _possible(self, moment: Moment, key: bytes) -> list[Version]:
+    def _possible(self, moment: AskedMoment, key: bytes) -> list[Version]:
         found = [each for each in self.versions(key) if moment.admits(each)]
         return [each for each in found if each.shown == moment.agreed.get(key, each.shown)]
 
     # -- checks of reads -------------------------------------------------------------------------------------
 
-    def check_key(self, name: str, moment: Moment, key: bytes, shown: Shown | None, asked_ms: float) -> None:
+    def check_key(
+        self, name: str, moment: AskedMoment, key: bytes, shown: Shown | None, asked_ms: float
+    ) -> None:
         if (agreed := moment.agreed.setdefault(key, shown)) != shown:
             raise InvariantBroken(
                 f"history: {name} has {shown} for {key!r} at {moment.text}, others {agreed}"
@@ -179,7 +185,7 @@ class HistoryModel:
             raise InvariantBroken(f"history: {name} has {shown} for {key!r} at {moment.text}, not {true}")
         _check_not_purged(name, key, possible, asked_ms)
 
-    def check_unchanged(self, name: str, moments: Sequence[Moment], key: bytes) -> None:
+    def check_unchanged(self, name: str, moments: Sequence[AskedMoment], key: bytes) -> None:
         """Checks that a key which a diff doesn't list may have had the same value at both moments."""
         before, after = (self._possible(each, key) for each in moments)
         if not _values(before) & _values(after):

@@ -20,7 +20,7 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.commands.operations import Put
 from raftkv.sim.history.clients import HistoryClients, Keys, Time
 from raftkv.sim.history.groups import HistoryClusters
-from raftkv.sim.history.model import Moment
+from raftkv.sim.history.model import AskedMoment
 from raftkv.sim.history.operators import SECOND, Operators
 from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, HistoryPlan, draw_plan
 from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, Workload
@@ -115,7 +115,7 @@ class HistoryRun:
         known_ms = self._known_since_ms()
         has_jumps, is_alone = bool(self.clusters.jumps), len(self.groups) == 1
         for server in self.clusters.members():
-            past: list[Moment | Time] = [
+            past: list[AskedMoment | Time] = [
                 each
                 for some in (workload.presents, workload.moments, workload.times)
                 for each in _sample(random, some)
@@ -149,7 +149,7 @@ class HistoryRun:
                 return inf
         return self.operators.begins_ms + _MARGIN_MS if self.operators.begins_ms > 0 else _MARGIN_MS
 
-    async def _preview(self, server: SimServer, when: Moment | Time) -> None:
+    async def _preview(self, server: SimServer, when: AskedMoment | Time) -> None:
         preview = await self.clients.preview(server, SETTINGS, when)
         if unknown := set(preview.unknown) - self.workload.purged:
             raise RaftkvError(f"it doesn't know {sorted(unknown)} at {preview.since.text}")

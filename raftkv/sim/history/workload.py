@@ -12,7 +12,7 @@ from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.commands.operations import Delete, Put, Txn
 from raftkv.sim.history.clients import Age, HistoryClients, Keys, Time
 from raftkv.sim.history.groups import HistoryClusters, HistoryGroup
-from raftkv.sim.history.model import Moment, Version
+from raftkv.sim.history.model import AskedMoment, Version
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import SimGroup
 
@@ -35,9 +35,9 @@ class Workload:
         self._random = clusters.world.random
         self._written = self._jobs = 0
         # Members have pinned these moments.
-        self.moments: list[Moment] = []
+        self.moments: list[AskedMoment] = []
         # These moments were "now", which needs no clock.
-        self.presents: list[Moment] = []
+        self.presents: list[AskedMoment] = []
         # The members' clocks have shown these times.
         self.times: list[Time] = []
 
@@ -127,7 +127,7 @@ class Workload:
     def _recent(self, items: list[T]) -> T:
         return self._random.choice(self._random.choice((items, items[-10:])))
 
-    def _when(self, keys: Keys) -> Moment | Time:
+    def _when(self, keys: Keys) -> AskedMoment | Time:
         draw, time = self._random.random(), self._time()
         written = self._written_to(
             self._random.choice(list(filter(keys.covers, self._model.keys)) or [keys.name])

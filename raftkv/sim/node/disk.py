@@ -13,7 +13,7 @@ from functools import partial
 from raftkv.consensus.types import Index, InvariantBroken, Write
 from raftkv.errors import StartError
 from raftkv.sim.node.host import THREAD_MS, Host
-from raftkv.sim.world.world import Call
+from raftkv.sim.world.world import Callback
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.wal import Wal
@@ -40,9 +40,9 @@ class SimDisk:
         self._on_failure = on_failure
 
         # ``on_durable`` is called when the node has learned that a write is durable.
-        self.on_durable: Call = lambda: None
-        self._queue: deque[tuple[Write | Index, Call]] = deque()
-        self._syncing: tuple[list[Call], Index | None] | None = None
+        self.on_durable: Callback = lambda: None
+        self._queue: deque[tuple[Write | Index, Callback]] = deque()
+        self._syncing: tuple[list[Callback], Index | None] | None = None
 
         # The disk is busy while it writes or waits for an fsync.
         self.is_busy = False
@@ -58,14 +58,14 @@ class SimDisk:
         self._removable = Index(0)
         self._reserve = Reserve(host.files, wal.path.parent)
 
-    def write(self, write: Write, then: Call) -> None:
+    def write(self, write: Write, then: Callback) -> None:
         self._put(write, partial(_call_all, [then, self.on_durable]))
 
-    def drop_before(self, index: Index, then: Call) -> None:
+    def drop_before(self, index: Index, then: Callback) -> None:
         self._removable = max(self._removable, index)
         self._put(index, then)
 
-    def _put(self, item: Write | Index, then: Call) -> None:
+    def _put(self, item: Write | Index, then: Callback) -> None:
         if self._closed:
             return
         self._queue.append((item, then))
@@ -135,9 +135,9 @@ class SimDisk:
             self._probes["room made on a full disk"] += 1
         return True
 
-    def _take(self) -> tuple[list[Write], list[Call], Index | None]:
+    def _take(self) -> tuple[list[Write], list[Callback], Index | None]:
         writes: list[Write] = []
-        callbacks: list[Call] = []
+        callbacks: list[Callback] = []
         while self._queue:
             item, then = self._queue.popleft()
             callbacks.append(then)
@@ -173,6 +173,6 @@ class SimDisk:
         self._loop.post(self._on_failure, error)
 
 
-def _call_all(calls: list[Call]) -> None:
+def _call_all(calls: list[Callback]) -> None:
     for call in calls:
         call()

@@ -11,7 +11,7 @@ from raftkv.sim.node.context import Context
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
 from raftkv.sim.world.loop import VirtualLoop
-from raftkv.sim.world.world import Call, World
+from raftkv.sim.world.world import Callback, World
 
 # A thread takes this long to wake up.
 THREAD_MS = 0.02
@@ -20,11 +20,11 @@ THREAD_MS = 0.02
 class Fsyncs:
     """A disk that can hang: then calls of ``fsync`` don't return until it resumes."""
 
-    def __init__(self, world: World, name: str, in_thread: Callable[[float, Call], None]) -> None:
+    def __init__(self, world: World, name: str, in_thread: Callable[[float, Callback], None]) -> None:
         self._world = world
         self._name = name
         self._in_thread = in_thread
-        self._waiting: list[Call] = []
+        self._waiting: list[Callback] = []
         self.is_hanging = False
 
     def hang(self) -> None:
@@ -39,7 +39,7 @@ class Fsyncs:
                 self._in_thread(0.0, call)
             self.clear()
 
-    def then(self, call: Call) -> None:
+    def then(self, call: Callback) -> None:
         """Runs ``call`` now, or when the disk resumes if it hangs."""
         if self.is_hanging:
             self._waiting.append(call)
@@ -64,7 +64,7 @@ class Host(Protocol):
     # This is the event loop of the current process.
     loop: VirtualLoop
 
-    def in_thread(self, delay_ms: float, call: Call) -> None:
+    def in_thread(self, delay_ms: float, call: Callback) -> None:
         """Runs ``call`` beside the event loop after ``delay_ms``, unless the process has ended by then."""
 
     def fsync_ms(self) -> float:

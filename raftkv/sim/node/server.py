@@ -46,7 +46,7 @@ from raftkv.sim.node.worker import SimWorker
 from raftkv.sim.world.durable import DiskCopy, DurableState
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.sim.world.loop import VirtualLoop
-from raftkv.sim.world.world import Call
+from raftkv.sim.world.world import Callback
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.segment import EXIT_DAMAGED
 from raftkv.storage.snapshot import SnapshotReader
@@ -244,7 +244,7 @@ class SimServer:
         """Handles the end of a process that wasn't killed."""
         error = None if main.cancelled() else main.exception()
         if isinstance(error, PowerCut):
-            end: Call = self._lose_power
+            end: Callback = self._lose_power
         elif error is None:
             end = partial(self._end, "stops", None)
         elif isinstance(error, StartError):
@@ -310,7 +310,7 @@ class SimServer:
 
     # -- threads and the disk ------------------------------------------------------------------------------
 
-    def in_thread(self, delay_ms: float, call: Call) -> None:
+    def in_thread(self, delay_ms: float, call: Callback) -> None:
         """Runs ``call`` beside the event loop after ``delay_ms``, unless the process has ended by then."""
 
         def run() -> None:

@@ -14,7 +14,7 @@ from typing import Any, TypeVar
 
 from raftkv.sim.node.host import THREAD_MS, Host
 from raftkv.sim.world.loop import settle
-from raftkv.sim.world.world import Call
+from raftkv.sim.world.world import Callback
 
 T = TypeVar("T")
 
@@ -55,7 +55,7 @@ class SimWorker:
             result = call()
         except Exception as raised:
             error = raised
-        done: Call = partial(self._done, future, result, error)
+        done: Callback = partial(self._done, future, result, error)
         took_ms = 0.0
         # The archive isn't among the files, so each of its calls counts as one fsync.
         if syncs := host.files.sync_calls - syncs + self._uses_archive:

@@ -24,7 +24,7 @@ from raftkv.sim.programs.host import ProgramLoop
 from raftkv.sim.programs.processes import Process
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.sockets import Manner, Proxy, Sockets
-from raftkv.sim.world.world import Call, World
+from raftkv.sim.world.world import Callback, World
 
 _PROCESS_FAULTS = ("pause", "pause", "kill", "isolate")
 _NODE_FAULTS = ("kill_node", "pause_node", "isolate_node", "split_nodes", "slow_node", "outage")
@@ -87,7 +87,7 @@ class ProgramFaults:
         self._due: dict[tuple[str, int], ScheduledFault] = {}
 
         # These repairs are pending, with the times at which they are due.
-        self._repairs: dict[Call, float] = {}
+        self._repairs: dict[Callback, float] = {}
 
         # Once a fault strikes, ``_random`` is replaced by that fault's generator.
         self._random = random = Random(f"faults of {run.seed}")
@@ -189,13 +189,13 @@ class ProgramFaults:
         unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _TIMEOUT_MS))
         return unit_ms * random.uniform(*random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0))))
 
-    def _later(self, repair: Call, after_ms: float | None = None) -> None:
+    def _later(self, repair: Callback, after_ms: float | None = None) -> None:
         # The wrapper makes each repair a distinct key.
         repair = partial(repair)
         self._repairs[repair] = self._world.now_ms + (self._outage_ms() if after_ms is None else after_ms)
         self._world.at(self._repairs[repair], partial(self._repair, repair))
 
-    def _repair(self, repair: Call) -> None:
+    def _repair(self, repair: Callback) -> None:
         if self._repairs.pop(repair, None) is not None:
             repair()
 

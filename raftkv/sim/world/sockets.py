@@ -18,7 +18,7 @@ from functools import partial
 from typing import Any, Literal
 
 from raftkv.sim.world.loop import VirtualLoop, settle
-from raftkv.sim.world.world import Call, World
+from raftkv.sim.world.world import Callback, World
 
 Manner = Literal["closes", "drops", "answers"]
 
@@ -156,9 +156,9 @@ class _Pipe:
     def __init__(self, sockets: Sockets, *hosts: str) -> None:
         self.hosts = hosts
         self._sockets = sockets
-        self._queue: deque[tuple[float, Call]] = deque()
+        self._queue: deque[tuple[float, Callback]] = deque()
 
-    def send(self, arrive: Call, extra_ms: float = 0.0) -> None:
+    def send(self, arrive: Callback, extra_ms: float = 0.0) -> None:
         world = self._sockets.world
         at_ms = world.now_ms + self._sockets.delay_ms(*self.hosts) + extra_ms
         self._queue.append((at_ms, arrive))

@@ -14,7 +14,7 @@ from random import Random
 
 from raftkv.sim.world.story import State, StoryStep
 
-Call = Callable[[], None]
+Callback = Callable[[], None]
 
 # This many lines at the end of the trace are kept. Of earlier lines, only a hash is kept.
 SHOWN_LINES = 60
@@ -37,19 +37,19 @@ class World:
         # This counts how often each rare event occurred (see ``probes.py``).
         self.probes: Counter[str] = Counter()
         self._failure: BaseException | None = None
-        self._heap: list[tuple[float, int, Call]] = []
+        self._heap: list[tuple[float, int, Callback]] = []
         self._scheduled = 0
         self._hash = blake2b(digest_size=16)
 
         # These lines of the trace aren't in the hash yet.
         self._lines: list[str] = []
 
-    def at(self, at_ms: float, call: Call) -> None:
+    def at(self, at_ms: float, call: Callback) -> None:
         """Schedules ``call`` at ``at_ms``, or now if that time has passed. The call can't be canceled."""
         self._scheduled += 1
         heapq.heappush(self._heap, (at_ms if at_ms > self.now_ms else self.now_ms, self._scheduled, call))
 
-    def after(self, delay_ms: float, call: Call) -> None:
+    def after(self, delay_ms: float, call: Callback) -> None:
         self.at(self.now_ms + delay_ms, call)
 
     def note(self, line: str) -> None:
