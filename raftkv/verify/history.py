@@ -14,7 +14,7 @@ from enum import StrEnum
 from types import MappingProxyType
 
 
-class Outcome(StrEnum):
+class RecordedOutcome(StrEnum):
     # The operation was answered: it was applied, rejected by its condition, or a read.
     OK = "ok"
     # The operation did not happen, and never will.
@@ -177,16 +177,16 @@ class Operation:
     action: Action
     call: float
     end: float
-    outcome: Outcome
+    outcome: RecordedOutcome
     result: Result | None = None
 
     def __post_init__(self) -> None:
         if not math.isfinite(self.call) or not self.end >= self.call:
             raise ValueError(f"it returns at {self.end}, before its call at {self.call}")
-        if (self.outcome is Outcome.OK) != (self.result is not None):
+        if (self.outcome is RecordedOutcome.OK) != (self.result is not None):
             needs = "needs a" if self.result is None else "can't have a"
             raise ValueError(f"an outcome {self.outcome} {needs} result")
-        if self.outcome is Outcome.OK and math.isinf(self.end):
+        if self.outcome is RecordedOutcome.OK and math.isinf(self.end):
             raise ValueError("an operation that was answered has a time of return")
         if self.result is not None and not isinstance(self.result, RESULTS[type(self.action)]):
             raise ValueError(f"'result' is not that of a {type(self.action).__name__.lower()}")

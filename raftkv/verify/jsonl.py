@@ -26,8 +26,8 @@ from raftkv.verify.history import (
     Item,
     Listed,
     Operation,
-    Outcome,
     Read,
+    RecordedOutcome,
     Result,
 )
 
@@ -106,8 +106,8 @@ class _Fields:
 def _operation(fields: _Fields) -> Operation:
     client = fields.take("client", str)
     call = float(fields.take("call", _NUMBER))
-    outcome = Outcome(fields.take("outcome", str))
-    end = float(fields.take("return", _NUMBER, _REQUIRED if outcome is Outcome.OK else math.inf))
+    outcome = RecordedOutcome(fields.take("outcome", str))
+    end = float(fields.take("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf))
     name = fields.take("op", str)
     if name not in _ACTIONS:
         raise ValueError(f"'op' can't be {name!r}; it is one of {', '.join(_ACTIONS)}")

@@ -35,9 +35,9 @@ from raftkv.verify.history import (
     List,
     Listed,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Written,
     split_keys,
 )
@@ -115,7 +115,7 @@ def _settle(operations: list[Operation]) -> list[Operation]:
     writers = Counter(
         value
         for o in operations
-        if o.outcome is not Outcome.FAIL and (value := getattr(o.action, "value", None)) is not None
+        if o.outcome is not RecordedOutcome.FAIL and (value := getattr(o.action, "value", None)) is not None
     )
     seen: dict[bytes, tuple[float, Item]] = {}
     for o in operations:
@@ -125,21 +125,21 @@ def _settle(operations: list[Operation]) -> list[Operation]:
                 seen[item.value] = min(seen.get(item.value, (o.end, item)), (o.end, item), key=lambda s: s[0])
     settled = []
     for o in operations:
-        if o.outcome is Outcome.UNKNOWN and isinstance(o.action, Put) and o.action.value in seen:
+        if o.outcome is RecordedOutcome.UNKNOWN and isinstance(o.action, Put) and o.action.value in seen:
             end, item = seen[o.action.value]
             # If the value was read before the put was called, the search will report that.
             if end >= o.call:
                 result = Written(item.mod_revision, item.version)
-                o = replace(o, outcome=Outcome.OK, end=end, result=result)  # noqa: PLW2901
+                o = replace(o, outcome=RecordedOutcome.OK, end=end, result=result)  # noqa: PLW2901
         settled.append(o)
     return settled
 
 
 def _counts(operation: Operation) -> bool:
     """Whether the operation matters: failures had no effect, and reads without a response show nothing."""
-    if operation.outcome is Outcome.OK:
+    if operation.outcome is RecordedOutcome.OK:
         return not operation.stale
-    return operation.outcome is Outcome.UNKNOWN and not operation.reads_only
+    return operation.outcome is RecordedOutcome.UNKNOWN and not operation.reads_only
 
 
 def _check_key(key: bytes, search: _Search) -> Verdict:
@@ -174,8 +174,12 @@ class _Search:
     def __init__(
         self, operations: list[Operation], model: Model, deadline_s: float, cache_bytes: int
     ) -> None:
-        self.known = sorted((o for o in operations if o.outcome is Outcome.OK), key=lambda o: (o.end, o.call))
-        self.unknown = sorted((o for o in operations if o.outcome is not Outcome.OK), key=lambda o: o.call)
+        self.known = sorted(
+            (o for o in operations if o.outcome is RecordedOutcome.OK), key=lambda o: (o.end, o.call)
+        )
+        self.unknown = sorted(
+            (o for o in operations if o.outcome is not RecordedOutcome.OK), key=lambda o: o.call
+        )
         self.longest: tuple[Operation, ...] = ()
         self.stuck: tuple[Operation, ...] = ()
         self._model = model

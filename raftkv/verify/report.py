@@ -21,9 +21,9 @@ from raftkv.verify.history import (
     List,
     Listed,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Written,
 )
 from raftkv.verify.verdict import Verdict
@@ -96,7 +96,7 @@ def window(history: Iterable[Operation], verdict: Verdict) -> list[Operation]:
     near = [
         o
         for o in history
-        if o.call <= last and o.outcome is not Outcome.FAIL and o not in culprits
+        if o.call <= last and o.outcome is not RecordedOutcome.FAIL and o not in culprits
         and (o.key in keys or None in keys or o.key is None)
     ]  # fmt: skip
     # Prefer overlapping operations, and then the latest of the earlier operations.
@@ -108,7 +108,7 @@ class _Columns:
     """Converts times to columns. Only the order of events matters, so the distances are not to scale."""
 
     def __init__(self, operations: list[Operation]) -> None:
-        ends = {o.end for o in operations if math.isfinite(o.end) and o.outcome is Outcome.OK}
+        ends = {o.end for o in operations if math.isfinite(o.end) and o.outcome is RecordedOutcome.OK}
         times = sorted({o.call for o in operations} | ends)
         step = (_BAR_COLUMNS - 1) / max(1, len(times) - 1)
         self._column = {moment: round(place * step) for place, moment in enumerate(times)}
@@ -116,14 +116,14 @@ class _Columns:
     def span(self, operation: Operation) -> tuple[int, int]:
         """The first and last column, both included."""
         left = self._column[operation.call]
-        if operation.outcome is not Outcome.OK:
+        if operation.outcome is not RecordedOutcome.OK:
             return left, _BAR_COLUMNS - 1
         return left, self._column[operation.end]
 
     def bar(self, operation: Operation) -> str:
         left, right = self.span(operation)
         width = right - left + 1
-        if operation.outcome is not Outcome.OK:
+        if operation.outcome is not RecordedOutcome.OK:
             return " " * left + "|" + "~" * (width - 1)
         return " " * left + ("|" if width == 1 else "|" + "-" * (width - 2) + "|")
 

@@ -31,9 +31,9 @@ from raftkv.verify.history import (
     List,
     Listed,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Written,
     split_keys,
 )
@@ -43,10 +43,10 @@ from raftkv.verify.verdict import LINEARIZABLE, Contradiction, Verdict
 def check(history: Iterable[Operation], others: Collection[int] = frozenset()) -> Verdict:
     """Checks what revisions can show. ``others`` are revisions of writes that aren't in the history."""
     operations = list(history)
-    answered = [o for o in operations if o.outcome is Outcome.OK and o.revision is not None]
-    unknown = [o for o in operations if o.outcome is Outcome.UNKNOWN and not o.reads_only]
+    answered = [o for o in operations if o.outcome is RecordedOutcome.OK and o.revision is not None]
+    unknown = [o for o in operations if o.outcome is RecordedOutcome.UNKNOWN and not o.reads_only]
     # An answered write whose revision wasn't observed is treated as an unknown write.
-    unknown += [o for o in operations if o.outcome is Outcome.OK and o.revision is None and o.changed]
+    unknown += [o for o in operations if o.outcome is RecordedOutcome.OK and o.revision is None and o.changed]
     try:
         writes = _writes(answered)
         _check_real_time(answered)

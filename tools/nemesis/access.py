@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.cluster.harness import Cluster
 from tools.nemesis.client import WorkloadClient
 from tools.nemesis.final_state import Data
@@ -125,7 +125,7 @@ def _bearer(token: str) -> dict[str, str]:
 
 def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
     """Return violations."""
-    answered = [request for request in select(requests, "intrude") if request.outcome is Outcome.OK]
+    answered = [request for request in select(requests, "intrude") if request.outcome is RecordedOutcome.OK]
     return [
         *(
             f"{request.client} got {request.status} for {request.params['request']}"

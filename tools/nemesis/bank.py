@@ -15,7 +15,7 @@ from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.cluster.harness import Cluster
 from tools.nemesis.change_log import Change, ChangeLog
 from tools.nemesis.client import WorkloadClient
@@ -66,7 +66,9 @@ async def create_accounts(cluster: Cluster) -> Request:
             "POST", leader, "/v1/txn", json=transaction(params), headers={"Idempotency-Key": SET_UP}
         )
         if reply.status == 200:
-            done.append(Request(SET_UP, "txn", call, time.monotonic(), Outcome.OK, 200, params, reply.body))
+            done.append(
+                Request(SET_UP, "txn", call, time.monotonic(), RecordedOutcome.OK, 200, params, reply.body)
+            )
         return bool(done)
 
     await cluster.until(created, "the accounts are created")
@@ -152,7 +154,7 @@ def check_responses(requests: Sequence[Request], data: Data) -> list[str]:
         if responses and responses[0]["succeeded"]:
             least.update(keys)
             most.update(keys)
-        elif not responses and any(request.outcome is Outcome.UNKNOWN for request in attempts):
+        elif not responses and any(request.outcome is RecordedOutcome.UNKNOWN for request in attempts):
             most.update(keys)
     final = {key: data.get(key.encode()) for key in (*ACCOUNTS, *COUNTERS)}
     for key, item in final.items():
@@ -209,7 +211,7 @@ def _check_one(
         return [f"was acknowledged at {acknowledged}, but applied at {revisions}"]
     if responses and not acknowledged and revisions:
         return [f"was answered as not succeeded, but applied at {revisions}"]
-    if revisions and all(request.outcome is Outcome.FAIL for request in attempts):
+    if revisions and all(request.outcome is RecordedOutcome.FAIL for request in attempts):
         return [f"was answered as not applied, but applied at {revisions}"]
     return [
         *(_check_effect(first.params, revisions[0], log, times, first.call) if revisions else ()),

@@ -16,7 +16,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.verify.history import Delete, Deleted, History, Outcome, Put, Written
+from raftkv.verify.history import Delete, Deleted, History, Put, RecordedOutcome, Written
 from tests.support.cluster.access import credentials, tls
 from tests.support.cluster.harness import Node
 from tools.nemesis.request_log import FIRST_KEY, RevisionTimes
@@ -155,7 +155,7 @@ def check_history(log: ChangeLog, history: History, times: RevisionTimes) -> lis
             continue
         value = action.value.decode() if isinstance(action, Put) else None
         key = action.key.decode()
-        if operation.outcome is Outcome.UNKNOWN:
+        if operation.outcome is RecordedOutcome.UNKNOWN:
             unknown.add((key, value))
         if not operation.changed or revision is None:
             continue

@@ -13,7 +13,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from typing import Any
 from urllib.parse import urlencode
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.cluster.connection import Connection, NoResponse, NotSent
 from tools.nemesis.http_client import EXTRA_TIMEOUT_S, UNAVAILABLE, UnexpectedResponse
 from tools.nemesis.pause import pause
@@ -93,17 +93,21 @@ class WorkloadClient(Client):
         try:
             response = await self.connection().request(method, target, timeout_s, headers or {}, body)
         except (NotSent, NoResponse) as error:
-            outcome = Outcome.FAIL if isinstance(error, NotSent) else Outcome.UNKNOWN
+            outcome = RecordedOutcome.FAIL if isinstance(error, NotSent) else RecordedOutcome.UNKNOWN
             request = Request(self.name, kind, call, math.inf, outcome, params=params)
         else:
-            outcome = Outcome.OK
+            outcome = RecordedOutcome.OK
             if response.status in UNAVAILABLE:
-                outcome = Outcome.FAIL if response.json["outcome"] == "not_applied" else Outcome.UNKNOWN
+                outcome = (
+                    RecordedOutcome.FAIL
+                    if response.json["outcome"] == "not_applied"
+                    else RecordedOutcome.UNKNOWN
+                )
             elif response.status >= 300 and response.status not in self.errors:
                 raise UnexpectedResponse(
                     f"{method} {target} {body!r}: {response.status} {response.body[:300]!r}"
                 )
-            end = time.monotonic() if outcome is not Outcome.UNKNOWN else math.inf
+            end = time.monotonic() if outcome is not RecordedOutcome.UNKNOWN else math.inf
             request = Request(self.name, kind, call, end, outcome, response.status, params, response.json)
         self.record(request)
         return request

@@ -18,8 +18,8 @@ from raftkv.verify.history import (
     List,
     Listed,
     Operation,
-    Outcome,
     Put,
+    RecordedOutcome,
     Written,
 )
 from tests.support.cluster.connection import Connection
@@ -145,7 +145,7 @@ def find_lost_writes(history: History, data: Data) -> list[str]:
         key = operation.key
         if key is None or operation.reads_only:
             continue
-        if operation.outcome is Outcome.UNKNOWN:
+        if operation.outcome is RecordedOutcome.UNKNOWN:
             unknown[key] += 1
         revision = operation.revision
         if operation.changed and revision is not None and revision > last.get(key, (0,))[0]:

@@ -25,9 +25,9 @@ from raftkv.verify.history import (
     List,
     Listed,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Result,
     Written,
 )
@@ -60,14 +60,16 @@ async def perform(
         timeout_s = timeout_ms / 1000 + EXTRA_TIMEOUT_S
         response = await connection.request(method, target, timeout_s, headers, body)
     except NotSent:
-        return Operation(client, action, call, time.monotonic(), Outcome.FAIL)
+        return Operation(client, action, call, time.monotonic(), RecordedOutcome.FAIL)
     except NoResponse:
-        return Operation(client, action, call, math.inf, Outcome.UNKNOWN)
+        return Operation(client, action, call, math.inf, RecordedOutcome.UNKNOWN)
     end = time.monotonic()
     if response.status in UNAVAILABLE:
-        outcome = Outcome.FAIL if response.json["outcome"] == "not_applied" else Outcome.UNKNOWN
-        return Operation(client, action, call, end if outcome is Outcome.FAIL else math.inf, outcome)
-    return Operation(client, action, call, end, Outcome.OK, _result(action, response))
+        outcome = (
+            RecordedOutcome.FAIL if response.json["outcome"] == "not_applied" else RecordedOutcome.UNKNOWN
+        )
+        return Operation(client, action, call, end if outcome is RecordedOutcome.FAIL else math.inf, outcome)
+    return Operation(client, action, call, end, RecordedOutcome.OK, _result(action, response))
 
 
 def _request(action: Action) -> tuple[str, str, dict[str, str], dict[str, str], bytes]:

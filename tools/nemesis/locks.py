@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tools.nemesis.change_log import ChangeLog
 from tools.nemesis.client import WorkloadClient
 from tools.nemesis.final_state import Data
@@ -71,7 +71,7 @@ class LockClient(WorkloadClient):
             if acquired.status != 409:
                 self.switch_node()
             request = await self.send("renew", "POST", f"/v1/leases/{lease}/keepalive", params=params)
-        return replace(request, outcome=Outcome.FAIL)
+        return replace(request, outcome=RecordedOutcome.FAIL)
 
     async def _acquire(self, document: dict[str, Any], wait_ms: int, params: dict[str, Any]) -> Request:
         """``params["renewed"]``: when an existing lease was last renewed."""

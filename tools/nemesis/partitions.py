@@ -21,7 +21,7 @@ from subprocess import PIPE
 
 from raftkv import AsyncClient, Put, RaftkvError
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
 from tools.nemesis.change_log import ChangeLog
 from tools.nemesis.final_state import Data
@@ -55,7 +55,7 @@ async def _run_worker(
 
     def note(kind: str) -> None:
         now = time.monotonic()
-        record(Request(name, kind, now, now, Outcome.OK))
+        record(Request(name, kind, now, now, RecordedOutcome.OK))
 
     async def live() -> None:
         with suppress(TimeoutError):
@@ -92,7 +92,9 @@ async def _read(process: asyncio.subprocess.Process, name: str, record: Recorder
     async for line in process.stdout:
         if line.endswith(b"\n"):
             begun, ended, owned = json.loads(line)
-            record(Request(name, "own partitions", begun, ended, Outcome.OK, response={"owned": owned}))
+            record(
+                Request(name, "own partitions", begun, ended, RecordedOutcome.OK, response={"owned": owned})
+            )
 
 
 # -- a worker ------------------------------------------------------------------------------------------------

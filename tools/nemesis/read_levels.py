@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
-from raftkv.verify.history import Get, Operation, Outcome, Put
+from raftkv.verify.history import Get, Operation, Put, RecordedOutcome
 from tools.nemesis.change_log import ChangeLog
 from tools.nemesis.client import Client
 from tools.nemesis.http_client import perform
@@ -96,7 +96,7 @@ class LevelClient(Client):
             else:
                 operation = await self._read(key, draw_level(self.rng))
             self._session.highest_revision = max(self._session.highest_revision, operation.revision or 0)
-            failed = operation.outcome is not Outcome.OK and self.rng.random() >= STAY_PROBABILITY
+            failed = operation.outcome is not RecordedOutcome.OK and self.rng.random() >= STAY_PROBABILITY
             await self.between_requests(failed=failed, pause_s=PAUSE_S)
         self.close()
 
@@ -164,7 +164,7 @@ def check(requests: Sequence[Request], log: ChangeLog, times: RevisionTimes) -> 
 def count(requests: Sequence[Request]) -> Counter[str]:
     return Counter(
         {
-            f"{kind} reads": sum(request.outcome is Outcome.OK for request in select(requests, kind))
+            f"{kind} reads": sum(request.outcome is RecordedOutcome.OK for request in select(requests, kind))
             for kind in ("lease", "bounded", "stale", "session")
         }
     )

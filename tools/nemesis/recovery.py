@@ -13,7 +13,7 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-from raftkv.verify.history import Get, History, Outcome, Put
+from raftkv.verify.history import Get, History, Put, RecordedOutcome
 from tests.support.cluster.connection import Connection, NoResponse, NotSent
 from tests.support.cluster.harness import Node
 from tools.nemesis.http_client import perform
@@ -82,7 +82,7 @@ async def _probe(node: Node, history: History) -> tuple[float, float]:
             action = Get(key) if kind is Get else Put(key, b"%d" % time.monotonic_ns())
             operation = await perform(connection, f"probe-{node.name}", action, REQUEST_TIMEOUT_MS)
             history.append(operation)
-            if operation.outcome is Outcome.OK:
+            if operation.outcome is RecordedOutcome.OK:
                 break
             await pause(POLL_S)
     connection.close()

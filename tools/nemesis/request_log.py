@@ -14,7 +14,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
-from raftkv.verify.history import Operation, Outcome
+from raftkv.verify.history import Operation, RecordedOutcome
 
 PREFIX = "w/"  # of the keys of these workloads, except those that the Python client writes for partitions
 FIRST_KEY = "partitions/"  # keys of single-key operations sort before it, and all others after it
@@ -28,7 +28,7 @@ class Request:
     kind: str
     call: float
     end: float  # infinity if the outcome is unknown
-    outcome: Outcome
+    outcome: RecordedOutcome
     status: int = 0  # of HTTP; 0: no response
     params: dict[str, Any] = field(default_factory=dict)
     response: dict[str, Any] = field(default_factory=dict)
@@ -36,12 +36,12 @@ class Request:
     @property
     def ok(self) -> bool:
         """It has a response other than an error."""
-        return self.outcome is Outcome.OK and self.status < 300
+        return self.outcome is RecordedOutcome.OK and self.status < 300
 
     @property
     def revision(self) -> int | None:
         """The store's revision in the response, if any."""
-        return self.response.get("revision") if self.outcome is Outcome.OK else None
+        return self.response.get("revision") if self.outcome is RecordedOutcome.OK else None
 
     @property
     def error_code(self) -> str:
@@ -59,7 +59,7 @@ def to_json(request: Request) -> str:
 def read_requests(path: Path) -> list[Request]:
     with path.open(encoding="utf-8") as lines:
         documents = (json.loads(line) for line in lines)
-        return [Request(**{**each, "outcome": Outcome(each["outcome"])}) for each in documents]
+        return [Request(**{**each, "outcome": RecordedOutcome(each["outcome"])}) for each in documents]
 
 
 def select(requests: Sequence[Request], *kinds: str) -> list[Request]:
@@ -93,7 +93,7 @@ def seen_revisions(
 ) -> Iterator[tuple[float, int]]:
     """For ``RevisionTimes``."""
     for operation in operations:
-        if operation.outcome is Outcome.OK and operation.revision is not None:
+        if operation.outcome is RecordedOutcome.OK and operation.revision is not None:
             yield operation.end, operation.revision
     for request in requests:
         if request.revision is not None:

@@ -17,7 +17,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv import AsyncClient, Client
-from raftkv.verify.history import Operation, Outcome
+from raftkv.verify.history import Operation, RecordedOutcome
 from tests.support.client.joined import JoinedRequests
 from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
 from tools.nemesis.client import FAILURE_PAUSE_S
@@ -66,7 +66,7 @@ async def run(
         now = time.monotonic()
         counts = {f"calls of {kind} {outcome}": number for outcome, number in shared.outcomes.items()}
         counts[f"calls of {kind} joined"] = joined.count
-        record(Request(kind, "share a client", now, now, Outcome.OK, response={"counts": counts}))
+        record(Request(kind, "share a client", now, now, RecordedOutcome.OK, response={"counts": counts}))
 
     with Client(urls, **options) as blocking, ThreadPoolExecutor(2 * CALLERS) as threads:
         async with AsyncClient(urls, **options) as client, asyncio.TaskGroup() as group:

@@ -29,9 +29,9 @@ from raftkv.verify.history import (
     Get,
     List,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Written,
 )
 from tools.nemesis.client import Client, follow_members, run_process
@@ -57,7 +57,9 @@ class SingleKeyClient(Client):
             operation = await perform(self.connection(), self.name, action, timeout_ms)
             history.writelines(write_history([operation]))
             self._learn(operation)
-            await self.between_requests(failed=operation.outcome is not Outcome.OK, pause_s=self._pause_s)
+            await self.between_requests(
+                failed=operation.outcome is not RecordedOutcome.OK, pause_s=self._pause_s
+            )
         self.close()
 
     def draw_action(self, now_s: float) -> Action:
@@ -94,7 +96,7 @@ class SingleKeyClient(Client):
 
     def _learn(self, operation: Operation) -> None:
         key = operation.key
-        if key is None or operation.outcome is not Outcome.OK or operation.stale:
+        if key is None or operation.outcome is not RecordedOutcome.OK or operation.stale:
             return
         match operation.result:
             case Written(int(revision)) | ConditionNotMet(int(revision)):

@@ -20,7 +20,7 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.cluster.access import credentials, tls, url_of
 from tools.nemesis.change_log import Change, ChangeLog
 from tools.nemesis.client import FAILURE_PAUSE_S, Client
@@ -118,7 +118,9 @@ class Watcher(Client):
     def _record(self, kind: str, *, status: int = 200, params: Any = None, response: Any = None) -> None:
         now = time.monotonic()
         params = {"stream": self._streams, **(params or {})}
-        self._record_request(Request(self.name, kind, now, now, Outcome.OK, status, params, response or {}))
+        self._record_request(
+            Request(self.name, kind, now, now, RecordedOutcome.OK, status, params, response or {})
+        )
 
 
 async def read_ndjson(content: aiohttp.StreamReader) -> AsyncIterator[Event]:

@@ -29,7 +29,7 @@ from raftkv.sim.history.run import HistoryRun
 from raftkv.sim.report import Report, report
 from raftkv.sim.sharding.group_clusters import GroupBackup
 from raftkv.sim.world.sockets import SocketFaults
-from raftkv.verify.history import Get, History, Operation, Outcome
+from raftkv.verify.history import Get, History, Operation, RecordedOutcome
 from tools.shared_client.transport import SimClient
 from tools.shared_client.workload import UNAVAILABLE, SharedClient
 
@@ -195,7 +195,7 @@ class SharedClientRun(HistoryRun):
         """Reads a key for the history. Its version shows whether its last write was applied twice."""
         began_s, read = self._loop.time(), Get(key)
         result = await self.shared[0].send(read, timeout_s=5.0)
-        self._history.append(Operation("end", read, began_s, self._loop.time(), Outcome.OK, result))
+        self._history.append(Operation("end", read, began_s, self._loop.time(), RecordedOutcome.OK, result))
 
     def _check(self) -> None:
         verdict = verify.check(self._history, verify.KeyValue())

@@ -23,7 +23,7 @@ from raftkv.client.requests import Reply, Request
 from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands.results import MAX_KEPT_BYTES
 from raftkv.verify import history
-from raftkv.verify.history import Condition, ConditionKind, Operation, Outcome
+from raftkv.verify.history import Condition, ConditionKind, Operation, RecordedOutcome
 
 T = TypeVar("T")
 Action = history.Put | history.Delete | history.Get
@@ -120,7 +120,7 @@ class SharedClient:
         before = max(self._counted, default=0)
         self._increments += 1
         outcome, result = await self._call(lambda timeout_s: self.client.commit(txn, timeout=timeout_s))
-        self._increments -= outcome is Outcome.FAIL
+        self._increments -= outcome is RecordedOutcome.FAIL
         if result is None:
             return
         counted, *items = result.results
@@ -136,7 +136,7 @@ class SharedClient:
     async def _perform(self, action: Action) -> None:
         began_s = self._now()
         outcome, result = await self._call(lambda timeout_s: self.send(action, timeout_s))
-        ended_s = inf if outcome is Outcome.UNKNOWN else self._now()
+        ended_s = inf if outcome is RecordedOutcome.UNKNOWN else self._now()
         self._record(Operation(self.name, action, began_s, ended_s, outcome, result))
         match result:
             case history.Written(int(revision)) | history.ConditionNotMet(int(revision)):
@@ -164,7 +164,7 @@ class SharedClient:
             extra: Any = error.extra
             return history.ConditionNotMet(extra["mod_revision"], extra["revision"])
 
-    async def _call(self, call: Callable[[float], Awaitable[T]]) -> tuple[Outcome, T | None]:
+    async def _call(self, call: Callable[[float], Awaitable[T]]) -> tuple[RecordedOutcome, T | None]:
         """Makes a call with a random timeout, and sometimes cancels it."""
         random, result = self._random, None
         cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None
@@ -173,13 +173,17 @@ class SharedClient:
         try:
             async with asyncio.timeout(cancel_after_s) as cancellation:
                 result = await call(self._timeout_s)
-            outcome, label = Outcome.OK, "ok"
+            outcome, label = RecordedOutcome.OK, "ok"
         except UNAVAILABLE as error:
-            outcome = Outcome.FAIL if error.outcome == errors.Outcome.NOT_APPLIED else Outcome.UNKNOWN
+            outcome = (
+                RecordedOutcome.FAIL
+                if error.outcome == errors.Outcome.NOT_APPLIED
+                else RecordedOutcome.UNKNOWN
+            )
             label = outcome.value
         except TimeoutError:
             if not cancellation.expired():
                 raise
-            outcome, label = Outcome.UNKNOWN, "cancelled"
+            outcome, label = RecordedOutcome.UNKNOWN, "cancelled"
         self.outcomes[label] += 1
         return outcome, result

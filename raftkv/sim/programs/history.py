@@ -124,7 +124,11 @@ def _operation(call: ClientCall, action: history.Action) -> history.Operation:
         case ConditionFailed():
             result = history.ConditionNotMet()
         case RaftkvError(outcome=Outcome.NOT_APPLIED):
-            return history.Operation(call.process, action, call.began_s, call.ended_s, history.Outcome.FAIL)
+            return history.Operation(
+                call.process, action, call.began_s, call.ended_s, history.RecordedOutcome.FAIL
+            )
         case _:
-            return history.Operation(call.process, action, call.began_s, inf, history.Outcome.UNKNOWN)
-    return history.Operation(call.process, action, call.began_s, call.ended_s, history.Outcome.OK, result)
+            return history.Operation(call.process, action, call.began_s, inf, history.RecordedOutcome.UNKNOWN)
+    return history.Operation(
+        call.process, action, call.began_s, call.ended_s, history.RecordedOutcome.OK, result
+    )

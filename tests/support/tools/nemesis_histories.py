@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from types import ModuleType
 from typing import Any
 
-from raftkv.verify.history import Item, Outcome
+from raftkv.verify.history import Item, RecordedOutcome
 from tools.nemesis.change_log import Change, ChangeLog
 from tools.nemesis.final_state import Data
 from tools.nemesis.request_log import Request, RevisionTimes, seen_revisions
@@ -15,13 +15,13 @@ from tools.nemesis.request_log import Request, RevisionTimes, seen_revisions
 
 def request(kind: str, call: float, end: float, **fields: Any) -> Request:
     """A successful request, unless ``fields`` say otherwise."""
-    defaults = {"client": "c.1", "outcome": Outcome.OK, "status": 200}
+    defaults = {"client": "c.1", "outcome": RecordedOutcome.OK, "status": 200}
     return Request(kind=kind, call=call, end=end, **{**defaults, **fields})
 
 
 def unknown(kind: str, call: float, **fields: Any) -> Request:
     """A request without a response."""
-    return request(kind, call, math.inf, outcome=Outcome.UNKNOWN, status=0, **fields)
+    return request(kind, call, math.inf, outcome=RecordedOutcome.UNKNOWN, status=0, **fields)
 
 
 def change_log(*changes: tuple[int, str, str | None] | tuple[int, str, str | None, int]) -> ChangeLog:

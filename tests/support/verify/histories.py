@@ -15,9 +15,9 @@ from raftkv.verify.history import (
     Get,
     List,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Result,
     Written,
 )
@@ -55,11 +55,11 @@ def history(random: Random, size: int, *, keys: int, lost: float, overlap: float
         if random.random() < lost:
             if random.random() < 0.6:
                 machine.do(action)
-            made.append(Operation(f"c{moment}", action, call, LOST, Outcome.UNKNOWN))
+            made.append(Operation(f"c{moment}", action, call, LOST, RecordedOutcome.UNKNOWN))
             continue
         result = machine.do(action)
         revision = result.revision or 0
-        made.append(Operation(f"c{moment}", action, call, end, Outcome.OK, result))
+        made.append(Operation(f"c{moment}", action, call, end, RecordedOutcome.OK, result))
     random.shuffle(made)
     return made
 

@@ -16,9 +16,9 @@ from raftkv.verify.history import (
     List,
     Listed,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Result,
     Written,
 )
@@ -32,7 +32,9 @@ def at(*revisions: int) -> Condition:
 
 
 def operation(client: str, action: Action, call: float, end: float, result: Result | None) -> Operation:
-    return Operation(client, action, call, end, Outcome.UNKNOWN if result is None else Outcome.OK, result)
+    return Operation(
+        client, action, call, end, RecordedOutcome.UNKNOWN if result is None else RecordedOutcome.OK, result
+    )
 
 
 def put(

@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from raftkv.verify import check, linearizability
-from raftkv.verify.history import Action, Delete, Get, Operation, Outcome, Put, Read, Result
+from raftkv.verify.history import Action, Delete, Get, Operation, Put, Read, RecordedOutcome, Result
 from raftkv.verify.models import KeyValue, Register
 from raftkv.verify.verdict import CheckResult
 from tests.support.scale import spread
@@ -41,9 +41,9 @@ def busy(
     for _, call, end, client, action in sorted(planned, key=lambda plan: plan[0]):
         result: Result = machine.do(action)
         if random.random() < lost:
-            made.append(Operation(f"c{client}", action, call, LOST, Outcome.UNKNOWN))
+            made.append(Operation(f"c{client}", action, call, LOST, RecordedOutcome.UNKNOWN))
         else:
-            made.append(Operation(f"c{client}", action, call, end, Outcome.OK, result))
+            made.append(Operation(f"c{client}", action, call, end, RecordedOutcome.OK, result))
     return made
 
 
@@ -96,6 +96,6 @@ def test_no_state_is_tried_twice() -> None:
 
 
 def test_the_first_bad_key_ends_it() -> None:
-    bad = Operation("c", Get(b"b"), 0, 1, Outcome.OK, Read(None, None))
+    bad = Operation("c", Get(b"b"), 0, 1, RecordedOutcome.OK, Read(None, None))
     made = [*hopeless(), bad, put("c", "b=1", 2, 3), replace(bad, call=4, end=5)]
     assert linearizability.check(made, Register(), timeout_s=60).result is CheckResult.NOT_LINEARIZABLE

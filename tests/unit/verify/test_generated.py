@@ -24,9 +24,9 @@ from raftkv.verify.history import (
     Item,
     Listed,
     Operation,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Result,
     Written,
 )
@@ -95,8 +95,8 @@ def mutated(random: Random, made: History) -> History:
 
 def explained(made: History, fits: Callable[[tuple[Operation, ...]], bool]) -> bool:
     """Whether some order of the answered operations and some of the others, allowed by their times, fits."""
-    answered = [o for o in made if o.outcome is Outcome.OK]
-    others = [o for o in made if o.outcome is Outcome.UNKNOWN]
+    answered = [o for o in made if o.outcome is RecordedOutcome.OK]
+    others = [o for o in made if o.outcome is RecordedOutcome.UNKNOWN]
     return any(
         fits(order)
         for size in range(len(others) + 1)
@@ -191,9 +191,9 @@ def test_a_register_is_searched_exactly(seed: int, size: int, overlap: float) ->
                 result = Written()
         call, end = moment - random.random() * overlap, moment + random.random() * overlap
         is_lost = random.random() < 0.2
-        outcome = Outcome.UNKNOWN if is_lost else Outcome.OK
+        outcome = RecordedOutcome.UNKNOWN if is_lost else RecordedOutcome.OK
         made.append(
             Operation("c", action, call, LOST if is_lost else end, outcome, None if is_lost else result)
         )
-    made = [o for o in made if o.outcome is Outcome.OK or not o.reads_only]
+    made = [o for o in made if o.outcome is RecordedOutcome.OK or not o.reads_only]
     assert bool(linearizability.check(made, Register())) is explained(made, fits_model(Register()))

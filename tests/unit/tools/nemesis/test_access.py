@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.tools.nemesis_histories import change_log, final_data, request, unknown
 from tools.nemesis import access
 
@@ -14,7 +14,7 @@ PARAMS = {"request": "GET /v1/kv/a"}
 def test_refusals_and_failures_are_valid() -> None:
     requests = [
         *(request("intrude", 1, 2, status=status, params=PARAMS) for status in (401, 403)),
-        request("intrude", 1, 2, status=503, outcome=Outcome.FAIL, params=PARAMS),
+        request("intrude", 1, 2, status=503, outcome=RecordedOutcome.FAIL, params=PARAMS),
         unknown("intrude", 1, params=PARAMS),
     ]
     assert access.check_responses(requests, final_data(change_log((1, "w/other", "")))) == []

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.tools.nemesis_histories import all_violations, change_log, request, unknown
 from tools.nemesis import bank
 from tools.nemesis.bank import ACCOUNTS, INITIAL_BALANCE
@@ -108,7 +108,7 @@ def test_valid_requests(requests: list[Request]) -> None:
         ([*BOTH, txn(3, REJECTED, succeeded(4))], [], "but applied at []"),
         ([TRANSFERRED, txn(2, COUNT, not_succeeded(3))], [], "answered as not succeeded"),
         (
-            [TRANSFERRED, Request("c.1", "txn", 2, 3, Outcome.FAIL, params=COUNT)],
+            [TRANSFERRED, Request("c.1", "txn", 2, 3, RecordedOutcome.FAIL, params=COUNT)],
             [],
             "answered as not applied",
         ),

@@ -22,9 +22,9 @@ from raftkv.verify.history import (
     Item,
     List,
     Listed,
-    Outcome,
     Put,
     Read,
+    RecordedOutcome,
     Result,
     Written,
 )
@@ -65,18 +65,20 @@ REVISIONS = {
 async def test_responses(action: Action, handler: Handler, result: Result) -> None:
     async with server(handler) as connection:
         operation = await perform(connection, "c", action, TIMEOUT_MS)
-    assert (operation.client, operation.action, operation.outcome) == ("c", action, Outcome.OK)
+    assert (operation.client, operation.action, operation.outcome) == ("c", action, RecordedOutcome.OK)
     assert operation.result == result
     assert operation.call <= operation.end < math.inf
 
 
 @pytest.mark.parametrize("status", UNAVAILABLE)
-@pytest.mark.parametrize(("result", "outcome"), [("not_applied", Outcome.FAIL), ("unknown", Outcome.UNKNOWN)])
-async def test_errors(status: int, result: str, outcome: Outcome) -> None:
+@pytest.mark.parametrize(
+    ("result", "outcome"), [("not_applied", RecordedOutcome.FAIL), ("unknown", RecordedOutcome.UNKNOWN)]
+)
+async def test_errors(status: int, result: str, outcome: RecordedOutcome) -> None:
     async with server(respond(status, {"outcome": result})) as connection:
         operation = await perform(connection, "c", Put(b"a", b"v"), TIMEOUT_MS)
     assert (operation.outcome, operation.result) == (outcome, None)
-    assert math.isinf(operation.end) == (outcome is Outcome.UNKNOWN)
+    assert math.isinf(operation.end) == (outcome is RecordedOutcome.UNKNOWN)
 
 
 @pytest.mark.parametrize(
@@ -97,7 +99,7 @@ async def test_unexpected_responses(action: Action, handler: Handler) -> None:
 
 async def test_a_refused_connection_is_a_failure() -> None:
     operation = await perform(Connection("127.0.0.1", PORT), "c", Put(b"a", b"v"), TIMEOUT_MS)
-    assert operation.outcome is Outcome.FAIL
+    assert operation.outcome is RecordedOutcome.FAIL
 
 
 async def test_after_a_broken_connection_the_outcome_is_unknown() -> None:
@@ -113,7 +115,7 @@ async def test_after_a_broken_connection_the_outcome_is_unknown() -> None:
 
     async with server(break_second) as connection:
         outcomes = [(await perform(connection, "c", Delete(b"a"), TIMEOUT_MS)).outcome for _ in range(3)]
-    assert outcomes == [Outcome.OK, Outcome.UNKNOWN, Outcome.OK]
+    assert outcomes == [RecordedOutcome.OK, RecordedOutcome.UNKNOWN, RecordedOutcome.OK]
     assert len(methods) == 3
 
 
@@ -126,7 +128,7 @@ async def test_after_a_timeout_the_outcome_is_unknown() -> None:
 
     async with server(hang) as connection:
         operation = await perform(connection, "c", Put(b"a", b"v"), TIMEOUT_MS)
-        assert (operation.outcome, operation.end) == (Outcome.UNKNOWN, math.inf)
+        assert (operation.outcome, operation.end) == (RecordedOutcome.UNKNOWN, math.inf)
         hanging.set()
 
 
@@ -191,13 +193,15 @@ class LockClient(WorkloadClient):
 @pytest.mark.parametrize(
     ("handler", "outcome", "status"),
     [
-        (respond(201, {"lease": 7, "revision": 3}), Outcome.OK, 201),
-        (respond(409, {"code": "lock_held"}), Outcome.OK, 409),
-        (respond(503, {"outcome": "not_applied"}), Outcome.FAIL, 503),
-        (respond(504, {"outcome": "unknown"}), Outcome.UNKNOWN, 504),
+        (respond(201, {"lease": 7, "revision": 3}), RecordedOutcome.OK, 201),
+        (respond(409, {"code": "lock_held"}), RecordedOutcome.OK, 409),
+        (respond(503, {"outcome": "not_applied"}), RecordedOutcome.FAIL, 503),
+        (respond(504, {"outcome": "unknown"}), RecordedOutcome.UNKNOWN, 504),
     ],
 )
-async def test_workload_clients_record_requests(handler: Handler, outcome: Outcome, status: int) -> None:
+async def test_workload_clients_record_requests(
+    handler: Handler, outcome: RecordedOutcome, status: int
+) -> None:
     requests: list[Request] = []
     async with server(handler) as connection:
         client = LockClient("w.1", [f"{connection.host}:{connection.port}"], Random(1), requests.append)
@@ -206,7 +210,7 @@ async def test_workload_clients_record_requests(handler: Handler, outcome: Outco
     assert requests == [request]
     assert (request.outcome, request.status, request.ok) == (outcome, status, status == 201)
     assert request.params == {"n": 1}
-    assert math.isfinite(request.end) == (outcome is not Outcome.UNKNOWN)
+    assert math.isfinite(request.end) == (outcome is not RecordedOutcome.UNKNOWN)
     assert json.loads(to_json(request))["client"] == "w.1"
 
 
@@ -223,12 +227,12 @@ async def test_a_workload_client_without_a_server() -> None:
     requests: list[Request] = []
     client = WorkloadClient("w.1", [f"127.0.0.1:{PORT}"], Random(1), requests.append)
     request = await client.send("grant", "POST", "/v1/leases", {})
-    assert (request.outcome, request.ok, request.revision) == (Outcome.FAIL, False, None)
+    assert (request.outcome, request.ok, request.revision) == (RecordedOutcome.FAIL, False, None)
 
 
 def test_requests_are_written_and_read(tmp_path: Path) -> None:
-    unknown = Request("w.1", "txn", 1.5, math.inf, Outcome.UNKNOWN, params={"id": "w.1-1"})
-    done = Request("w.1", "txn", 1.5, 2.5, Outcome.OK, 200, {"id": "w.1-1"}, {"revision": 4})
+    unknown = Request("w.1", "txn", 1.5, math.inf, RecordedOutcome.UNKNOWN, params={"id": "w.1-1"})
+    done = Request("w.1", "txn", 1.5, 2.5, RecordedOutcome.OK, 200, {"id": "w.1-1"}, {"revision": 4})
     (tmp_path / "requests").write_text(to_json(unknown) + to_json(done))
     assert read_requests(tmp_path / "requests") == [unknown, done]
 

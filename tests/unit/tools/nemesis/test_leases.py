@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.tools.nemesis_histories import all_violations, change_log, request, unknown
 from tools.nemesis import leases, locks
 from tools.nemesis.change_log import ChangeLog
@@ -89,7 +89,7 @@ def renewed(at: float, token: int, client: str) -> Request:
     )
 
 
-def released(at: float, token: int, outcome: Outcome = Outcome.OK) -> Request:
+def released(at: float, token: int, outcome: RecordedOutcome = RecordedOutcome.OK) -> Request:
     return request("release", at, at + 0.1, params=params(token), outcome=outcome)
 
 

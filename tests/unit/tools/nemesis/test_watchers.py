@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from raftkv.verify.history import Outcome
+from raftkv.verify.history import RecordedOutcome
 from tests.support.tools.nemesis_histories import change_log, request, revision_times
 from tools.nemesis import read_levels, watchers, workloads
 from tools.nemesis.request_log import Request
@@ -150,7 +150,13 @@ SEEN = [
         [read("write", 1.1, 10), read("stale", 1.3, 10)],
         [
             Request(
-                "c", "lease", 1.1, 1.2, Outcome.FAIL, params={"connection": "x"}, response={"revision": None}
+                "c",
+                "lease",
+                1.1,
+                1.2,
+                RecordedOutcome.FAIL,
+                params={"connection": "x"},
+                response={"revision": None},
             )
         ],
     ],
