@@ -106,7 +106,10 @@ class _Fields:
 def _operation(fields: _Fields) -> Operation:
     client = fields.take("client", str)
     call = float(fields.take("call", _NUMBER))
-    outcome = RecordedOutcome(fields.take("outcome", str))
+    text = fields.take("outcome", str)
+    if text not in list(RecordedOutcome):
+        raise ValueError(f"'outcome' can't be {text!r}; it is one of {', '.join(RecordedOutcome)}")
+    outcome = RecordedOutcome(text)
     end = float(fields.take("return", _NUMBER, _REQUIRED if outcome is RecordedOutcome.OK else math.inf))
     name = fields.take("op", str)
     if name not in _ACTIONS:

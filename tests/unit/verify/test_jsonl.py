@@ -68,7 +68,7 @@ WRONG: list[tuple[dict[str, object], str]] = [
     ({"call": float("nan")}, "before its call"),
     ({"return": 0.4}, "before its call"),
     ({"return": None}, "has no 'return'"),
-    ({"outcome": "maybe"}, "'maybe' is not a valid Outcome"),
+    ({"outcome": "maybe"}, "'outcome' can't be 'maybe'; it is one of ok, fail, unknown"),
     ({"outcome": "unknown"}, "can't have a result"),
     ({"result": None}, "needs a result"),
     ({"revison": 1}, "unknown field 'revison'"),
