@@ -20,7 +20,10 @@ import msgspec
 import ngh2
 import pytest
 
+import raftkv.etcd.api.gateway
+import raftkv.etcd.api.grpc  # noqa: F401 - otherwise the first test would measure the memory of these imports
 from raftkv.api.app import ROUTES
+from raftkv.api.http.allowance import Allowance
 from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import PageQuestion
 from raftkv.database.terraform import TerraformState
@@ -302,6 +305,20 @@ def test_groups_that_ask_each_other(  # noqa: PLR0917 - fixtures
     readers = [http_reader(method, target, body) for _ in range(CLIENTS)]
     assert crowd(loop, [store.home, store.other], readers) < 8 << 20
     assert all(each.head.startswith(b"HTTP/1.1 200") and each.size_bytes > LARGE_BYTES for each in readers)
+    store.close()
+
+
+def test_requests_of_other_groups_do_not_wait_for_those_of_clients(
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(groups, "LIMITS", SMALL_NODE)
+    store = Groups(loop)
+    store.move("g2")
+    assert store.ask(store.home, "PUT", "/v1/kv/{k}/0", VALUE).status == 201
+    budget = store.other.budget
+    Allowance(budget).resize_reservation(budget.for_clients.limit_bytes)
+    assert store.ask(store.other, "GET", "/v1/kv/{k}/0").json["code"] == "overloaded"
+    assert store.ask(store.home, "GET", "/v1/kv/{k}/0").body == VALUE
     store.close()
 
 

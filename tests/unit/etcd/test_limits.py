@@ -8,7 +8,7 @@ from itertools import pairwise
 import ngh2
 import pytest
 
-from raftkv.api.http.allowance import SMALL_BYTES
+from raftkv.api.http.allowance import SMALL_BYTES, Allowance
 from raftkv.database.large_requests import next_slice
 from raftkv.etcd.api.calls import PART_BYTES
 from raftkv.etcd.formats.messages import Protobuf, class_of
@@ -106,6 +106,18 @@ def test_idle_connections_are_only_closed_to_make_room(
 def test_a_campaign_counts_while_it_arrives(node: RestNode, gateway: Server) -> None:
     with open_streams(node, "Campaign", 1, b"\0" + MIB.to_bytes(4) + bytes(50_000)):
         node.wait(lambda: node.budget.used_bytes >= 50_000)
+
+
+def test_a_request_counts_while_its_call_waits_for_memory(node: RestNode, gateway: Server) -> None:
+    node.store.put(b"k", bytes(MIB), None)
+    pool = node.budget.for_clients
+    large_read = Allowance(node.budget)
+    large_read.resize_reservation(pool.limit_bytes)
+    request = class_of(METHODS["Range"].request)(key=b"k").SerializeToString()
+    with open_streams(node, "Range", 1, b"\0" + len(request).to_bytes(4) + request):
+        node.wait(lambda: pool.waiting)
+        assert node.budget.used_bytes > 0
+    node.loop.call(large_read.release)
 
 
 @pytest.mark.parametrize("node", [{"max_stall_ms": 1}], indirect=True)
