@@ -120,9 +120,10 @@ class Restores:
 
     def _move(self) -> None:
         """Restarts all nodes of a group at new addresses."""
-        group = self._world.random.choice(list(self._clusters.live.values()))
-        if self.unconfirmed or not group.is_member:
+        members = [group for group in self._clusters.live.values() if group.is_member]
+        if self.unconfirmed or not members:
             return
+        group = self._world.random.choice(members)
         self._world.tell("", f"{group.name} gets new addresses")
         self._world.probes["group at new addresses"] += 1
         for server in group.servers.values():
