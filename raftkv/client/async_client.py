@@ -329,7 +329,7 @@ class AsyncClient(BaseClient):
         ended. A closed client opens again with its next ``async with`` block.
         """
         await self._stop_loops()
-        if self._life.is_within_part:
+        if self._life.is_within_activity:
             self._closing = self._caller.runtime.spawn(self._close())
         else:
             await self._close()
@@ -1576,8 +1576,9 @@ class AsyncClient(BaseClient):
             max_attempts=max_attempts,
             time_limit=time_limit,
         )
-        with self._life.part(grace) as part:
-            await lead(runtime, part, self.campaign(schedule.election, ttl=ttl), partial(schedule.work, part))
+        with self._life.activity(grace) as activity:
+            leadership = self.campaign(schedule.election, ttl=ttl)
+            await lead(runtime, activity, leadership, partial(schedule.work, activity))
 
     async def schedule_runs(self, name: str) -> tuple[RunRecord, ...]:
         """List the last 100 runs of a schedule.

@@ -1,6 +1,6 @@
 """Lets a job that may crash its process run alone, so that it takes no other job with it.
 
-All workers of a client pass one gate. A worker is inside while it waits for a job, and while it runs one.
+All workers of a client share one lock. A worker holds it while it waits for a job, and while it runs one.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from raftkv.client.runtime.interface import Runtime, Signal, cut_short
 
 T = TypeVar("T")
 
-# The wait is limited, because another job may hang, or wait for a job that the closed gate holds back.
+# The wait is limited, because another job may hang, or wait for a job that the exclusive lock holds back.
 _LONGEST_WAIT_S = 600.0
 
 
-class Gate:
-    """Tracks the active workers, so that one of them can run alone. Threads may share it.
+class WorkerLock:
+    """A shared lock of the active workers, which one of them can upgrade to run alone. Threads may share it.
 
-    A ``ticket`` is any object that stands for one passage through the gate.
+    A ``holder`` is any object that stands for one acquisition of the lock.
     """
 
     def __init__(self, runtime: Runtime) -> None:
@@ -30,46 +30,46 @@ class Gate:
         notify_after_fork(self)
 
     def after_fork(self) -> None:
-        self._inside: set[object] = set()
-        # These tickets have tried to close the gate. The first of them has succeeded.
-        self._closers: list[object] = []
+        self._holders: set[object] = set()
+        # These holders have tried to upgrade the lock. The first of them has succeeded.
+        self._upgrading: list[object] = []
         self._changed = Signal(self._runtime)
 
     @property
-    def is_open(self) -> bool:
-        return not self._closers
+    def is_shared(self) -> bool:
+        return not self._upgrading
 
-    def stay(self, ticket: object) -> None:
-        """Add a ticket for a caller that is inside already."""
-        self._inside.add(ticket)
+    def add_holder(self, holder: object) -> None:
+        """Add a further holder for a caller that has the lock already."""
+        self._holders.add(holder)
 
-    async def enter(self, ticket: object, wait: Callable[[], Awaitable[T]]) -> T | None:
-        """Enters once the gate is open, and returns the result of ``wait``, or None if the gate closes."""
-        await self._changed.until(lambda: not self._closers)
-        self._inside.add(ticket)
+    async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T | None:
+        """Acquires the lock once it is shared. Returns the result of ``wait``, or None at an upgrade."""
+        await self._changed.until(lambda: not self._upgrading)
+        self._holders.add(holder)
         with suppress(TimeoutError):
             async with self._runtime.timeout(None) as timeout:
-                with self._changed.calling(lambda: cut_short(timeout) if self._closers else None):
-                    if not self._closers:
+                with self._changed.calling(lambda: cut_short(timeout) if self._upgrading else None):
+                    if not self._upgrading:
                         return await wait()
         return None
 
-    async def close(self, ticket: object) -> bool:
-        """Keeps other workers out, and waits until those inside have left.
+    async def upgrade(self, holder: object) -> bool:
+        """Makes the lock exclusive, and waits until the other holders have released it.
 
-        Returns False if another ticket has closed the gate first.
+        Returns False if another holder has upgraded it first.
         """
         # Appending is atomic, so threads need no lock.
-        self._closers.append(ticket)
-        if self._closers[0] is not ticket:
+        self._upgrading.append(holder)
+        if self._upgrading[0] is not holder:
             return False
         self._changed.notify()
-        await self._changed.until(lambda: len(self._inside) == 1, _LONGEST_WAIT_S)
+        await self._changed.until(lambda: len(self._holders) == 1, _LONGEST_WAIT_S)
         return True
 
-    def leave(self, ticket: object) -> None:
-        """Removes a ticket, and opens the gate if that ticket has closed it. This may be repeated."""
-        self._inside.discard(ticket)
+    def release(self, holder: object) -> None:
+        """Removes a holder, and ends its upgrade, if any. This may be repeated."""
+        self._holders.discard(holder)
         with suppress(ValueError):
-            self._closers.remove(ticket)
+            self._upgrading.remove(holder)
         self._changed.notify()

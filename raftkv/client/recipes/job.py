@@ -20,7 +20,7 @@ from raftkv.client.operations import Compare, CreateRevision, Delete, Operation,
 from raftkv.client.recipes.base import RecipeCalls, logger
 from raftkv.client.recipes.clock import ClusterClock
 from raftkv.client.recipes.lease_pool import LeasePool
-from raftkv.client.recipes.life_cycle import LifeCycle, Part, Stopped, backoff_s, is_failure
+from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, backoff_s, is_failure
 from raftkv.client.recipes.prefetch import JobRequest, Prefetch
 from raftkv.client.recipes.queue_keys import CLAIM, JobKey, QueueKeys, checked_delay_s
 from raftkv.client.results import Item, OpResult, TxnResult
@@ -120,7 +120,7 @@ class AsyncJob:
         # A call that is repeated with its idempotency key must send the same transaction.
         self._sent: dict[str, Txn] = {}
         self._on_end: Callable[[], object] = lambda: None
-        self._part: Part | None = None
+        self._activity: Activity | None = None
         self._prefetch: Prefetch | None = None
         self._ended_s = float("-inf")
 
@@ -365,8 +365,8 @@ class AsyncJob:
         return result
 
     def _recording(self) -> AbstractAsyncContextManager[None]:
-        """Limits a request during an orderly stop, except for a job from ``get``, which has no ``Part``."""
-        return nullcontext() if self._part is None else self._part.recording()
+        """Limits a request during an orderly stop, unless the job is from ``get`` and has no activity."""
+        return nullcontext() if self._activity is None else self._activity.recording()
 
     async def _abandon(self, end_lease: Callable[[], Awaitable[None]], *, releases: bool) -> None:
         """Ends the lease after a request that may not have ended the delivery.

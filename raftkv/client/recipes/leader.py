@@ -11,7 +11,7 @@ from typing import Any, NoReturn
 
 from raftkv.base.durations import Duration
 from raftkv.client.recipes.base import is_temporary, logger
-from raftkv.client.recipes.life_cycle import LifeCycle, Part, Stopped, backoff_s, seconds_of_limit
+from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import RaftkvError
@@ -25,7 +25,7 @@ _HEALTHY_S = 60.0
 
 async def lead(
     runtime: Runtime,
-    part: Part,
+    activity: Activity,
     leadership: AsyncLeadership,
     work: Callable[[AsyncLeadership], Awaitable[BaseException | None]],
 ) -> NoReturn:
@@ -37,7 +37,7 @@ async def lead(
     while True:
         try:
             async with AsyncExitStack() as leading:
-                await part.idle(partial(leading.enter_async_context, leadership))
+                await activity.idle(partial(leading.enter_async_context, leadership))
                 logger.info(
                     "This process has %s, with fencing token %d", leadership, leadership.fencing_token
                 )
@@ -58,11 +58,11 @@ async def lead(
                 if not runtime.has_threads:
                     logger.error("The campaign for %s has ended: %s", leadership, error)
                 raise
-            if not part.is_stopping:
+            if not activity.is_stopping:
                 logger.warning("Campaigning again for %s: %s", leadership, error)
             outages += 1
             pause_s = backoff_s(outages, _PAUSE_S, _LONGEST_OUTAGE_PAUSE_S)
-        await part.pause(pause_s)
+        await activity.pause(pause_s)
 
 
 async def run_as_leader(
@@ -84,10 +84,10 @@ async def run_as_leader(
 
         async def until_over() -> None:
             with suppress(Stopped):
-                await part.idle(leadership.wait_lost)
+                await activity.idle(leadership.wait_lost)
             stop.set()
 
-        async def tell(reason: Exception) -> None:
+        async def on_overdue(reason: Exception) -> None:
             stop.set()
             logger.warning(
                 "This process keeps %s until its function returns, although %s", leadership, reason
@@ -95,12 +95,14 @@ async def run_as_leader(
 
         telling = runtime.spawn(until_over())
         try:
-            return await part.call(partial(function, leadership, stop), time_limit_s=time_limit_s, tell=tell)
+            return await activity.call(
+                partial(function, leadership, stop), time_limit_s=time_limit_s, on_overdue=on_overdue
+            )
         finally:
             runtime.cancel(telling)
 
-    with life.part(grace) as part:
-        await lead(runtime, part, leadership, work)
+    with life.activity(grace) as activity:
+        await lead(runtime, activity, leadership, work)
 
 
 def check_result(result: object) -> None:

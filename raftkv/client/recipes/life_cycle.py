@@ -1,15 +1,15 @@
 """The life cycle of everything that runs for long, such as a worker, a schedule or a campaign.
 
-Each of them is a ``Part`` of its client's ``LifeCycle``, and alternates between two states:
+Each of them is an ``Activity`` of its client's ``LifeCycle``, and alternates between two states:
 
-- It waits for work, in ``Part.idle``. An orderly stop ends that wait at once.
-- It runs the user's function, in ``Part.call``. An orderly stop leaves that a grace period.
+- It waits for work, in ``Activity.idle``. An orderly stop ends that wait at once.
+- It runs the user's function, in ``Activity.call``. An orderly stop leaves that a grace period.
 
 Rules:
 
 - ``stop`` never blocks, takes no lock and doesn't log. So any thread or signal handler may call it.
-- A client closes its connections only after its parts have ended, so they can release what they hold.
-- No error of the user's function ends a part.
+- A client closes its connections only after its activities have ended, so they can release what they hold.
+- No error of the user's function ends an activity.
 - A blocking function is never abandoned. It is told to return, and ``call`` waits until it has.
 """
 
@@ -36,10 +36,10 @@ T = TypeVar("T")
 # The default grace period ends before Kubernetes kills the process, 30 seconds after SIGTERM.
 GRACE_S = 25.0
 
-# Closing a client waits this long for a part after its grace period.
+# Closing a client waits this long for an activity after its grace period.
 _ENDING_S = 5.0
 
-# A thread of a pool may begin several parts after a stop, but only an endless loop begins so many.
+# A thread of a pool may begin several activities after a stop, but only an endless loop begins so many.
 _MAX_LATE_STARTS = 100
 
 
@@ -51,42 +51,42 @@ class TimeLimitExceeded(TimeoutError):
     """The user's function hasn't returned within its time limit."""
 
 
-Tell = Callable[[Stopped | TimeLimitExceeded], Awaitable[object]]
+OnOverdue = Callable[[Stopped | TimeLimitExceeded], Awaitable[object]]
 
 
 class LifeCycle:
-    """The running parts of one client."""
+    """The running activities of one client."""
 
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.is_stopping = False
-        self._parts: dict[Part, None] = {}
-        self._part_ended = Signal(runtime)
+        self._activities: dict[Activity, None] = {}
+        self._activity_ended = Signal(runtime)
         self._late_starts = Counter[object]()
         self.releases = Releases(runtime)
         notify_after_fork(self)
 
     @contextmanager
-    def part(self, grace: Duration | None = GRACE_S) -> Iterator[Part]:
+    def activity(self, grace: Duration | None = GRACE_S) -> Iterator[Activity]:
         """Registers a block that closing the client waits for. ``Stopped`` ends the block without an error.
 
         A ``grace`` of None means no limit. During the block, SIGTERM is an orderly stop, unless the program
-        handles it. Raises ``RuntimeError`` if the caller keeps beginning parts although the client was
+        handles it. Raises ``RuntimeError`` if the caller keeps beginning activities although the client was
         stopped.
         """
         if self.is_stopping:
             self._count_late_start()
         grace_s = limit(grace)
-        part = Part(self.runtime, self.releases, inf if grace_s is None else grace_s)
-        self._parts[part] = None
+        activity = Activity(self.runtime, self.releases, inf if grace_s is None else grace_s)
+        self._activities[activity] = None
         try:
             if self.is_stopping:
-                part.stop()
+                activity.stop()
             with stopping_on_sigterm(self.runtime, self.stop), suppress(Stopped):
-                yield part
+                yield activity
         finally:
-            self._parts.pop(part, None)
-            self._part_ended.notify()
+            self._activities.pop(activity, None)
+            self._activity_ended.notify()
 
     def _count_late_start(self) -> None:
         self._late_starts[task := self.runtime.current()] += 1
@@ -102,13 +102,13 @@ class LifeCycle:
         An orderly stop ends the loop, and waits for its body. But a loop within the user's function belongs
         to the current work, and goes on.
         """
-        is_work = any(self.runtime.current() in part.workers for part in self._parts.copy())
+        is_work = any(self.runtime.current() in activity.workers for activity in self._activities.copy())
         with suppress(StopAsyncIteration):
             while is_work:
                 yield await step()
-            with self.part() as part:
+            with self.activity() as activity:
                 while True:
-                    yield await part.idle(step)
+                    yield await activity.idle(step)
 
     async def until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
         """Yields ``items`` until an orderly stop, as ``iterate`` does.
@@ -122,44 +122,46 @@ class LifeCycle:
                 yield item
 
     def stop(self) -> None:
-        """Begin the orderly stop of all parts, also of those that start later."""
+        """Begin the orderly stop of all activities, also of those that start later."""
         self.is_stopping = True
-        for part in self._parts.copy():
-            part.stop()
+        for activity in self._activities.copy():
+            activity.stop()
         self.releases.stop()
 
     @property
     def is_running(self) -> bool:
-        """Whether any part hasn't ended yet."""
-        return bool(self._parts)
+        """Whether any activity hasn't ended yet."""
+        return bool(self._activities)
 
     @property
-    def is_within_part(self) -> bool:
-        """Whether the caller is the task or thread of a part, which can't wait for its own end."""
-        return any(part.is_in(self.runtime.current()) for part in self._parts.copy())
+    def is_within_activity(self) -> bool:
+        """Whether the caller is the task or thread of an activity, which can't wait for its own end."""
+        return any(activity.is_in(self.runtime.current()) for activity in self._activities.copy())
 
     async def ended(self, *, without_limit: bool = False) -> bool:
-        """Waits for the parts of other tasks, after ``stop``.
+        """Waits for the activities of other tasks, after ``stop``.
 
-        Returns False if a part outlasts its grace period. With ``without_limit``, it waits for all parts.
+        Returns False if an activity outlasts its grace period. With ``without_limit``, it waits for all.
         """
-        parts = [part for part in self._parts.copy() if not part.is_in(self.runtime.current())]
-        limit_s = inf if without_limit else max((part.grace_s for part in parts), default=0.0) + _ENDING_S
-        return await self._part_ended.until(lambda: not any(part in self._parts for part in parts), limit_s)
+        others = [each for each in self._activities.copy() if not each.is_in(self.runtime.current())]
+        limit_s = inf if without_limit else max((each.grace_s for each in others), default=0.0) + _ENDING_S
+        return await self._activity_ended.until(
+            lambda: not any(each in self._activities for each in others), limit_s
+        )
 
     def restart(self) -> None:
-        """Let parts run again. Those that were left behind by an earlier event loop are forgotten."""
+        """Let activities run again. Those that were left behind by an earlier event loop are forgotten."""
         self.is_stopping = False
-        self._parts = {}
+        self._activities = {}
         self._late_starts.clear()
         self.releases = Releases(self.runtime)
 
     def after_fork(self) -> None:
-        self._parts = {}
+        self._activities = {}
 
 
-class Part:
-    """A long-running activity of a client, such as a worker. Get one from ``LifeCycle.part``."""
+class Activity:
+    """A long-running activity of a client, such as a worker. Get one from ``LifeCycle.activity``."""
 
     def __init__(self, runtime: Runtime, releases: Releases, grace_s: float) -> None:
         self.grace_s = grace_s
@@ -179,7 +181,7 @@ class Part:
             self._begin_grace()
 
     def is_in(self, task: object) -> bool:
-        """Whether ``task`` runs this part, or its function."""
+        """Whether ``task`` runs this activity, or its function."""
         return task == self._owner or task in self.workers
 
     def _note_stop(self) -> None:
@@ -216,24 +218,24 @@ class Part:
         function: Callable[[], Awaitable[object]],
         *,
         time_limit_s: float | None = None,
-        tell: Tell | None = None,
+        on_overdue: OnOverdue | None = None,
     ) -> BaseException | None:
         """Run the user's function. Returns None if it has succeeded, and otherwise why not: its own error,
         ``TimeLimitExceeded``, or ``Stopped`` if the grace period has ended. The caller logs and records that.
 
-        At these two limits, a coroutine is cancelled. A blocking function can't be, so ``tell`` is called
-        with the reason, in another thread. If the function then returns, the result is still that reason.
+        At these two limits, a coroutine is cancelled. A blocking function can't be, so ``on_overdue`` is
+        called with the reason, in another thread. If the function then returns, that reason is the result.
 
-        Raises only what ends the part: its cancellation, Ctrl-C, or ``SystemExit`` in the main thread.
+        Raises only what ends the activity: its cancellation, Ctrl-C, or ``SystemExit`` in the main thread.
         """
         runtime = self._runtime
         if runtime.has_threads:
-            async with self.watching(tell, time_limit_s) as reasons:
+            async with self.watching(on_overdue, time_limit_s) as reasons:
                 error = await _error_of(function)
             return reasons[0] if reasons else error
 
         # The function needs its own task. Otherwise its CancelledError couldn't be told from the cancellation
-        # of the part.
+        # of the activity.
         task = runtime.spawn(_error_or_exit_of(function))
         task.add_done_callback(self.changed.notify)
         self.workers.add(task)
@@ -250,12 +252,12 @@ class Part:
 
     @asynccontextmanager
     async def watching(
-        self, tell: Tell | None, time_limit_s: float | None = None
+        self, on_overdue: OnOverdue | None, time_limit_s: float | None = None
     ) -> AsyncIterator[list[Stopped | TimeLimitExceeded]]:
         """Watches a block of work that can't be cancelled, and yields a list for the reason to end it.
 
         If the block outlasts its time limit or the grace period, the reason is added to the list, and
-        ``tell`` is called in another task. The end of the block waits for that call.
+        ``on_overdue`` is called in another task. The end of the block waits for that call.
         """
         reasons: list[Stopped | TimeLimitExceeded] = []
         has_ended = False
@@ -263,10 +265,10 @@ class Part:
         async def watch() -> None:
             if (reason := await self._overdue(lambda: has_ended, time_limit_s)) is not None:
                 reasons.append(reason)
-                if tell is not None:
-                    await tell(reason)
+                if on_overdue is not None:
+                    await on_overdue(reason)
 
-        task = None if tell is None and time_limit_s is None else self._runtime.spawn(watch())
+        task = None if on_overdue is None and time_limit_s is None else self._runtime.spawn(watch())
         self.workers.add(worker := self._runtime.current())
         try:
             yield reasons
@@ -320,7 +322,7 @@ def is_failure(error: BaseException) -> bool:
 async def _error_or_exit_of(function: Callable[[], Awaitable[object]]) -> BaseException | None:
     """Like ``_error_of``, but also returns ``SystemExit``.
 
-    Raised in a task, that would end the event loop at once, and the part would only see a cancellation.
+    Raised in a task, that would end the event loop at once, and the activity would only see a cancellation.
     """
     try:
         return await _error_of(function)

@@ -177,10 +177,10 @@ class AsyncPartitions(Background):
         Raises:
             RaftkvError: A step failed, for one of the reasons that ``changed`` lists.
         """
-        with self._life.part() as part:
+        with self._life.activity() as activity:
             with suppress(Stopped):
                 while True:
-                    if (change := await part.idle(self.changed)) is not None:
+                    if (change := await activity.idle(self.changed)) is not None:
                         yield change
             if lost := frozenset(self._owned) - self._ending:
                 yield PartitionChange({}, lost)
@@ -198,10 +198,10 @@ class AsyncPartitions(Background):
         Raises:
             RaftkvError: A step failed, for one of the reasons that ``changed`` lists.
         """
-        with self._life.part() as part:
+        with self._life.activity() as activity:
             with suppress(Stopped):
                 while True:
-                    yield await part.idle(partial(self.round, pause))
+                    yield await activity.idle(partial(self.round, pause))
             await self.stop()
 
     async def round(self, pause: Duration = 1.0) -> dict[int, int]:

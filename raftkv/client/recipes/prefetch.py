@@ -1,6 +1,6 @@
 """A worker's loop asks for its next job in the write that acknowledges the last one (decision 62).
 
-The loop may never come for that job: it may end, pause, or be held up by the gate. So a task in the
+The loop may never come for that job: it may end, pause, or wait for a job that runs alone. So a task in the
 background withdraws each request that the loop doesn't take soon. That costs the job no attempt.
 """
 
@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.recipes.isolation import Gate
+from raftkv.client.recipes.isolation import WorkerLock
 from raftkv.client.recipes.life_cycle import LifeCycle
 from raftkv.client.results import TxnResult
 from raftkv.client.runtime.interface import Signal, Task, wait_for
@@ -37,9 +37,12 @@ class Prefetch:
     """The requests that were made ahead for one loop. Threads may share it."""
 
     def __init__(
-        self, life: LifeCycle, gate: Gate, withdraw: Callable[[JobRequest], Awaitable[None]]
+        self, life: LifeCycle, worker_lock: WorkerLock, withdraw: Callable[[JobRequest], Awaitable[None]]
     ) -> None:
-        self._life, self._runtime, self._gate, self.withdraw = life, life.runtime, gate, withdraw
+        self._life = life
+        self._runtime = life.runtime
+        self._worker_lock = worker_lock
+        self.withdraw = withdraw
         self._kept: list[JobRequest] = []
         self._is_closed = self._is_withdrawing = False
         self._added, self._closed = Signal(life.runtime), Signal(life.runtime)
@@ -47,7 +50,7 @@ class Prefetch:
 
     def maybe_begin(self) -> bool:
         """Whether a request may be made now. If so, pass it to ``keep`` or to ``withdraw`` afterwards."""
-        if self._is_closed or self._life.is_stopping or not self._gate.is_open:
+        if self._is_closed or self._life.is_stopping or not self._worker_lock.is_shared:
             return False
         if self._task is None:
             self._task = self._runtime.spawn(self._watch())
@@ -56,10 +59,10 @@ class Prefetch:
     async def keep(self, request: JobRequest) -> None:
         """Keeps a request for ``take``.
 
-        The request counts as inside the gate, because its job would die with a job that runs alone and
+        The request holds the workers' lock, because its job would die with a job that runs alone and
         crashes.
         """
-        self._gate.stay(request)
+        self._worker_lock.add_holder(request)
         self._kept.append(request)
         self._added.notify()
         if self._is_closed:
@@ -67,10 +70,10 @@ class Prefetch:
             await wait_for(self._runtime, self._runtime.spawn(self._withdraw_kept([request])))
 
     def take(self) -> JobRequest | None:
-        """Removes and returns a kept request, if there is one. The caller must be inside the gate."""
+        """Removes and returns a kept request, if there is one. The caller must hold the workers' lock."""
         for request in self._kept.copy() if self._is_watched else ():
             if self._maybe_remove(request):
-                self._gate.leave(request)
+                self._worker_lock.release(request)
                 return request
         return None
 
@@ -90,10 +93,10 @@ class Prefetch:
     async def _watch(self) -> None:
         # The watch registers itself separately as work that closing the client waits for, because the loop's
         # own task may close the client without ending the loop.
-        with self._life.part() as part:
+        with self._life.activity() as activity:
             try:
                 while not self._is_closed:
-                    await self._withdraw_kept(await part.idle(self._overdue))
+                    await self._withdraw_kept(await activity.idle(self._overdue))
             finally:
                 self._is_closed = True
                 await self._withdraw_kept(self._kept.copy())
@@ -112,7 +115,7 @@ class Prefetch:
                 try:
                     await self.withdraw(request)
                 finally:
-                    self._gate.leave(request)
+                    self._worker_lock.release(request)
         finally:
             self._is_withdrawing = False
 

@@ -33,14 +33,14 @@ from raftkv.client.errors import JobLost, LeaseLost, ResultsNotKept, Unreachable
 from raftkv.client.operations import Compare, Delete, GetRange, ModRevision, Operation, Txn, absent, exists
 from raftkv.client.recipes.base import RecipeCalls, is_temporary, logger, until_changed
 from raftkv.client.recipes.clock import ClusterClock
-from raftkv.client.recipes.isolation import Gate
+from raftkv.client.recipes.isolation import WorkerLock
 from raftkv.client.recipes.job import AsyncJob, DeadLetter, JobSource, is_cancelled, read_dead_letter
 from raftkv.client.recipes.leader import check_function
 from raftkv.client.recipes.lease_pool import LeasePool
 from raftkv.client.recipes.life_cycle import (
     GRACE_S,
+    Activity,
     LifeCycle,
-    Part,
     Stopped,
     TimeLimitExceeded,
     backoff_s,
@@ -98,7 +98,7 @@ class SharedByQueues:
 
     def __init__(self, life: LifeCycle, calls: RecipeCalls, clock: ClusterClock) -> None:
         self.life, self.calls, self.clock = life, calls, clock
-        self.gate = Gate(life.runtime)
+        self.worker_lock = WorkerLock(life.runtime)
 
         # A pool with unused leases is kept alive by the task that ends them.
         self._pools: WeakValueDictionary[tuple[str, float], LeasePool] = WeakValueDictionary()
@@ -127,7 +127,9 @@ class AsyncQueue:
         time_limit: Duration | None,
     ) -> None:
         self.name = name
-        self._life, self._runtime, self._gate = shared.life, shared.life.runtime, shared.gate
+        self._life = shared.life
+        self._runtime = shared.life.runtime
+        self._worker_lock = shared.worker_lock
         self._calls, self._clock = shared.calls, shared.clock
         self._keys = QueueKeys(name, shared.clock)
         self._leases = shared.leases(self._keys.jobs, seconds(ttl))
@@ -278,10 +280,10 @@ class AsyncQueue:
         """
         check_function(function, "job", is_blocking=False)
         time_limit_s = self._time_limit_s if time_limit is None else seconds_of_limit(time_limit)
-        async with self._loop(grace) as (part, prefetch):
+        async with self._loop(grace) as (activity, prefetch):
             while True:
-                async with self._next_job(part, prefetch) as job:
-                    await _run(part, prefetch, function, job, time_limit_s)
+                async with self._next_job(activity, prefetch) as job:
+                    await _run(activity, prefetch, function, job, time_limit_s)
 
     @overload
     async def get(self, wait: None = None, *, timeout: Duration | None = None) -> AsyncJob: ...
@@ -379,11 +381,11 @@ class AsyncQueue:
 
     async def __aiter__(self) -> AsyncIterator[AsyncJob]:
         task, is_prompt = self._runtime.current(), False
-        async with self._loop(GRACE_S) as (part, prefetch):
+        async with self._loop(GRACE_S) as (activity, prefetch):
             while True:
                 async with (
-                    self._next_job(part, prefetch) as job,
-                    part.watching(job._take_away, self._time_limit_s),
+                    self._next_job(activity, prefetch) as job,
+                    activity.watching(job._take_away, self._time_limit_s),
                 ):
                     # Only a loop that came back at once after its last job is expected to do so again.
                     job._prefetch = prefetch if is_prompt else None
@@ -464,42 +466,46 @@ class AsyncQueue:
     # -- working -------------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _loop(self, grace: Duration | None) -> AsyncIterator[tuple[Part, Prefetch]]:
-        prefetch = Prefetch(self._life, self._gate, lambda each: self._leave(each.lease, each.waiter, None))
-        with self._life.part(grace) as part:
+    async def _loop(self, grace: Duration | None) -> AsyncIterator[tuple[Activity, Prefetch]]:
+        prefetch = Prefetch(
+            self._life, self._worker_lock, lambda each: self._leave(each.lease, each.waiter, None)
+        )
+        with self._life.activity(grace) as activity:
             try:
-                yield part, prefetch
+                yield activity, prefetch
             except Stopped:
                 await self._leases.end_unused()
             finally:
                 await prefetch.close()
 
     @asynccontextmanager
-    async def _next_job(self, part: Part, prefetch: Prefetch) -> AsyncIterator[AsyncJob]:
-        """Waits for a job, which is inside the gate until it or the block ends. Raises ``Stopped``."""
-        gate, ticket, get = self._gate, object(), partial(self._get_through_outages, inf, None, prefetch)
+    async def _next_job(self, activity: Activity, prefetch: Prefetch) -> AsyncIterator[AsyncJob]:
+        """Waits for a job, which holds the workers' lock until it or the block ends. Raises ``Stopped``."""
+        worker_lock = self._worker_lock
+        holder = object()
+        get = partial(self._get_through_outages, inf, None, prefetch)
         try:
             while True:
-                job = await part.idle(lambda: gate.enter(ticket, get))
+                job = await activity.idle(lambda: worker_lock.acquire(holder, get))
                 if job is not None:
-                    job._part = part
-                if job is not None and (not job._is_suspect or await self._isolate(part, job, ticket)):
+                    job._activity = activity
+                if job is not None and (not job._is_suspect or await self._isolate(activity, job, holder)):
                     break
-                gate.leave(ticket)
-            job._on_end = partial(gate.leave, ticket)
+                worker_lock.release(holder)
+            job._on_end = partial(worker_lock.release, holder)
             yield job
         finally:
-            gate.leave(ticket)
+            worker_lock.release(holder)
 
-    async def _isolate(self, part: Part, job: AsyncJob, ticket: object) -> bool:
+    async def _isolate(self, activity: Activity, job: AsyncJob, holder: object) -> bool:
         """Waits until ``job`` is the only job of this client.
 
-        If another job has closed the gate first, this gives ``job`` back and returns False.
+        If another job has upgraded the workers' lock first, this gives ``job`` back and returns False.
         """
         logger.info("%r runs alone, because its last worker has died", job)
         is_alone = False
         try:
-            is_alone = await part.idle(lambda: self._gate.close(ticket))
+            is_alone = await activity.idle(lambda: self._worker_lock.upgrade(holder))
         finally:
             if not is_alone:
                 await self._runtime.clean_up(job._end_after(Stopped()))
@@ -677,7 +683,7 @@ class AsyncQueue:
 
 
 async def _run(
-    part: Part,
+    activity: Activity,
     prefetch: Prefetch,
     function: Callable[[AsyncJob], Awaitable[object]],
     job: AsyncJob,
@@ -685,7 +691,9 @@ async def _run(
 ) -> None:
     """Call the function, and end its job."""
     try:
-        error = await part.call(partial(function, job), time_limit_s=time_limit_s, tell=job._take_away)
+        error = await activity.call(
+            partial(function, job), time_limit_s=time_limit_s, on_overdue=job._take_away
+        )
     except BaseException as ending:
         await job.__aexit__(type(ending), ending, None)
         raise

@@ -30,7 +30,7 @@ from raftkv.client.operations import Compare, Delete, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeCalls, logger, prefix_of
 from raftkv.client.recipes.clock import REFRESH_S, ClusterClock
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.life_cycle import Part, Stopped, backoff_s, seconds_of_limit
+from raftkv.client.recipes.life_cycle import Activity, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership, this_process
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import RaftkvError
@@ -87,12 +87,12 @@ class Run:
     """
 
     def __init__(
-        self, due: datetime, fencing_token: int, attempt: int, leadership: AsyncLeadership, part: Part
+        self, due: datetime, fencing_token: int, attempt: int, leadership: AsyncLeadership, activity: Activity
     ) -> None:
         self.due = due
         self.fencing_token = fencing_token
         self.attempt = attempt
-        self._leadership, self._part = leadership, part
+        self._leadership, self._activity = leadership, activity
         self._is_overdue = False
 
     @property
@@ -105,7 +105,7 @@ class Run:
     @property
     def stopping(self) -> bool:
         """Whether an orderly stop has begun, so that the run has only its grace period left."""
-        return self._part.is_stopping
+        return self._activity.is_stopping
 
     @property
     def valid_until(self) -> float:
@@ -149,24 +149,24 @@ class Schedule:
         self._prefix = prefix_of("schedules", name)
         self.election = f"{self._prefix}leader"
 
-    async def work(self, part: Part, leadership: AsyncLeadership) -> None:
+    async def work(self, activity: Activity, leadership: AsyncLeadership) -> None:
         """Runs the function at each instant. Only ``Stopped``, ``LockLost`` or a call's error ends this."""
-        state, run = await part.idle(partial(self._take_over, leadership))
+        state, run = await activity.idle(partial(self._take_over, leadership))
         while True:
             while run is not None and self._is_repeated(run):
                 delay_s = backoff_s(run["used"]) if run["used"] else 0.0
-                await part.idle(partial(self._sleep, leadership, delay_s))
+                await activity.idle(partial(self._sleep, leadership, delay_s))
                 due = datetime.fromisoformat(run["due"]).timestamp()
-                run = await self._run(part, leadership, state, due, attempt=run["used"] + 1)
+                run = await self._run(activity, leadership, state, due, attempt=run["used"] + 1)
             due = self._cron.after(state["last"])
-            await part.idle(partial(self._sleep_until, leadership, due))
+            await activity.idle(partial(self._sleep_until, leadership, due))
             if self._missed != "all":
                 due = self._cron.last(due, self._clock.now())
             state["last"] = due
             if self._missed == "skip" and self._clock.now() - due > _ON_TIME_S:
                 logger.warning("The schedule %r skips its run of %s", self._name, self._cron.local(due))
             else:
-                run = await self._run(part, leadership, state, due, attempt=1)
+                run = await self._run(activity, leadership, state, due, attempt=1)
 
     def _is_repeated(self, run: _Document) -> bool:
         is_open = run["status"] != "succeeded" and not run.get("is_final")
@@ -210,7 +210,7 @@ class Schedule:
         return state, run
 
     async def _run(
-        self, part: Part, leadership: AsyncLeadership, state: _Document, due: float, *, attempt: int
+        self, activity: Activity, leadership: AsyncLeadership, state: _Document, due: float, *, attempt: int
     ) -> _Document:
         """Claim an attempt at the instant ``due``, and make it. Returns its record."""
         state["runs"] += 1
@@ -219,14 +219,14 @@ class Schedule:
         run: _Document = {"due": local.isoformat(), "status": "running", "process": process}
         run |= {"started": self._now(), "attempt": attempt, "used": attempt}
         oldest = Delete(self._run_key(state["runs"] - KEPT_RUNS))
-        async with part.recording():
+        async with activity.recording():
             token = await self._write(leadership, _put(self._state_key, state), _put(key, run), oldest)
         try:
-            error = await self._call(part, Run(local, token, attempt, leadership, part))
+            error = await self._call(activity, Run(local, token, attempt, leadership, activity))
         except BaseException as ending:
             # A function that calls ``sys.exit`` each time must use up its attempts.
             if not isinstance(ending, SystemExit) and not leadership.lost:
-                await self._runtime.clean_up(self._give_back(part, leadership, key, run))
+                await self._runtime.clean_up(self._give_back(activity, leadership, key, run))
             raise
         if error is None:
             status = "succeeded"
@@ -237,31 +237,35 @@ class Schedule:
             logger.error(message, local, self._name, error, exc_info=error)
             run |= {"error": repr(error)[:_MAX_ERROR_CHARS], "is_final": not self._retry}
             # The stop may have caused the failure, so the attempt doesn't count.
-            if part.is_stopping:
+            if activity.is_stopping:
                 run["used"] -= 1
             status = "failed"
-        async with part.recording():
+        async with activity.recording():
             await self._end(leadership, key, run, status, ended=self._now())
         return run
 
-    async def _call(self, part: Part, run: Run) -> BaseException | None:
+    async def _call(self, activity: Activity, run: Run) -> BaseException | None:
         """Calls the user's function, and returns its error, if any. An interruption is raised instead."""
 
-        async def tell(reason: Exception) -> None:
+        async def on_overdue(reason: Exception) -> None:
             run._is_overdue = True
             logger.warning(
                 "The schedule %r waits until its function returns, although %s", self._name, reason
             )
 
-        error = await part.call(partial(self._function, run), time_limit_s=self._time_limit_s, tell=tell)
+        error = await activity.call(
+            partial(self._function, run), time_limit_s=self._time_limit_s, on_overdue=on_overdue
+        )
         if isinstance(error, Stopped | RunInterrupted):
             raise error
         return error
 
-    async def _give_back(self, part: Part, leadership: AsyncLeadership, key: str, run: _Document) -> None:
+    async def _give_back(
+        self, activity: Activity, leadership: AsyncLeadership, key: str, run: _Document
+    ) -> None:
         """Record that a run was stopped, which uses no attempt. If this fails, it counts as a crash."""
         with suppress(RaftkvError, TimeoutError):
-            async with part.recording() if part.is_stopping else self._runtime.timeout(_RECORD_S):
+            async with activity.recording() if activity.is_stopping else self._runtime.timeout(_RECORD_S):
                 await self._end(leadership, key, run, "interrupted", used=run["used"] - 1)
 
     async def _end(

@@ -17,7 +17,7 @@ from raftkv.client.encoding import Key, key_text
 from raftkv.client.errors import is_outage
 from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
-from raftkv.client.recipes.life_cycle import LifeCycle, Part, Stopped, backoff_s, seconds_of_limit
+from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, backoff_s, seconds_of_limit
 from raftkv.client.recipes.view_cache import ViewCache, ViewState
 from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
@@ -79,10 +79,10 @@ class AsyncView(Background, Mapping[str, Item]):
         # This says whether the items were inherited from the parent process.
         self._is_inherited = False
         self._is_connected = False
-        # Each callback has its time limit, a task that calls it, and that task's ``Part``.
+        # Each callback has its time limit, a task that calls it, and that task's ``Activity``.
         self._callbacks: list[tuple[OnChange, float | None]] = []
         self._calling: list[Task[None]] = []
-        self._parts: WeakSet[Part] = WeakSet()
+        self._activities: WeakSet[Activity] = WeakSet()
         self.revision = 0
         # This counts the changes of the items.
         self._changes = 0
@@ -217,18 +217,18 @@ class AsyncView(Background, Mapping[str, Item]):
         failures = 0
 
         # These errors mean that the view has ended.
-        with suppress(RuntimeError, RaftkvError), self._life.part() as part:
-            self._parts.add(part)
-            while self._task is not None and not part.is_stopping:
+        with suppress(RuntimeError, RaftkvError), self._life.activity() as activity:
+            self._activities.add(activity)
+            while self._task is not None and not activity.is_stopping:
                 with self._lock:
                     seen, items = self._changes, self._items.copy()
-                error = await part.call(partial(call, items), time_limit_s=time_limit_s)
+                error = await activity.call(partial(call, items), time_limit_s=time_limit_s)
                 failures = 0 if error is None else failures + 1
                 if error is not None and not isinstance(error, Stopped):
                     logger.error("A callback of the view %r has failed", self._prefix, exc_info=error)
                 retry_s = backoff_s(failures) if failures else None
                 with suppress(TimeoutError):
-                    await part.idle(partial(self._until, partial(self._has_changed, seen), retry_s))
+                    await activity.idle(partial(self._until, partial(self._has_changed, seen), retry_s))
 
     def copy(self) -> dict[str, Item]:
         """Return all items as a new dict of one revision."""
@@ -278,8 +278,8 @@ class AsyncView(Background, Mapping[str, Item]):
     async def stop(self) -> None:
         """Stop following the keys. The view keeps its last state, and a running callback may finish."""
         await super().stop()
-        for part in list(self._parts):
-            part.stop()
+        for activity in list(self._activities):
+            activity.stop()
 
     def _cancel(self) -> None:
         """Cancels the view's tasks without waiting for them, because the caller may be a finalizer."""

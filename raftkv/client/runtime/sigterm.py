@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 
 from raftkv.client.runtime.interface import Runtime
 
-# An event loop may go on for this long after SIGTERM has stopped its parts.
+# An event loop may go on for this long after SIGTERM has stopped its activities.
 LINGER_S = 5.0
 
 
@@ -21,7 +21,7 @@ class _Handler:
         self._process = os.getpid()
 
     def __call__(self, *_: object) -> None:
-        # A forked child has the handler, but not the parts.
+        # A forked child has the handler, but not the activities.
         if self.is_inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             _terminate()
@@ -57,7 +57,7 @@ def stopping_on_sigterm(runtime: Runtime, stop: Callable[[], None]) -> Iterator[
             with suppress(ValueError, RuntimeError):
                 signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
-                # The parts may have been background tasks of a program that relies on SIGTERM to end it.
+                # The activities may have been background tasks of a program that relies on SIGTERM to end it.
                 if handler.was_called and not runtime.has_threads:
                     runtime.call_at(runtime.time() + LINGER_S, _terminate)
 

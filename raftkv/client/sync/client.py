@@ -288,13 +288,13 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         self.stop()
         life = self._life
         if is_in_signal_handler() or (
-            life.is_running and (life.is_within_part or not self._wait_for_parts())
+            life.is_running and (life.is_within_activity or not self._wait_for_activities())
         ):
             start_thread(self._close_later)
         else:
             self._runner.close()
 
-    def _wait_for_parts(self, *, without_limit: bool = False) -> bool:
+    def _wait_for_activities(self, *, without_limit: bool = False) -> bool:
         try:
             return self._runner.run(self._life.ended(without_limit=without_limit))
         except RuntimeError:
@@ -302,7 +302,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
             return True
 
     def _close_later(self) -> None:
-        self._wait_for_parts(without_limit=True)
+        self._wait_for_activities(without_limit=True)
         self._runner.close()
 
     def __enter__(self) -> Self:

@@ -122,7 +122,7 @@ class KvMachine(State):
         # The buckets of the store that a snapshot has replaced. They are freed a few at a time.
         self._buckets_to_free: list[Bucket] = []
         # A running import, or else the shards, decide which commands may be executed.
-        self._gate: Shards | Import | None = None
+        self._guard: Shards | Import | None = None
         # The work limit of the current batch, and the work that was done for it so far.
         self._limit = 0
         self._worked = 0
@@ -180,7 +180,7 @@ class KvMachine(State):
         self.etcd, self.timeline = other.etcd, other.timeline
         moves.load(self)
         importing.load(self)
-        self._find_gate()
+        self._update_guard()
         if self.recorder is not None:
             self.recorder.note_snapshot()
         return self
@@ -224,8 +224,8 @@ class KvMachine(State):
         self.leases.remove(lease)
         return len(keys)
 
-    def _find_gate(self) -> None:
-        self._gate = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
+    def _update_guard(self) -> None:
+        self._guard = self.etcd.last_import if self.etcd.last_import.is_running else self.shards
 
     # -- the main loop -------------------------------------------------------------------------------------
 
@@ -251,7 +251,7 @@ class KvMachine(State):
                 inner = command.command
                 self.user = command.user
 
-            if self._gate is not None and (objection := self._gate.objection(inner)) is not None:
+            if self._guard is not None and (objection := self._guard.objection(inner)) is not None:
                 results.append(self._rejected(*objection))
             elif (write := as_write(inner)) is not None:
                 results += self._write_all(self._plain_run(write, commands, at, outer_user))
@@ -277,7 +277,7 @@ class KvMachine(State):
             write = as_write(command)
             if write is None or user != self.user:
                 break
-            if self._gate is not None and self._gate.objection(cast(Command, command)) is not None:
+            if self._guard is not None and self._guard.objection(cast(Command, command)) is not None:
                 break
             run.append(write)
         return run
@@ -302,7 +302,7 @@ class KvMachine(State):
                 return
             if command.client != first.client or user != self.user:
                 return
-            if self._gate is not None and self._gate.objection(command) is not None:
+            if self._guard is not None and self._guard.objection(command) is not None:
                 return
             yield command
 
@@ -348,7 +348,7 @@ class KvMachine(State):
         work = Work(self._limit, self.store.slice_rows)
         result = yield from self._dispatch(command, work)
         self._worked += self._limit - work.left
-        self._find_gate()
+        self._update_guard()
         return result
 
     def _execute_in_batch(self, command: Command, work: Work) -> Sliced[Result]:

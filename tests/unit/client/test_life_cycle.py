@@ -1,4 +1,4 @@
-"""The table of docs/guide/life-cycle.md, for everything that runs for long. List each part in PARTS."""
+"""The table of docs/guide/life-cycle.md, for everything that runs for long. List each in ACTIVITIES."""
 
 from __future__ import annotations
 
@@ -97,7 +97,7 @@ class Kind:
     has_grace: bool = True  # as an argument
 
 
-PARTS = [
+ACTIVITIES = [
     Kind(schedule),
     Kind(leader),
     Kind(worker, put_job),
@@ -110,7 +110,9 @@ PARTS = [
 
 
 def for_parts(condition: Callable[[Kind], bool] = lambda _: True) -> pytest.MarkDecorator:
-    return pytest.mark.parametrize("kind", list(filter(condition, PARTS)), ids=lambda kind: kind.run.__name__)
+    return pytest.mark.parametrize(
+        "kind", list(filter(condition, ACTIVITIES)), ids=lambda kind: kind.run.__name__
+    )
 
 
 def now() -> float:
@@ -119,7 +121,7 @@ def now() -> float:
 
 @dataclass
 class Process:
-    """Runs a part with a client of its own, and notes what became of each call of its function."""
+    """Runs an activity with a client of its own, and notes what became of each call of its function."""
 
     client: AsyncClient
     behave: Work
@@ -464,7 +466,7 @@ async def test_an_application_starts_twice(kind: Kind, node: RestNode) -> None:
         assert process.finished == 1
 
 
-# -- single parts --------------------------------------------------------------------------------------------
+# -- single activities ---------------------------------------------------------------------------------------
 
 
 async def attempts(client: AsyncClient) -> list[tuple[int, str]]:

@@ -276,7 +276,7 @@ async def test_a_stop_during_the_write_uses_no_attempt_of_the_next_job(
 async def test_a_job_that_was_claimed_ahead_is_released_before_another_runs_alone(
     client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The gate closes while the write is in progress."""
+    """The workers' lock is upgraded while the write is in progress."""
     queue, running, workers = other.queue("q", max_attempts=1), {}, []
 
     async def function(job: AsyncJob) -> None:
