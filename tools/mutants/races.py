@@ -115,6 +115,15 @@ def leader_is_removed(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, others, 1)
 
 
+@checked_scenario()
+def leader_can_only_send(cluster: ScriptedCluster) -> None:
+    """The heartbeats of a leader that receives nothing would keep the others from electing a new one."""
+    leader, *others = _leader_first(cluster)
+    cluster.network.cut(cluster.network.incoming(leader.name))
+    cluster.wait_until(lambda: any(each.leads for each in others), f"no member replaces {leader.name}")
+    cluster.serve(others)
+
+
 def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:
     """The leader loses its connection to ``follower``, and compacts its log. Then the network heals."""
     leader, network = cluster.leader, cluster.network
