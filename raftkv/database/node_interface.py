@@ -94,15 +94,15 @@ class OpenNode(Protocol):
     def staleness_ms(self) -> float | None:
         """Returns how long ago this node last heard that it has applied everything committed, in ms.
 
-        Returns None if it has not heard from a leader yet. The time that the leader's message took isn't
-        included.
+        Returns None if it has not heard from a leader yet, or knows that it isn't a member. The time that the
+        leader's message took isn't included.
         """
         ...
 
     def confirmed_age_ms(self) -> float | None:
         """Returns an age in ms such that all older acknowledged writes are certainly applied on this node.
 
-        Returns None if the node has never asked for a confirmation.
+        Returns None if the node has never asked for a confirmation, or knows that it isn't a member.
         """
         ...
 

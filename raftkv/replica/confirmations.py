@@ -7,7 +7,7 @@ Rules:
 - A member confirms an index once it has applied the entry, *and* has it on its own disk. After a restart, it
   serves no stale read before it has applied that entry again (``Following._note_freshness``).
 - The members are those of the latest committed membership, and of any later one in the log. So a request
-  stops waiting for a member when its removal is committed. A node that has applied its removal serves no
+  stops waiting for a member when its removal is committed. A node that knows of its removal serves no
   stale read until it has applied the entry that adds it again (``Replica._note_membership``).
 """
 

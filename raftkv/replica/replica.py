@@ -77,7 +77,10 @@ class Replica:
         # had, and from this node's removal until it has caught up as a member again.
         self.up_to_date_ms = -inf
 
-        # Whether this node is a member according to the entries that it has applied.
+        # A peer has reported that the committed membership at this index lacks this node.
+        self._omitted_at = Index(0)
+
+        # Whether this node is a member according to the entries that it has applied, and to that report.
         self._is_member = False
         self._note_membership()
 
@@ -332,8 +335,19 @@ class Replica:
         Writes that all members confirm no longer wait for it. If it is added again, it would otherwise be a
         member that serves reads without those writes.
         """
-        self._is_member = self.node.node_id in self.node.membership_at(self.last_applied).members
+        members = self.node.membership_at(self.last_applied).members
+        self._is_member = self.node.node_id in members and self.last_applied >= self._omitted_at
         if not self._is_member:
+            self.up_to_date_ms = -inf
+
+    def note_omitted(self, index: Index) -> None:
+        """Stop serving stale reads, because a peer's committed membership at ``index`` lacks this node.
+
+        They resume when this node has applied a later entry that adds it again.
+        """
+        if index > self.last_applied:
+            self._omitted_at = max(self._omitted_at, index)
+            self._is_member = False
             self.up_to_date_ms = -inf
 
     def _take_answers(self) -> list[Answer]:

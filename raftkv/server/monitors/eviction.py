@@ -3,7 +3,7 @@
 - If one peer rejects this node, the node continues and reports it: the peer may be wrong. The node stops
   (exit code 65) only if a majority of the members rejects its data directory.
 - A member that was down or cut off while it was removed learns it from a peer's later committed membership,
-  and stops like any removed node.
+  and stops like any removed node. It serves no stale reads meanwhile.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.quorum import majority
 from raftkv.consensus.roles import Leader
-from raftkv.consensus.types import NodeId, Run
+from raftkv.consensus.types import Index, NodeId, Run
 from raftkv.database.status import MembersReport
 from raftkv.errors import StartError
 from raftkv.replica.interfaces import PeerView
@@ -71,6 +71,7 @@ class RejectionMonitor:
         """At most one callback is called, once: ``on_rejected`` if a majority rejects this node, or
         ``on_removed`` if it was removed while it was down.
         """
+        self._replica = core.replica
         self._node = core.replica.node
         self._network = core.network
         self._on_rejected = on_rejected
@@ -133,11 +134,12 @@ class RejectionMonitor:
 
     def _is_omitted(self) -> bool:
         node = self._node
-        omitting = node.leader is None and _omits(_latest_report(self._network.views()), node)
+        report = _latest_report(self._network.views()) if node.leader is None else {}
         now_s = asyncio.get_running_loop().time()
-        if not omitting:
+        if not _omits(report, node):
             self._omitted_since_s = None
             return False
+        self._replica.note_omitted(Index(_members_index(report)))
         if self._omitted_since_s is None:
             self._omitted_since_s = now_s
         if now_s - self._omitted_since_s < _OMITTED_S:

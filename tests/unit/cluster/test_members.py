@@ -13,6 +13,7 @@ from raftkv.launcher import free_ports
 from tests.support.cluster.harness import running
 from tests.support.cluster.load import Load, Writes
 from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
+from tests.support.cluster.relays import running_with_relays
 
 
 @pytest.mark.deep
@@ -157,3 +158,36 @@ async def test_a_node_that_has_its_removal_in_its_log_exits(tmp_path: Path) -> N
         assert await removed.exit_code() == 0
         removed.start()
         assert await removed.exit_code() == 0
+
+
+async def test_a_node_that_hears_of_its_removal_from_a_peer_serves_no_stale_reads(tmp_path: Path) -> None:
+    """It was cut off, so its log lacks the removal. It is added again in the seconds before it would stop."""
+    async with running_with_relays(tmp_path) as (cluster, network):
+        leader = await cluster.leader()
+        removed = cluster.others(leader)[0]
+
+        async def stale_value() -> bytes | None:
+            reply = await cluster.get(removed, "k", "?consistency=stale")
+            return None if reply.status == 503 else reply.raw
+
+        async def stops_serving() -> bool:
+            return await stale_value() is None
+
+        async def serves_again() -> bool:
+            return await stale_value() is not None
+
+        assert (await cluster.put(leader, "k", "old", "?replicated=all")).status == 201
+        network.isolate(removed)
+        assert (await remove(cluster, removed.name, leader)).status == 200
+        assert (await cluster.put(leader, "k", "new", "?replicated=all")).status == 200
+
+        # After this time, the leader no longer sends its log to the node.
+        await asyncio.sleep(30)
+        assert await stale_value() == b"old"
+        network.heal()
+        await cluster.until(stops_serving, f"{removed.name} serves no stale reads")
+        assert not removed.events("This node was removed")
+
+        assert (await add(cluster, removed, leader)).status == 200
+        await cluster.until(serves_again, f"{removed.name} serves stale reads again")
+        assert await stale_value() == b"new"

@@ -4,6 +4,8 @@ won't be.
 
 from __future__ import annotations
 
+from math import inf
+
 import pytest
 
 from raftkv.consensus.messages import AppendEntries, ChangeMembers, ChangeMembersReply
@@ -11,6 +13,7 @@ from raftkv.consensus.types import (
     AddLearner,
     Change,
     HardState,
+    Index,
     Move,
     NodeId,
     Promote,
@@ -101,6 +104,23 @@ def test_who_asks_for_its_own_removal_hears_of_it(self_asked: bool) -> None:
     assert gone.answer("request") == gone.replica.node.membership_since  # type: ignore[comparison-overlap]
     assert gone.name not in voters(gone)
     assert cluster.leader is not gone
+
+
+def test_a_removal_that_a_peer_reports_outlasts_the_memberships_before_it() -> None:
+    cluster = elected()
+    behind = cluster.followers[0].replica
+    assert behind.up_to_date_ms > -inf
+    behind.note_omitted(Index(behind.last_applied + 10))
+    request(cluster, cluster.leader, Remove(cluster.followers[1].name))
+    cluster.advance(100)
+    assert behind.last_applied == cluster.leader.replica.node.membership_since
+    assert (behind.up_to_date_ms, behind.read_confirmed_ms) == (-inf, -inf)
+
+
+def test_a_reported_removal_is_ignored_if_that_entry_is_already_applied() -> None:
+    member = elected().followers[0].replica
+    member.note_omitted(member.last_applied)
+    assert member.up_to_date_ms > -inf
 
 
 def test_a_cluster_grows_and_shrinks_while_clients_write() -> None:

@@ -35,7 +35,8 @@ class Process:
         self.statuses: dict[NodeId, dict[str, Any]] = {}
         self.failures: list[StartError] = []
         self.removed = 0
-        core: Any = SimpleNamespace(replica=SimpleNamespace(node=self.node), network=self)
+        replica = SimpleNamespace(node=self.node, note_omitted=lambda index: None)
+        core: Any = SimpleNamespace(replica=replica, network=self)
         self.standing = RejectionMonitor(core, self.failures.append, self._on_removed)
 
     def _on_removed(self) -> None:
