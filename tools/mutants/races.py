@@ -11,7 +11,7 @@ from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.sim.node.server import SimServer
 from tools.mutants.cluster import ScriptedCluster, checked_scenario, scenario
-from tools.mutants.damage import expect_all_data, take_snapshots, write
+from tools.mutants.damage import damage, expect_all_data, stop, take_snapshots, write
 
 # After this time, all starts are registered, and the leader appends nothing by itself.
 SETTLE_MS = 2_000
@@ -121,7 +121,21 @@ def leader_can_only_send(cluster: ScriptedCluster) -> None:
     leader, *others = _leader_first(cluster)
     cluster.network.cut(cluster.network.incoming(leader.name))
     cluster.wait_until(lambda: any(each.leads for each in others), f"no member replaces {leader.name}")
-    cluster.serve(others)
+    cluster.put(others[0], b"new")
+
+
+@checked_scenario()
+def newest_snapshot_is_damaged(cluster: ScriptedCluster) -> None:
+    """A node that starts must use its older snapshot, and the log after it."""
+    follower = cluster.follower
+    for numbers in (range(2), range(2, 4)):
+        write(cluster, numbers)
+        take_snapshots(cluster, [follower])
+    stop(cluster, follower)
+    damage(follower, 3, ".snap")
+    follower.start()
+    cluster.wait_until(lambda: cluster.has_converged(cluster.nodes), f"{follower.name} doesn't catch up")
+    assert not follower.installed, f"{follower.name} has needed the leader's snapshot"
 
 
 def _leave_behind(cluster: ScriptedCluster, follower: SimServer) -> None:

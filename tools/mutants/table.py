@@ -375,6 +375,7 @@ _RACES = {
     "transfer targets get spent votes": races.two_targets_of_transfers,
     "an earlier snapshot installed": races.snapshot_after_a_needless_one,
     "leader needs no quorum to stay": races.leader_can_only_send,
+    "snapshots not checked at a start": races.newest_snapshot_is_damaged,
     "a removed leader stays": races.leader_is_removed,
     "lease taken up after a transfer": races.target_takes_over_late,
     "fresh before it is applied": races.stale_read_while_catching_up,
