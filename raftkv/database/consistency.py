@@ -7,7 +7,7 @@ from typing import Literal, NamedTuple, get_args
 
 from raftkv.base.text import format_duration
 from raftkv.database.node_interface import OpenNode
-from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TooStale
+from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TimedOut, TooStale
 from raftkv.kv.store.store import Store
 
 Level = Literal["linearizable", "lease", "stale"]
@@ -75,13 +75,14 @@ async def _refreshed(service: OpenNode, max_staleness_ms: float, deadline: float
         # This asks at most once per ``max_staleness_ms``: the answer serves all reads within that time.
         try:
             await service.barrier(min(deadline, asyncio.get_running_loop().time() + _MAX_REFRESH_S))
-        except NoQuorum as error:
+        except (NoQuorum, TimedOut) as error:
+            why = "there is no quorum" if isinstance(error, NoQuorum) else "it is behind the others"
             when = "hasn't been confirmed yet"
             if age_ms is not None:
                 when = f"was last confirmed {format_duration(age_ms)} ago"
             raise TooStale(
                 f"the request allows an age of {format_duration(max_staleness_ms)}, but this node's data "
-                f"{when}, and can't be confirmed now: there is no quorum",
+                f"{when}, and can't be confirmed now: {why}",
                 retry_after_ms=1000,
                 extra={} if age_ms is None else {"staleness_ms": round(age_ms)},
             ) from error

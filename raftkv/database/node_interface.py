@@ -65,7 +65,7 @@ class OpenNode(Protocol):
         With ``by_lease``, the leader may answer under its lease, which saves a round trip and relies on
         bounded clock drift.
 
-        Raises a ``RaftkvError`` (``not_applied``) if no majority confirmed in time.
+        Raises ``NoQuorum`` if no majority confirmed in time, and ``TimedOut`` if this node is too far behind.
         """
         ...
 

@@ -41,6 +41,7 @@ from raftkv.replica.waiting import (
     ErrorMaker,
     ReplicaLimits,
     Waiter,
+    too_far_behind,
     too_late,
     too_many,
 )
@@ -369,8 +370,14 @@ class Replica:
 
     def _expire(self) -> None:
         now_ms, leader = self._now_ms, self.node.leader
+
+        def is_late(waiter: Waiter) -> bool:
+            return waiter.deadline_ms <= now_ms
+
+        for _, group in (*self._reads.granted, *self._lease_reads.granted):
+            self._fail_reads(group, is_late, too_far_behind(leader))
         self._fail_pending(
-            lambda waiter: waiter.deadline_ms <= now_ms,
+            is_late,
             write_error=lambda outcome: too_late(leader, outcome, is_read=False),
             read_error=lambda outcome: too_late(leader, outcome, is_read=True),
         )
@@ -385,7 +392,9 @@ class Replica:
         self.writes.fail_matching(matches, write_error)
         self._expiry_due_ms = inf
         for group in self._read_groups():
-            error = read_error(Outcome.NOT_APPLIED)
-            self._answers += [(waiter.ticket, error) for waiter in group if matches(waiter)]
-            group[:] = [waiter for waiter in group if not matches(waiter)]
+            self._fail_reads(group, matches, read_error(Outcome.NOT_APPLIED))
             self._expiry_due_ms = min([self._expiry_due_ms, *[waiter.deadline_ms for waiter in group]])
+
+    def _fail_reads(self, group: list[Waiter], matches: Callable[[Waiter], bool], error: RaftkvError) -> None:
+        self._answers += [(waiter.ticket, error) for waiter in group if matches(waiter)]
+        group[:] = [waiter for waiter in group if not matches(waiter)]

@@ -74,6 +74,12 @@ def too_many() -> RaftkvError:
     return TooManyRequests("Too many pending requests. Retry later, or use another node", retry_after_ms=100)
 
 
+def too_far_behind(leader: NodeId | None) -> RaftkvError:
+    """Return the error for a read that a quorum has confirmed, but whose entries weren't applied in time."""
+    detail = "This node is behind the others, and did not catch up in time: use another node"
+    return TimedOut(detail, outcome=Outcome.NOT_APPLIED, leader=leader, retry_after_ms=1000)
+
+
 def too_late(leader: NodeId | None, outcome: Outcome, *, is_read: bool) -> RaftkvError:
     """Return the error for a request that missed its deadline. ``leader`` is the leader that this
     node knows.

@@ -15,7 +15,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import json_response
 from raftkv.api.http.routes import Routes, json_only
 from raftkv.database.etcd.alarms import CORRUPT
-from raftkv.errors import NoQuorum, NotFound, ShuttingDown, TooManyRequests
+from raftkv.errors import NoQuorum, NotFound, ShuttingDown, TimedOut, TooManyRequests
 
 routes = Routes("nodes", served_by="own_cluster")
 
@@ -49,7 +49,18 @@ class Readiness(Document):
 
     status: Annotated[
         str,
-        described(enum=["ready", "stopping", "no quorum", "log stuck", "corrupt", "learner", "not in store"]),
+        described(
+            enum=[
+                "ready",
+                "stopping",
+                "no quorum",
+                "behind",
+                "log stuck",
+                "corrupt",
+                "learner",
+                "not in store",
+            ]
+        ),
     ]
     node: str
     checks: Checks | UnsetType = UNSET
@@ -92,9 +103,9 @@ async def get_liveness_check(request: Request) -> Response:
 async def get_readiness(request: Request) -> Response:
     """Check whether this node can serve requests.
 
-    A node isn't ready without a quorum, if its group was removed or replaced, or while the log is stuck. The
-    log is stuck if the leader has committed none of its new entries for five seconds. A restored group is
-    ready, so that it can be confirmed through a load balancer.
+    A node isn't ready without a quorum, if its group was removed or replaced, while it is far behind the
+    others, or while the log is stuck. The log is stuck if the leader has committed none of its new entries
+    for five seconds. A restored group is ready, so that it can be confirmed through a load balancer.
     """
     return await _readiness(request, set(_USUAL_CHECKS).difference(request[_EXCLUDE]))
 
@@ -120,16 +131,20 @@ async def get_readiness_check(request: Request) -> Response:
 async def _readiness(request: Request, checks: Collection[str]) -> Response:
     database, service = request.database, request.database.service
     has_quorum = None
+    is_behind = False
     if "linearizable_read" in checks:
         try:
             await service.barrier(asyncio.get_running_loop().time() + _READY_TIMEOUT_S)
             has_quorum = True
         except NoQuorum:
             has_quorum = False
+        except TimedOut:
+            has_quorum = is_behind = True
     problems = {
         # A stopping node still serves, but should get no new requests.
         "stopping": service.stopping,
         "no quorum": has_quorum is False,
+        "behind": is_behind,
         "log stuck": has_quorum and service.is_log_stuck,
         "corrupt": "data_corruption" in checks and any(kind == CORRUPT for _, kind in database.etcd.alarms),
         "learner": "non_learner" in checks and service.node_id in database.node.status()["learners"],

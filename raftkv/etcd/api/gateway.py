@@ -20,7 +20,7 @@ from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.formats import check_document_type
 from raftkv.database.etcd.alarms import ALARMS
 from raftkv.database.large_requests import LARGE_BYTES
-from raftkv.errors import BadRequest, Outcome, RaftkvError
+from raftkv.errors import BadRequest, Outcome, RaftkvError, TimedOut
 from raftkv.etcd.api.calls import JSON_METHODS, EtcdCall, Method
 from raftkv.etcd.api.maintenance import MINOR_VERSION, VERSION
 from raftkv.etcd.api.server import EtcdServer
@@ -79,6 +79,8 @@ class Gateway:
             if http.query.get("serializable") != "true":
                 await context.service.barrier(context.time() + _HEALTH_TIMEOUT_S)
                 reason = "RAFT LOG STUCK" if context.service.is_log_stuck else ""
+        except TimedOut:
+            reason = "RAFT MEMBER BEHIND"
         except RaftkvError:
             reason = "RAFT NO LEADER"
         for _, kind in context.database.etcd.alarms:

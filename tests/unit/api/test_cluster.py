@@ -7,6 +7,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.replica.interfaces import PeerView
+from raftkv.replica.waiting import too_far_behind
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import FOLLOWER_STATUS
@@ -72,6 +73,16 @@ def test_a_node_whose_log_is_stuck_is_not_ready(node: RestNode, client: Connecti
     reply = client.request("GET", "/readyz?verbose")
     assert (reply.status, reply.json["status"], reply.json["checks"]["quorum"]) == (503, "log stuck", True)
     assert [client.request("GET", path).status for path in ("/health", "/livez")] == [503, 200]
+
+
+def test_a_node_that_is_behind_does_not_blame_the_quorum(node: RestNode, client: Connection) -> None:
+    node.service.barrier_error = too_far_behind(None)
+    reply = client.request("GET", "/readyz?verbose")
+    assert (reply.status, reply.json["status"], reply.json["checks"]["quorum"]) == (503, "behind", True)
+    assert client.request("GET", "/health").json["reason"] == "RAFT MEMBER BEHIND"
+    node.service.confirmed_age = None
+    stale = client.request("GET", "/v1/kv/a?consistency=stale&max_staleness=1s")
+    assert (stale.json["code"], "it is behind the others" in stale.json["detail"]) == ("too_stale", True)
 
 
 def test_a_node_that_was_told_to_stop_is_not_ready_though_it_serves(
