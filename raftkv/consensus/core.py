@@ -92,6 +92,9 @@ class Core:
     # Whether the current term, or the vote in it, is still being written to disk.
     vote_pending: bool = False
 
+    # Whether this node takes no entries from a leader (``ConsensusNode.pause_replication``).
+    is_paused: bool = False
+
     fitness: Fitness = field(init=False)
     # The log ended here when this node started.
     start_index: Index = field(init=False)

@@ -30,6 +30,11 @@ class Following:
         rules 2-5).
         """
         core = self._core
+
+        # NB: any reply would make the leader send its entries again. Without one, it only sends an empty
+        # request with each heartbeat, as after the loss of a message.
+        if core.is_paused:
+            return
         log = core.log
         entries = request.entries
         if request.prev_log_index < log.boundary.index:

@@ -178,6 +178,11 @@ class ConsensusNode:
         return self._core.is_repairing
 
     @property
+    def is_paused(self) -> bool:
+        """Whether this node takes no entries from a leader. See ``pause_replication``."""
+        return self._core.is_paused
+
+    @property
     def promised_index(self) -> Index:
         """The index up to which this node is responsible for entries: it has them, or votes as if it had
         them.
@@ -340,6 +345,14 @@ class ConsensusNode:
         """
         self._core.fitness.avoid(source, reason)
 
+    def pause_replication(self, is_paused: bool) -> None:
+        """Stop taking entries from leaders, or resume. A paused follower still answers heartbeats, votes and
+        installs snapshots. It forwards no batches, because it wouldn't learn their results.
+
+        To the leader, its entries seem to be lost, so safety doesn't depend on this.
+        """
+        self._core.is_paused = is_paused
+
     def check_removals(self, obstacle_to: Callable[[Membership], Obstacle | None]) -> None:
         """Set the function that checks membership changes. While ``obstacle_to`` returns an obstacle for a
         membership, only a forced change can lead to that membership.
@@ -475,9 +488,11 @@ class ConsensusNode:
 
     @property
     def accepts_proposals(self) -> bool:
-        """Whether there is a leader, and no leadership transfer, as far as this node knows."""
+        """Whether there is a leader, no leadership transfer as far as this node knows, and no pause."""
         role = self._core.role
-        return role.transfer is None if isinstance(role, Leader) else self.leader is not None
+        if isinstance(role, Leader):
+            return role.transfer is None
+        return self.leader is not None and not self._core.is_paused
 
     def is_bulk(self, batch: bytes) -> bool:
         """Whether ``batch`` is so large that it is forwarded on the bulk connection. Only a few smaller
@@ -488,9 +503,9 @@ class ConsensusNode:
     def propose(self, batches: Sequence[bytes]) -> bool:
         """Ask the leader to append ``batches``.
 
-        Returns False, and does nothing, if there is no known leader, during a leadership transfer, or if too
-        many bytes are uncommitted. True is no guarantee: batches are decided when they come back as committed
-        entries, and may be lost before that.
+        Returns False, and does nothing, if there is no known leader, during a leadership transfer, on a
+        paused follower, or if too many bytes are uncommitted. True is no guarantee: batches are decided when
+        they come back as committed entries, and may be lost before that.
         """
         core = self._core
         if isinstance(core.role, Leader):
@@ -502,7 +517,7 @@ class ConsensusNode:
                 self._replication.append(core.role, EntryKind.BATCH, batch)
             return True
         leader = self.leader
-        if leader is None:
+        if leader is None or core.is_paused:
             return False
         core.send(leader, Propose(tuple(batches)), bulk=any(map(self.is_bulk, batches)))
         return True

@@ -530,8 +530,8 @@ class NodeDatabase:
     @property
     def _backlog(self) -> str:
         """Describes what must catch up before more data is written, or is "" if nothing must."""
-        if self.quota.is_log_full:
-            return "a member can take snapshots, and its memory for the log is full"
+        if self.quota.waits_for:
+            return f"{self.quota.waits_for} can take snapshots, and the memory for the log is full"
         return "this node can store their history" if self.archive and self.archive.is_behind else ""
 
     @property
@@ -587,10 +587,9 @@ class NodeDatabase:
         looks = space.looks
         while not space.take(adds_bytes):
             if (space.looks > looks and not space.may_grow) or loop.time() >= give_up_at:
+                cause = space.shortage or "no majority of the members has free disk space for this write"
                 raise DiskFull(
-                    "no majority of the members has free disk space for this write: delete keys, free disk "
-                    "space, or enlarge the disks",
-                    retry_after_ms=5000,
+                    f"{cause}: delete keys, free disk space, or enlarge the disks", retry_after_ms=5000
                 )
             await asyncio.sleep(_POLL_S)
 
@@ -619,12 +618,14 @@ class WriteSpace:
     There is no limit before the first ``renew``.
     """
 
-    __slots__ = ("_given_bytes", "_left_bytes", "_paused_intervals", "looks", "may_grow")
+    __slots__ = ("_given_bytes", "_left_bytes", "_paused_intervals", "looks", "may_grow", "shortage")
 
     def __init__(self) -> None:
         self._given_bytes = self._left_bytes = float("inf")
         # Whether waiting may help when ``take`` returns False.
         self.may_grow = True
+        # If only a minority lacks space, but the majority needs it, this says so.
+        self.shortage = ""
         # This counts the calls of ``renew``.
         self.looks = 0
         self._paused_intervals = 0

@@ -41,8 +41,11 @@ class StuckReport(TypedDict):
 
 
 class MemoryReport(TypedDict, total=False):
-    """The field is missing if it is false."""
+    """A field is missing if it is false."""
 
+    # The node's log has filled its memory, and a snapshot is being taken.
+    log_at_limit: bool
+    # The writes on all nodes wait for that snapshot. Nodes of release 0.1 know only this field.
     log_full: bool
 
 
@@ -113,6 +116,7 @@ class Conditions(SpaceReport, MemoryStatus):
     etcd_alarms: dict[str, str]
     knows_members: bool
     repairing: bool
+    replication_paused: bool
     damage: DamageStatus
     rejected_by: dict[str, str]
     archive: ArchiveStatus | None

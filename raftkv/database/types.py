@@ -30,8 +30,8 @@ class Quota:
     member: str | None = None
     # ``overhead_bytes`` counts towards the limit in addition to the keys and rows.
     overhead_bytes: int = 0
-    # If this is set, writes that add data must wait until a member has finished its snapshot.
-    is_log_full: bool = False
+    # If this names members, writes that add data must wait for their snapshots, because their logs are full.
+    waits_for: str = ""
 
     @property
     def advice(self) -> str:

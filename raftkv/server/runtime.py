@@ -29,7 +29,7 @@ from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
 from raftkv.server.monitors.alarms import AlarmMonitor
 from raftkv.server.monitors.damage import DamageMonitor
-from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
+from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes, minority_shortage
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.server.monitors.exposure import warn_if_exposed
 from raftkv.server.monitors.handover import Handover
@@ -444,7 +444,9 @@ class NodeRuntime:
         service.own_space = own
         if self._history.archive is not None:
             self._history.archive.free_disk_bytes = own.free_bytes
-        free_bytes = majority_free_bytes(voters, replica.node.node_id, own, self._network.views())
+        me, views = replica.node.node_id, self._network.views()
+        free_bytes = min(majority_free_bytes(half, me, own, views) for half in replica.node.membership.halves)
+        self.database.write_space.shortage = "" if free_bytes else minority_shortage(voters, me, own, views)
         self._housekeeping.note_disk_space(is_short=not free_bytes)
         unwritten_bytes = replica.waiting["command_bytes"]
         self.database.write_space.renew(free_bytes, len(voters), unwritten_bytes, is_freeing=own.is_freeing)

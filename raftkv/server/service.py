@@ -195,6 +195,7 @@ class NodeService:
             "etcd_alarms": alarms.explained(self._machine),
             "knows_members": self._members.knows_members,
             "repairing": self._replica.node.is_repairing,
+            "replication_paused": self._replica.node.is_paused,
             "damage": self._damage.status(),
             "rejected_by": self._rejection.rejected_by,
             "archive": None if self._archive is None else self._archive.status(),

@@ -65,6 +65,14 @@ def _disk(node: str, status: Conditions) -> _Warnings:
         yield f"{node}/disk_full", f"Disk full on {node}: free some space. It can't store writes or votes"
 
 
+def _pause(node: str, status: Conditions) -> _Warnings:
+    if status["replication_paused"]:
+        yield (
+            f"{node}/replication_paused",
+            f"{node} takes no writes until its snapshot is finished, as its log is full: check its disk",
+        )
+
+
 def _alarms(node: str, status: Conditions) -> _Warnings:
     if alarm := status["alarm"]:
         yield f"{node}/alarm", f"Alarm on {node}: {alarm}"
@@ -95,4 +103,4 @@ def _history(node: str, status: Conditions) -> _Warnings:
         )
 
 
-_SOURCES = (_repair, _no_data, _rejections, _damage, _disk, _alarms, _quota, _history)
+_SOURCES = (_repair, _no_data, _rejections, _damage, _disk, _pause, _alarms, _quota, _history)

@@ -23,6 +23,7 @@ from raftkv.sim.faults.swarm import (
     GRAY_FAULTS,
     LOST_LOG_ENDS,
     MEMBER_CHANGE,
+    SLOW_MEMBER,
     TRIALS,
 )
 from raftkv.sim.history.plan import HISTORY_FAULTS
@@ -38,6 +39,7 @@ LOGGED = frozenset(
         "Leadership not transferred",
         "Leadership transferred",
         "Removed an incomplete write from the end of the log: it was never acknowledged",
+        "Replication paused until the snapshot is finished: the log is full",
         "Snapshot canceled",
         "Snapshot failed: the log grows until the next one",
         "Snapshot is damaged: renamed it, taking a new one",
@@ -86,7 +88,7 @@ PROBES = (
     ),
     *("fault compact", "fault stale_leader", "fault strike_in_slice"),
     *("crash between slices", "snapshot requested between slices"),
-    *(f"trial {kind}" for kind in TRIALS),
+    *(f"trial {kind}" for kind in (*TRIALS, SLOW_MEMBER)),
     *sorted(LOGGED),
     *(f"{request} answered" for request in ("change of members", "compaction", "snapshot", "transfer")),
     *(f"{request} refused" for request in ("change of members", "compaction", "snapshot", "transfer")),

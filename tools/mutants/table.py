@@ -44,6 +44,7 @@ from raftkv.storage.scan import SegmentScan
 from tools.mutants import confirmations as confirmation_mutants
 from tools.mutants import costs as costs_mutants
 from tools.mutants import damage as damage_mutants
+from tools.mutants import full_logs as full_log_mutants
 from tools.mutants import gray as gray_mutants
 from tools.mutants import history as history_mutants
 from tools.mutants import identity as identity_mutants
@@ -367,6 +368,7 @@ _MUTANTS: tuple[Mutant, ...] = (
     *scripted_mutants.ALL,
     *confirmation_mutants.ALL,
     *damage_mutants.ALL,
+    *full_log_mutants.ALL,
     *history_mutants.ALL,
     *joined_calls_mutants.ALL,
 )

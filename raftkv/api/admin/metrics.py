@@ -142,6 +142,8 @@ def _status_metrics(status: NodeStatus) -> Iterator[Metric]:
     memory_bytes = status.get("memory_bytes") or float("inf")
     yield _gauge("memory_limit_bytes", "How much memory this node may use.", memory_bytes)
     yield _gauge("log_full", "1 if writes wait for this node's snapshot.", status.get("log_full", False))
+    is_paused = status.get("replication_paused", False)
+    yield _gauge("replication_paused", "1 if this node takes no entries, as its log is full.", is_paused)
     if (expires_s := status["certificate_expires_s"]) is not None:
         yield _gauge(
             "certificate_expiry_timestamp_seconds",

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.base.logs import get_logger
+from raftkv.consensus.quorum import majority
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import SpaceReport
 from raftkv.errors import SnapshotFailed, StartError
@@ -82,16 +83,43 @@ def majority_free_bytes(
     """Return the free space that a majority of ``voters`` has at least. ``own`` is the space of the node
     ``me``, and ``views`` have the reports of the others.
     """
-    frees = [own.free_bytes] if me in voters else []
-    for view in views:
-        if view.node in voters and view.connected:
-            frees.append((view.status or {}).get(_FREE, float("inf")))
-    frees.sort(reverse=True)
+    frees = sorted(_free_bytes_of(voters, me, own, views).values(), reverse=True)
+    needed = majority(len(voters))
 
-    # Without a connected majority, disks aren't the problem, so only the connected members count then.
-    free_bytes = frees[min(len(frees), len(voters) // 2 + 1) - 1] if frees else float("inf")
-    # Reports are older than this node's own value, and disks usually fill up together.
-    return min(free_bytes, own.free_bytes or free_bytes)
+    # Without a connected majority, disks aren't the problem, unless all connected members lack space.
+    free_bytes = frees[needed - 1] if len(frees) >= needed else max(frees, default=float("inf"))
+
+    # Reports are older than this node's own value, and disks usually fill up together. But this disk may be
+    # the only one, so it lowers the result by half at most.
+    if 0 < own.free_bytes < free_bytes:
+        return own.free_bytes if free_bytes == float("inf") else max(own.free_bytes, free_bytes / 2)
+    return free_bytes
+
+
+def minority_shortage(
+    voters: Collection[NodeId], me: NodeId, own: OwnSpace, views: Sequence[PeerView]
+) -> str:
+    """Describe the shortage if only a minority of ``voters`` is short of space, and others are unreachable.
+    Otherwise return "". The arguments are those of ``majority_free_bytes``.
+    """
+    frees = _free_bytes_of(voters, me, own, views)
+    short = [node for node in voters if frees.get(node) == 0]
+    away = [node for node in voters if node not in frees]
+    if not short or not away or len(voters) - len(short) < majority(len(voters)):
+        return ""
+    return (
+        f"there is no free disk space on {' and '.join(short)}, which the majority needs while this node "
+        f"can't reach {' and '.join(away)}"
+    )
+
+
+def _free_bytes_of(
+    voters: Collection[NodeId], me: NodeId, own: OwnSpace, views: Sequence[PeerView]
+) -> dict[NodeId, float]:
+    """Return the free space of each connected voter."""
+    frees = {view.node: (view.status or {}).get(_FREE, float("inf")) for view in views if view.connected}
+    frees[me] = own.free_bytes
+    return {node: free_bytes for node, free_bytes in frees.items() if node in voters}
 
 
 class DiskSpace:

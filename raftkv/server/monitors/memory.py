@@ -4,18 +4,25 @@
   also while that member is down.
 - Without ``--quota-bytes``, the quota is the store's part of that memory.
 - The log can only be removed from memory after a snapshot. If it fills its part before the snapshot is
-  finished, the node reports that, and all nodes hold back the writes that add data.
+  finished, it is *full*, and the node reports that (decision 115).
+- Writes that add data wait while the log of the leader is full, or no majority has room. They also wait on a
+  node whose own log is full. Other writes continue, such as deletes and renewals of leases.
+- A follower whose full log keeps growing pauses replication until its snapshot is finished. That depends
+  only on its own disk, so members never wait for each other.
 """
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from math import inf
-from typing import Final
+from typing import Any, Final
 
 from raftkv.base.logs import get_logger
+from raftkv.consensus.quorum import joint_value
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.database.status import MemoryReport, MemoryStatus
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
+from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
 from raftkv.server.memory import Budget
 from raftkv.server.monitors.housekeeping import Housekeeping
@@ -24,8 +31,9 @@ from raftkv.server.snapshots.snapshots import Snapshots
 logger = get_logger(__name__)
 
 
-# This is a field of a node's status report.
-_LOG_FULL: Final = "log_full"
+# These are fields of a node's status report (``MemoryReport``).
+_AT_LIMIT: Final = "log_at_limit"
+_HOLDS_WRITES: Final = "log_full"
 
 # A report that is older than this is from a member that hangs.
 _RECENT_MS = 2_000.0
@@ -38,7 +46,12 @@ class MemoryMonitor:
         self._snapshots = snapshots
         self._housekeeping = housekeeping
         self._smallest: tuple[int, NodeId] | None = None
-        self._is_peer_full = False
+
+        # Whether this node's log was full when the logs were last judged.
+        self._is_full = False
+
+        # Whether the writes on all nodes wait for this node.
+        self._holds_writes = False
 
     def check(self) -> None:
         """Update the limits from the members' memory and reports. Called several times a second."""
@@ -47,10 +60,7 @@ class MemoryMonitor:
         if smallest != self._smallest and smallest is not None:
             self._smallest = smallest
             self._divide(*smallest)
-        self._is_peer_full = any(
-            view.connected and (view.status or {}).get(_LOG_FULL) and (view.status_age_ms or 0) <= _RECENT_MS
-            for view in core.network.views()
-        )
+        self._judge_logs()
         self.after_turn()
 
     def _divide(self, memory_bytes: int, member: NodeId) -> None:
@@ -66,11 +76,46 @@ class MemoryMonitor:
         quota, machine = self.quota, self._core.machine
         if quota.member is not None:
             quota.overhead_bytes = KEY_BYTES * len(machine.store) + LEASE_BYTES * len(machine.leases)
-        quota.is_log_full = self._is_peer_full or self._snapshots.is_log_full
+        if self._is_full or self._snapshots.is_log_full:
+            self._judge_logs()
+
+    def _judge_logs(self) -> None:
+        """Decide which member the writes wait for, and whether this node takes entries and should lead."""
+        node, snapshots = self._core.replica.node, self._snapshots
+        me = node.node_id
+        self._is_full = snapshots.is_log_full
+        reports = {**_recent_reports(self._core.network.views()), me: {_AT_LIMIT: self._is_full}}
+        awaited = awaited_members(node.membership, node.leader, reports)
+        self._holds_writes = me in awaited
+        if awaited:
+            self.quota.waits_for = " and ".join(f"{member} ({why})" for member, why in awaited.items())
+        else:
+            self.quota.waits_for = f"this node ({me})" if self._is_full else ""
+
+        # Under heavy load, all logs are full at times. So a leader only resigns if its snapshot is stalled.
+        leads = node.leader == me
+        is_unfit = self._is_full and (snapshots.is_stalled or not leads)
+        node.avoid_leadership("memory", "its log is full" if is_unfit else None)
+        self._pause(snapshots.is_log_overfull and not leads)
+
+    def _pause(self, is_paused: bool) -> None:
+        node = self._core.replica.node
+        if is_paused == node.is_paused:
+            return
+        node.pause_replication(is_paused)
+        if is_paused:
+            logger.warning("Replication paused until the snapshot is finished: the log is full")
+        else:
+            logger.info("Replication resumed")
 
     def report(self) -> MemoryReport:
         """Return the part of the status report for the other nodes."""
-        return {_LOG_FULL: True} if self._snapshots.is_log_full else {}
+        report: MemoryReport = {}
+        if self._is_full:
+            report[_AT_LIMIT] = True
+        if self._holds_writes:
+            report[_HOLDS_WRITES] = True
+        return report
 
     def status(self) -> MemoryStatus:
         """Return the use of memory as JSON types. The result is empty if nothing is limited."""
@@ -83,6 +128,42 @@ class MemoryMonitor:
             "quota_bytes": quota.limit_bytes,
             "quota_member": quota.member,
         }
+
+
+def awaited_members(
+    membership: Membership, leader: NodeId | None, reports: Mapping[NodeId, Mapping[str, Any]]
+) -> dict[NodeId, str]:
+    """Return the members whose full logs all writes wait for, each with the reason. ``reports`` has the
+    ``MemoryReport`` of each member that responds.
+    """
+    full = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT)]
+
+    # A node of release 0.1 can't pause replication. It only reports that writes must wait.
+    awaited = {
+        node: "of an older release"
+        for node in membership.members
+        if node not in full and reports.get(node, {}).get(_HOLDS_WRITES)
+    }
+
+    # If no majority responds at all, the logs aren't the problem.
+    with_room = [node for node in reports if node not in full]
+    if full and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_room):
+        awaited |= {node: "needed for a majority" for node in full if node in membership.electorate}
+    if leader is not None and reports.get(leader, {}).get(_AT_LIMIT):
+        awaited[leader] = "the leader"
+    return awaited
+
+
+def _is_quorum(membership: Membership, nodes: Sequence[NodeId]) -> bool:
+    return joint_value(membership.halves, {voter: voter in nodes for voter in membership.electorate})
+
+
+def _recent_reports(views: Sequence[PeerView]) -> dict[NodeId, Mapping[str, Any]]:
+    return {
+        view.node: view.status or {}
+        for view in views
+        if view.connected and (view.status_age_ms or 0) <= _RECENT_MS
+    }
 
 
 def smallest_member(membership: Membership, me: NodeId, own_bytes: int) -> tuple[int, NodeId] | None:

@@ -62,7 +62,10 @@ _ENTRY_MEMORY_BYTES = 180
 # The log's memory is divided into this many parts (see the module's docstring).
 _LOG_PARTS = 3
 
-# If a snapshot makes no progress for this long, it isn't worth waiting for.
+# A full log may grow to this many times its limit, by the writes that are in progress or add no data.
+_OVERFULL = 1.25
+
+# A snapshot that makes no progress for this long is stalled.
 _STALLED_S = 2.0
 
 
@@ -182,11 +185,17 @@ class Snapshots:
     @property
     def is_log_full(self) -> bool:
         """Whether the log has filled its memory, and the snapshot that is being taken will free it."""
-        return (
-            self._task is not None
-            and self._log_memory_bytes > self._max_log_bytes
-            and asyncio.get_running_loop().time() - self._progress_s < _STALLED_S
-        )
+        return self._task is not None and self._log_memory_bytes > self._max_log_bytes
+
+    @property
+    def is_log_overfull(self) -> bool:
+        """Whether the log is full, and has also used up the room for the writes that don't wait then."""
+        return self._task is not None and self._log_memory_bytes > _OVERFULL * self._max_log_bytes
+
+    @property
+    def is_stalled(self) -> bool:
+        """Whether a snapshot is being taken, and has made no progress for seconds."""
+        return self._task is not None and asyncio.get_running_loop().time() - self._progress_s >= _STALLED_S
 
     async def take(self) -> Taken:
         """Take a snapshot now, or wait for the snapshot that is being taken. Raises ``SnapshotFailed``."""

@@ -31,6 +31,12 @@ MEMBER_CHANGE = "change_members"
 # A run may end with a trial of one of these faults (``trials.py``).
 TRIALS = (*GRAY_FAULTS, "disk_full")
 
+# Runs with little memory end with this trial.
+SLOW_MEMBER = "slow_member"
+
+# With this much memory, the log may take 20 kB.
+LITTLE_MEMORY_BYTES = 480_000
+
 # These work limits, in steps, are enough for all commands, for few ranges or none, and for one range. The
 # last tuple is mixed.
 WORK_LIMITS = (
@@ -61,7 +67,9 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms))
     plan = with_lost_log_ends(plan, Random(f"ends of logs of {seed}"))
     plan = with_features(plan, Random(f"machine of {seed}"))
-    return plan if consensus == "raft" else with_forks(plan, Random(f"forks of {seed}"))
+    if consensus != "raft":
+        plan = with_forks(plan, Random(f"forks of {seed}"))
+    return with_little_memory(plan, Random(f"memory of {seed}"))
 
 
 def draw(random: Random) -> Plan:
@@ -287,6 +295,14 @@ def with_features(plan: Plan, random: Random) -> Plan:
         features = replace(features, slice_rows=(1, 2, 1, SLICE_ROWS))
         faults += (("strike_in_slice", _rate(random, plan.timing, 0.3, 2)),)
     return replace(plan, features=features, faults=faults)
+
+
+def with_little_memory(plan: Plan, random: Random) -> Plan:
+    """Adds slow disks, and so little memory that logs become full while snapshots are taken."""
+    if plan.trial or plan.size < 3 or not plan.snapshots.log_bytes or random.random() >= 0.15:
+        return plan
+    faults = (*plan.faults, ("slow_disk", _rate(random, plan.timing, 0.1, 0.5)))
+    return replace(plan, memory_bytes=LITTLE_MEMORY_BYTES, value_bytes=2000, faults=faults, trial=SLOW_MEMBER)
 
 
 def with_forks(plan: Plan, random: Random) -> Plan:

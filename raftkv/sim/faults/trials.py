@@ -11,9 +11,11 @@ from typing import Protocol
 
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, InvariantBroken
+from raftkv.kv.commands.operations import Put
+from raftkv.server.memory import Budget
 from raftkv.sim.checks.checks import Checks
 from raftkv.sim.faults.disk_faults import FREE_BYTES
-from raftkv.sim.faults.swarm import narrow_bytes_per_ms
+from raftkv.sim.faults.swarm import SLOW_MEMBER, narrow_bytes_per_ms
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.workloads.clients import ClientRequest, SimClients
 from raftkv.sim.world.network import Network
@@ -29,6 +31,13 @@ NARROW_TIMEOUTS = 10
 # A large value has this many times ``max_urgent_bytes``.
 LARGE_VALUE = 10
 POLL_MS = 5.0
+
+# While a member is slow, clients write this many times what a log may hold, in values of a tenth of that.
+_WRITTEN_LOGS = 6
+_VALUES_PER_LOG = 10
+
+# A slow member's log may exceed its limit by a quarter, and by what the leader sends at once: its whole log.
+_MAX_LOGS = 3
 
 # After this time, each node has checked its disk space.
 _SPACE_CHECKED_MS = 600.0
@@ -62,7 +71,12 @@ class Cluster(Protocol):
 
 def try_gray_failure(sim: Cluster, core: Sequence[SimServer]) -> None:
     """Runs the trial of the plan, if there is one. The nodes of ``core`` must be running and agree."""
-    trials = {"hung_disk": _hung_disk, "limit_bandwidth": _limit_bandwidth, "disk_full": _full_disk}
+    trials = {
+        "hung_disk": _hung_disk,
+        "limit_bandwidth": _limit_bandwidth,
+        "disk_full": _full_disk,
+        SLOW_MEMBER: _slow_member,
+    }
     if sim.plan.trial:
         _wait_until_fit(sim, core)
         sim.world.note(f"trial: {sim.plan.trial}")
@@ -177,6 +191,55 @@ def _full_disk(sim: Cluster, core: Sequence[SimServer]) -> None:
     sim.serve(core)
     for server in full:
         server.files.empty()
+
+
+def _slow_member(sim: Cluster, core: Sequence[SimServer]) -> None:
+    """The disk of a follower is slow or hangs, while clients write much more than its log may hold. If the
+    others are a majority, they must accept all writes. The follower's log must stay bounded. When its disk is
+    well again, it must catch up and serve.
+    """
+    random, leader = sim.world.random, _leader(core)
+    slow = random.choice([each for each in core if each is not leader] or [leader])
+    if slow is leader or not _are_majority(sim, [each for each in core if each is not slow]):
+        return
+    if random.random() < 0.5:
+        slow.fsyncs.hang()
+    else:
+        slow.slow_ms = 2 * sim.plan.timing.election_timeout_max_ms
+    limit_bytes = int(Budget.of(sim.plan.memory_bytes).log_bytes)
+    most_bytes = _log_bytes(slow) + _MAX_LOGS * limit_bytes
+    for _ in range(_WRITTEN_LOGS * _VALUES_PER_LOG):
+        _write_data(sim, core, leader, random.randbytes(limit_bytes // _VALUES_PER_LOG))
+        if _log_bytes(slow) > most_bytes:
+            raise InvariantBroken(f"{slow.name} has {_log_bytes(slow)} bytes of log, limit {limit_bytes}")
+    slow.fsyncs.resume()
+    slow.slow_ms = 0.0
+    sim.converge(core)
+    sim.until(sim.recovery_ms, lambda: all(map(_has_room_in_log, core)), core, error="a log stays full")
+    sim.serve(core)
+
+
+def _write_data(sim: Cluster, core: Sequence[SimServer], server: SimServer, value: bytes) -> None:
+    """Writes ``value`` with the checks of a real client's write, which may wait for room but must get it."""
+    assert server.node is not None
+    deadline = server.loop.time() + sim.recovery_ms / 1000
+    write = server.loop.create_task(server.node.database.execute(Put(b"filler", value), deadline=deadline))
+    sim.until(2 * sim.recovery_ms, write.done, core)
+    if (error := write.exception()) is not None:
+        raise InvariantBroken(f"a majority has healthy disks, but a write fails: {error}")
+
+
+def _log_bytes(server: SimServer) -> int:
+    """Returns the size of the data of all entries that ``server`` has in memory."""
+    if server.consensus is None:
+        return 0
+    log = server.consensus.log
+    return sum(len(entry.data) for entry in log.slice(Index(log.boundary.index + 1), 1 << 62))
+
+
+def _has_room_in_log(server: SimServer) -> bool:
+    node = server.node
+    return node is not None and not (node.replica.node.is_paused or node.database.quota.waits_for)
 
 
 def _leader(core: Sequence[SimServer]) -> SimServer:

@@ -45,6 +45,8 @@ def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: boo
         else tuple(f"http://{each}:2" for each in initial_members if each != name),
         snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
+        # Most simulated clients bypass the quota, so it mustn't follow from the memory.
+        quota_bytes=_NEVER_BYTES if plan.memory_bytes else 0,
         history_changes=plan.features.keep,
         archive_bytes=plan.archives[plan.names.index(name)] if plan.archives else 0,
         archive_ms=plan.archive_ms,

@@ -60,6 +60,7 @@ class Host(Protocol):
     archive: ArchiveDisk
     durable: DurableState
     fsyncs: Fsyncs
+    snapshot_calls: Fsyncs
 
     # This is the event loop of the current process.
     loop: VirtualLoop

@@ -115,6 +115,9 @@ class SimServer:
         self.slow_ms = 0.0
         self.fsyncs = Fsyncs(context.world, name, self.in_thread)
 
+        # These are the calls that write snapshots. They can hang while the log is still written.
+        self.snapshot_calls = Fsyncs(context.world, name, self.in_thread)
+
         # This counts the snapshots from other nodes, over all processes.
         self.installed = 0
         self.loop = VirtualLoop(context.world)  # type: ignore[abstract]
@@ -281,6 +284,7 @@ class SimServer:
         self.is_up = self.is_open = False
         self.loop.kill()
         self.fsyncs.clear()
+        self.snapshot_calls.clear()
         self.archive.release()
         self.node = self.consensus = self.peers = self.bootstrap = None
         if tear is None:
@@ -514,7 +518,7 @@ class SimEnvironment:
         self.random = server.context.world.random
         self.clock = server.loop.time
         self.wall_clock = server.wall_clock if server.context.plan.archives else None
-        self.memory_bytes = 0
+        self.memory_bytes = server.context.plan.memory_bytes
 
     def disk(
         self, wal: Wal, on_failure: Callable[[BaseException], None], on_fsync: Callable[[float], None]

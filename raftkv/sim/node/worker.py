@@ -26,6 +26,7 @@ class SimWorker:
         self._host = host
         self._loop = host.loop
         self._reads_snapshots = "reader" in name
+        self._writes_snapshots = name == "raftkv-snapshots"
         self._uses_archive = "archive" in name
         self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
         self._busy = False
@@ -61,6 +62,8 @@ class SimWorker:
         if syncs := host.files.sync_calls - syncs + self._uses_archive:
             took_ms = sum([host.fsync_ms() for _ in range(syncs)])
             done = partial(host.fsyncs.then, done)
+        if self._writes_snapshots:
+            done = partial(host.snapshot_calls.then, done)
         host.in_thread(THREAD_MS + took_ms, done)
         host.context.on_snapshot_step(host.name, self._reads_snapshots)
 

@@ -195,6 +195,9 @@ class Plan:
     # Nodes repair damage when they start.
     repairs: bool = False
 
+    # Each node has this much memory, which limits its log and its history. 0 means no limit.
+    memory_bytes: int = 0
+
     # This is the pause between checks of the files. 0 means no checks.
     scrub_ms: float = 0.0
 

@@ -52,6 +52,7 @@ _HEALTHY: Conditions = {
     "etcd_alarms": {},
     "knows_members": True,
     "repairing": False,
+    "replication_paused": False,
     "damage": {"found": 0, "last_found": None, "files": [], "scrubs": 0, "scrubbed_bytes": 0},
     "rejected_by": {},
     "archive": None,

@@ -49,6 +49,7 @@ TESTED_ELSEWHERE = {
     ),
     "clients store more than fits in memory": "tests/system/cluster/test_memory.py",
     "a node was away for long": "tests/unit/cluster/test_snapshots.py",
+    "a follower's disk is slower than the writes": "tests/unit/sim",
     "a member on a slow link is far behind": "tests/unit/sim",
     "nodes of different clusters meet": "tests/system/cluster/test_backup.py",
 }

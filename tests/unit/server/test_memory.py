@@ -13,7 +13,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.consensus.types import NodeId
+from raftkv.config import parse_cluster
+from raftkv.consensus.types import Learner, Membership, NodeId
 from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
 from raftkv.kv.commands.operations import Delete, Put
@@ -21,9 +22,8 @@ from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
 from raftkv.server.monitors.housekeeping import Housekeeping
-from raftkv.server.monitors.memory import KEY_BYTES, LEASE_BYTES, MemoryMonitor
+from raftkv.server.monitors.memory import KEY_BYTES, LEASE_BYTES, MemoryMonitor, awaited_members
 from raftkv.server.os_environment import limits_of
-from raftkv.server.snapshots import snapshots
 from tests.support.api.node import FakeService
 from tests.support.kv.driven import Driven
 from tests.support.kv.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
@@ -131,44 +131,85 @@ async def test_the_history_keeps_to_its_part(tmp_path: Path) -> None:
         assert len(history) == 3  # a MiB
 
 
-async def test_a_full_log_is_reported_until_the_snapshot_is_done(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_full_log_is_reported_until_the_snapshot_is_done(tmp_path: Path) -> None:
     async with lone(tmp_path) as node:
         node.worker.pause()
         monitor = monitor_of(node, 24 * MIB)  # a MiB for the log
         await node.fill(1, 4, 100_000)
         assert node.snapshots.is_taking
         assert monitor.report() == {}
-        await node.fill(5, 11, 100_000)
+        await node.fill(5, 14, 100_000)
         monitor.after_turn()
-        assert (monitor.report(), monitor.quota.is_log_full) == ({"log_full": True}, True)
-        with monkeypatch.context() as patch:
-            patch.setattr(snapshots, "_STALLED_S", 0)
-            assert monitor.report() == {}, "a disk that hangs must not stop the cluster"
+        assert monitor.report() == {"log_at_limit": True, "log_full": True}
+        assert monitor.quota.waits_for == "n1 (the leader)"
+        assert not node.replica.node.is_paused
+        assert not node.replica.node.unfit, "under heavy load, leadership would move all the time"
         node.worker.resume()
-        await until(lambda: not monitor.report())
+        await until(lambda: not node.snapshots.is_taking)
+        monitor.check()
+        assert (monitor.report(), monitor.quota.waits_for) == ({}, "")
 
 
 @pytest.mark.parametrize(
     ("connected", "age_ms", "waits"), [(True, 0, True), (False, 0, False), (True, 9e3, False)]
 )
 async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: float, waits: bool) -> None:
-    async with lone(tmp_path) as node:
-        peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_full": True}, age_ms)
-        assert monitor_of(node, 0, peer).quota.is_log_full == waits
+    async with lone(tmp_path, cluster=parse_cluster("n1=127.0.0.1:2,n2=127.0.0.1:3")) as node:
+        peer = PeerView(NodeId("n2"), "a:1", connected, None, {"log_at_limit": True}, age_ms)
+        assert bool(monitor_of(node, 0, peer).quota.waits_for) == waits
+
+
+# "old" is what release 0.1 reports. "asks" is a member that believes that the majority needs it.
+REPORTS: dict[str, dict[str, bool]] = {
+    "room": {},
+    "full": {"log_at_limit": True},
+    "asks": {"log_at_limit": True, "log_full": True},
+    "old": {"log_full": True},
+}
+THREE = Membership.of("n1", "n2", "n3")
+WITH_LEARNER = Membership(THREE.voters, learners=(Learner(NodeId("n4"), promote=False),))
+JOINT = Membership((NodeId("n1"), NodeId("n4"), NodeId("n5")), outgoing=THREE.voters)
+NEEDED = "needed for a majority"
+
+
+@pytest.mark.parametrize(
+    ("membership", "states", "awaited"),
+    [
+        (THREE, "room room room", {}),
+        (THREE, "room room full", {}),
+        (THREE, "room room asks", {}),
+        (THREE, "full room room", {"n1": "the leader"}),
+        (THREE, "room full full", {"n2": NEEDED, "n3": NEEDED}),
+        (THREE, "room away full", {"n3": NEEDED}),
+        (THREE, "away away full", {}),
+        (THREE, "room room old", {"n3": "of an older release"}),
+        (THREE, "room room room old", {}),
+        (WITH_LEARNER, "room room full full", {}),
+        (WITH_LEARNER, "room full full room", {"n2": NEEDED, "n3": NEEDED}),
+        (WITH_LEARNER, "room away full full", {"n3": NEEDED}),
+        (JOINT, "room room full room full", {}),
+        (JOINT, "room full full room room", {"n2": NEEDED, "n3": NEEDED}),
+        (JOINT, "room room room full full", {"n4": NEEDED, "n5": NEEDED}),
+    ],
+)
+def test_which_members_the_writes_wait_for(
+    membership: Membership, states: str, awaited: dict[str, str]
+) -> None:
+    numbered = enumerate(states.split(), start=1)
+    reports = {NodeId(f"n{number}"): REPORTS[state] for number, state in numbered if state != "away"}
+    assert awaited_members(membership, NodeId("n1"), reports) == awaited
 
 
 async def test_writes_wait_while_a_log_is_full() -> None:
     database = FakeService(quota_bytes=1000).database
-    database.quota.is_log_full = True
-    with pytest.raises(Overloaded):
+    database.quota.waits_for = "n1 (the leader)"
+    with pytest.raises(Overloaded, match=r"faster than n1 \(the leader\) can take snapshots"):
         await database.execute(Put(b"k", b"v"), deadline=after(1000))
     await database.execute(Delete(b"k"), deadline=after(1000))
     waiting = asyncio.ensure_future(database.execute(Put(b"k", b"v"), deadline=after(1000)))
     await advance(300)
     assert not waiting.done()
-    database.quota.is_log_full = False
+    database.quota.waits_for = ""
     assert (await waiting).version == 1
     database.quota.overhead_bytes = 990
     with pytest.raises(QuotaExceeded):

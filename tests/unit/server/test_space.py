@@ -12,7 +12,7 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.errors import SnapshotFailed
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes
+from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes, minority_shortage
 from raftkv.storage.files import Space
 from tests.support.kv.encoded import encode_compact, encode_delete
 from tests.support.server.lone import Lone, Reluctant, lone
@@ -41,7 +41,7 @@ def view(name: str, state: str) -> PeerView:
         ("full", "away", "fine", 0),  # two are needed, and one of those who are there is full
         ("fine", "small", "small", 10),
         ("small", "away", "fine", 10),
-        ("small", "fine", "fine", 10),  # its own disk will be full first, and then it doesn't count
+        ("small", "fine", "fine", 50),  # the reports may be old, but one disk doesn't decide for all
         ("fine", "away", "fine", 100),
         ("fine", "away", "away", 100),  # that is no matter of disks
         ("fine", "unknown", "unknown", 100),  # it has just started
@@ -50,6 +50,19 @@ def view(name: str, state: str) -> PeerView:
 def test_clients_have_the_space_that_a_majority_has(n1: str, n2: str, n3: str, free: int) -> None:
     views = [view("n2", n2), view("n3", n3)]
     assert majority_free_bytes(VOTERS, NodeId("n1"), OwnSpace(FREE_BYTES[n1]), views) == free
+
+
+def test_a_full_member_that_reaches_only_the_leader_does_not_reject_writes() -> None:
+    five = [*VOTERS, NodeId("n4"), NodeId("n5")]
+    assert majority_free_bytes(five, NodeId("n1"), OwnSpace(0), [view("n2", "fine")]) == 100
+
+
+def test_one_full_disk_is_not_called_a_majority() -> None:
+    def shortage(n2: str, n3: str) -> str:
+        return minority_shortage(VOTERS, NodeId("n1"), OwnSpace(100), [view("n2", n2), view("n3", n3)])
+
+    assert "on n2, which the majority needs while this node can't reach n3" in shortage("full", "away")
+    assert shortage("full", "full") == shortage("fine", "away") == ""
 
 
 class Volume(Reluctant):

@@ -19,6 +19,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
     "n1/rejected_by/n2": {"rejected_by": {"n2": "an older copy"}},
     "n1/damage": {"damage": {"found": 1, "files": []}},
     "n1/disk_full": {"disk_full": True},
+    "n1/replication_paused": {"replication_paused": True},
     "n1/alarm": {"alarm": "the data differs"},
     "etcd_alarms/NOSPACE": {"etcd_alarms": {"NOSPACE": "Alarm NOSPACE"}},
     "quota": {"store_bytes": 91, "quota_bytes": 100},

@@ -1,0 +1,198 @@
+"""The rules for logs that fill their memory (decision 115), taken out, and their scenarios."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.types import Membership, NodeId
+from raftkv.database import NodeDatabase
+from raftkv.database.status import NodeStatus
+from raftkv.errors import Outcome, Overloaded, RaftkvError
+from raftkv.kv.commands.operations import Delete, Put
+from raftkv.server.memory import Budget
+from raftkv.server.monitors import memory as memory_module
+from raftkv.server.monitors.memory import MemoryMonitor, awaited_members
+from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.sim.faults.swarm import LITTLE_MEMORY_BYTES
+from raftkv.sim.node.server import SimServer
+from tools.mutants.cluster import ScriptedCluster, checked_scenario
+from tools.mutants.mutant import Mutant, Patch
+
+LOG_BYTES = int(Budget.of(LITTLE_MEMORY_BYTES).log_bytes)
+VALUE_BYTES = LOG_BYTES // 20
+
+Reports = Mapping[NodeId, Mapping[str, Any]]
+
+
+def _status(cluster: ScriptedCluster, server: SimServer) -> NodeStatus:
+    async def status(database: NodeDatabase, deadline: float) -> NodeStatus:
+        return database.node.status()
+
+    return cluster.call(server, status)
+
+
+def _put(cluster: ScriptedCluster, server: SimServer) -> int:
+    """Write a value that no other write has. Returns the revision."""
+    return cluster.put(server, cluster.world.random.randbytes(VALUE_BYTES))
+
+
+def _write_logs(cluster: ScriptedCluster, server: SimServer, logs: int) -> None:
+    """Write so many times what a log may hold, at a pace at which the members' reports keep up."""
+    for _ in range(logs * LOG_BYTES // VALUE_BYTES):
+        _put(cluster, server)
+        cluster.wait(200)
+
+
+def _recovers(cluster: ScriptedCluster) -> None:
+    """Repair all disks. Every node must catch up, accept writes, and have no warning."""
+    for server in cluster.nodes:
+        server.slow_ms = 0.0
+        server.snapshot_calls.resume()
+    cluster.converge(cluster.nodes)
+    for server in cluster.nodes:
+        _put(cluster, server)
+    cluster.wait(1_000)
+    assert [_status(cluster, each)["warnings"] for each in cluster.nodes] == [{}] * 3
+    assert not any(each.consensus is None or each.consensus.unfit for each in cluster.nodes)
+
+
+@checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
+def slow_disk_of_a_follower(cluster: ScriptedCluster) -> None:
+    """No write may wait for the follower, and its log must stay bounded. It must tell its own clients."""
+    leader, slow = cluster.leader, cluster.follower
+    [healthy] = [each for each in cluster.nodes if each not in (leader, slow)]
+    slow.slow_ms = 3_000.0
+    warnings: set[str] = set()
+    for number in range(100):
+        began_ms = cluster.world.now_ms
+        _put(cluster, (leader, healthy)[number % 2])
+        took_ms = cluster.world.now_ms - began_ms
+        assert took_ms < 100, f"a write waited {took_ms:.0f} ms for one slow member"
+        status = _status(cluster, slow)
+        size_bytes = status["log"]["applied_bytes"]
+        assert size_bytes < 1.5 * LOG_BYTES, f"{slow.name} has {size_bytes} bytes of log"
+        assert "log_full" not in status, "nodes of release 0.1 would hold back their writes"
+        warnings.update(status["warnings"])
+        cluster.wait(20)
+    assert warnings == {f"{slow.name}/replication_paused"}, warnings
+    _recovers(cluster)
+
+
+@checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
+def clients_of_a_paused_follower(cluster: ScriptedCluster) -> None:
+    """Their requests must not be applied, and the errors must not blame the majority."""
+    slow = cluster.follower
+    slow.snapshot_calls.hang()
+    while not _status(cluster, slow)["replication_paused"]:
+        _put(cluster, cluster.leader)
+        assert cluster.world.now_ms < 60_000, f"{slow.name} never pauses"
+    revision = _put(cluster, cluster.leader)
+    requests = [
+        cluster.send(slow, lambda db, deadline: db.get(b"k", deadline=deadline)),
+        cluster.send(slow, lambda db, deadline: db.execute(Put(b"k", b"v"), deadline=deadline)),
+        cluster.send(slow, lambda db, deadline: db.execute(Delete(b"k"), deadline=deadline)),
+    ]
+    cluster.wait_until(lambda: all(each.done() for each in requests), "a request doesn't end")
+    for error in (each.exception() for each in requests):
+        assert isinstance(error, RaftkvError), repr(error)
+        assert (error.outcome, "quorum" in str(error)) == (Outcome.NOT_APPLIED, False), repr(error)
+    assert cluster.leader.machine.store.revision == revision
+    _recovers(cluster)
+
+
+def _fill_until_rejected(cluster: ScriptedCluster, server: SimServer, full: Sequence[SimServer]) -> None:
+    """Write until that is rejected because of the ``full`` members. A delete must still succeed then."""
+    detail = ""
+    try:
+        _write_logs(cluster, server, 3)
+    except Overloaded as error:
+        detail = str(error)
+    named = [each for each in cluster.nodes if each.name in detail]
+    assert named == list(full), f"writes don't wait for the right members: {detail!r}"
+    cluster.call(server, lambda db, deadline: db.execute(Delete(b"k"), deadline=deadline))
+
+
+@checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
+def full_logs_on_a_majority(cluster: ScriptedCluster) -> None:
+    """Writes must wait for both followers, and continue as soon as one has finished its snapshot."""
+    leader = cluster.leader
+    followers = [each for each in cluster.nodes if each is not leader]
+    for server in followers:
+        server.snapshot_calls.hang()
+    _fill_until_rejected(cluster, leader, followers)
+    followers[0].snapshot_calls.resume()
+    _write_logs(cluster, leader, 1)
+    _recovers(cluster)
+
+
+@checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
+def stalled_snapshot_of_the_leader(cluster: ScriptedCluster) -> None:
+    """Writes must wait, so that the leader's log stays bounded, but only until another member leads."""
+    leader, follower = cluster.leader, cluster.follower
+    leader.snapshot_calls.hang()
+    for _ in range(60):
+        _put(cluster, follower)
+        cluster.wait(5)
+        size_bytes = _status(cluster, leader)["log"]["applied_bytes"]
+        assert size_bytes < 3 * LOG_BYTES, f"{leader.name} has {size_bytes} bytes of log"
+    assert not leader.leads
+    _recovers(cluster)
+
+
+def _awaits_any(membership: Membership, leader: NodeId | None, reports: Reports) -> dict[NodeId, str]:
+    return {node: "any member" for node, report in reports.items() if report.get("log_at_limit")}
+
+
+def _ignores(reason: str) -> Patch:
+    def awaited(membership: Membership, leader: NodeId | None, reports: Reports) -> dict[NodeId, str]:
+        found = awaited_members(membership, leader, reports)
+        return {node: why for node, why in found.items() if why != reason}
+
+    return memory_module, "awaited_members", awaited
+
+
+def _never_resumes() -> Patch:
+    original = MemoryMonitor._pause
+
+    def pause(self: MemoryMonitor, is_paused: bool) -> None:
+        if is_paused:
+            original(self, is_paused)
+
+    return MemoryMonitor, "_pause", pause
+
+
+ALL = (
+    Mutant(
+        "one full log stops all writes",
+        ((memory_module, "awaited_members", _awaits_any),),
+        scenario=slow_disk_of_a_follower,
+    ),
+    Mutant(
+        "a follower with a full log takes entries",
+        ((ConsensusNode, "pause_replication", lambda self, is_paused: None),),
+        scenario=slow_disk_of_a_follower,
+    ),
+    Mutant("a paused follower never resumes", (_never_resumes(),), scenario=clients_of_a_paused_follower),
+    Mutant(
+        "writes don't wait for a majority with full logs",
+        (_ignores("needed for a majority"),),
+        scenario=full_logs_on_a_majority,
+    ),
+    Mutant(
+        "a follower pauses as soon as its log is full",
+        ((Snapshots, "is_log_overfull", vars(Snapshots)["is_log_full"]),),
+        scenario=full_logs_on_a_majority,
+    ),
+    Mutant(
+        "writes don't wait for the leader's full log",
+        (_ignores("the leader"),),
+        scenario=stalled_snapshot_of_the_leader,
+    ),
+    Mutant(
+        "a leader stays though its snapshot is stalled",
+        ((Snapshots, "is_stalled", property(lambda self: False)),),
+        scenario=stalled_snapshot_of_the_leader,
+    ),
+)
