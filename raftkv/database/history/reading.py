@@ -2,6 +2,8 @@
 versions and deletions have wall times.
 
 The current rows are read before the archive: if a key changes in between, the archive has its former row.
+
+A part names no key outside of the question's range, because the user who asks may only read that range.
 """
 
 from __future__ import annotations
@@ -169,7 +171,7 @@ class HistoryReader:
                 page.rows = [(key, row) for key in keys if (row := store.row(key)) is not None]
             formers[revision] = former if keys is None else _only(former, keys)
             page.rest = former.rest or page.rest
-        page.formers = [formers[each] for each in revisions or [-1]]
+        page.formers = [_within(formers[each], start, end) for each in revisions or [-1]]
         for pin, former in zip(pins, page.formers, strict=False):
             _check_doubt(pin, former)
         return page
@@ -299,3 +301,12 @@ def _check_doubt(pin: Pin, former: Former) -> None:
 def _only(former: Former, keys: set[bytes]) -> Former:
     records = [each for each in former.records if each.key in keys]
     return Former(records, [key for key in former.gone if key in keys], former.rest, former.range_gaps)
+
+
+def _within(former: Former, start: bytes, end: bytes | None) -> Former:
+    """Cuts the range gaps down to a range that they overlap, because their bounds are the names of keys."""
+    gaps = [
+        gap._replace(start=max(start, gap.start), end=gap.end if end is None else min(end, gap.end))
+        for gap in former.range_gaps
+    ]
+    return former._replace(range_gaps=tuple(gaps))

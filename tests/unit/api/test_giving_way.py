@@ -2,15 +2,25 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
+from functools import partial
+from itertools import product
 from pathlib import Path
 from random import Random
 
+import msgspec
 import pytest
 
+from raftkv.api.http.cursors import Cursor
 from raftkv.api.rest import rollback
 from raftkv.archive import range_gaps
+from raftkv.database.history.moments import Moment
+from raftkv.database.history.reading import KeyQuestion, PageQuestion
+from tests.support.api.accounts import create_accounts
+from tests.support.api.client import Reply
 from tests.support.api.history import Store
+from tests.support.api.node import LIMITS
 from tests.support.scale import spread
 from tests.support.virtual_time import MemoryLoop
 
@@ -82,6 +92,59 @@ def test_a_key_whose_prefix_gives_way_during_a_rollback_is_reported(
 
     monkeypatch.setattr(rollback._Rollback, "_apply", fail_conditions)
     assert skipped_by_rollback(store, prefix="", to=good) == dict.fromkeys(keys, "gone")
+
+
+@pytest.mark.parametrize("foreign", [("a", "z"), ("a", "other/"), ("other/", "z")])
+def test_a_user_learns_no_name_of_a_foreign_key(
+    store: Store, monkeypatch: pytest.MonkeyPatch, foreign: tuple[str, str]
+) -> None:
+    """The user may only use ``other/*``. One gap reaches into that prefix, or spans it."""
+    monkeypatch.setattr(range_gaps, "_MAX_LEASED_GAPS", 1)
+    user = create_accounts(store.nodes[0]).headers["elsewhere"]
+    good = store.set("other/{k}", "good")
+    moments = (Moment(store.now_ms),)
+    for key in foreign:
+        store.set(key if key == "other/" else f"{key}/secret", "session", ttl="1h")
+    store.set("other/{k}", "bad")
+    give_way(store)
+
+    # The other group gets the accounts. Only the first node is asked, which has all keys.
+    if store.groups is not None:
+        store.groups.settle()
+    del store.nodes[1:]
+    ask = partial(store.ask, headers=user)
+    replies: list[Reply] = []
+    for question in (
+        *(PageQuestion(b"other/", b"other0", each, 1) for each in (moments, ())),
+        PageQuestion(b"other/", b"other0", moments, 9, reverse=True),
+        PageQuestion(b"other/", b"other0", moments, 9, changed_only=True),
+        KeyQuestion(b"other/{k}", None, 2),
+    ):
+        replies.append(ask("POST /v1/history/part", msgspec.msgpack.encode(question)))
+    assert {each.status for each in replies} == {200}
+
+    # A cursor can be made up, and may point anywhere.
+    for bound, reverse in product((None, b"", b"a", b"zz"), (False, True)):
+        dated, undated, twice = (
+            None if bound is None else Cursor(bound, reverse, 0, each).encode()
+            for each in (moments, (), moments * 2)
+        )
+        replies += [
+            ask("GET /v1/kv", prefix="other/", at=good, reverse=int(reverse), cursor=dated),
+            ask("GET /v1/history/deleted", prefix="other/", limit=1, cursor=undated),
+            ask("GET /v1/diff", prefix="other/", from_=good, limit=1, cursor=twice),
+            ask("POST /v1/rollback", prefix="other/", to=good, cursor=twice),
+        ]
+    replies += [
+        ask("GET /v1/kv", prefix="other/", revision=1),
+        ask("GET /v1/kv/other/absent", at=good),
+        ask("GET /v1/history", key="other/{k}"),
+    ]
+    assert {200, 410} <= {each.status for each in replies} <= {200, 400, 403, 404, 410}
+    for reply in replies:
+        assert b"secret" not in reply.body
+        for cursor in re.findall(rb'"cursor": ?"(.*?)"', reply.body):
+            assert b"secret" not in Cursor.parse(cursor, LIMITS).bound
 
 
 @pytest.mark.parametrize("seed", spread(range(6), 6))
