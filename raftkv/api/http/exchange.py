@@ -79,6 +79,9 @@ class Exchange:
         headers, http = response.headers, self.http
         headers.extend(self.extra_headers)
 
+        # Without this header, a cache may serve a response again without asking, even a 404 (RFC 9111).
+        headers.setdefault("Cache-Control", "no-cache")
+
         # The headers of a 304 aren't packed into one header: a cache copies them to the response that it has
         # stored, and also serves that response to clients that can't unpack them.
         may_pack = PREFER in http.headers and response.status != HTTPStatus.NOT_MODIFIED

@@ -34,12 +34,7 @@ def common_headers(
     ``revision`` is the store's revision. A ``content_type`` of None is left out. Only reads have a
     ``freshness``.
     """
-    headers = {
-        "Raftkv-Revision": str(revision),
-        "Raftkv-Node": service.node_id,
-        # Caches must check that a stored response is still valid.
-        "Cache-Control": "no-cache",
-    }
+    headers = {"Raftkv-Revision": str(revision), "Raftkv-Node": service.node_id}
     if content_type is not None:
         headers["Content-Type"] = content_type
     leader = service.leader
@@ -99,7 +94,7 @@ def content_headers(content_type: str | None) -> Headers:
 
 def json_response(body: Document | Mapping[str, Any], status: int = 200) -> Response:
     """Return a response with JSON that is indented for people to read."""
-    headers = {"Content-Type": "application/json", "Cache-Control": "no-cache"}
+    headers = {"Content-Type": "application/json"}
     return Response(
         headers=headers, body=msgspec.json.format(msgspec.json.encode(body)) + b"\n", status=status
     )
@@ -158,8 +153,8 @@ def problem_fields(error: RaftkvError) -> dict[str, object]:
 
 
 def problem(error: RaftkvError) -> Response:
-    """The response for ``error``."""
-    headers = {**error.headers, "Content-Type": PROBLEM_JSON}
+    """The response for ``error``. It is complete, so that it can also be sent without an ``Exchange``."""
+    headers = {**error.headers, "Content-Type": PROBLEM_JSON, "Cache-Control": "no-cache"}
     if error.retry_after_ms is not None:
         headers["Retry-After"] = str(-(-error.retry_after_ms // 1000))
     if error.status == HTTPStatus.UNAUTHORIZED:

@@ -201,6 +201,5 @@ def waiting_status(config: Config, bootstrap: Waiting) -> dict[str, Any]:
 
 
 def _json(document: dict[str, Any], status: int = 200) -> web.Response:
-    return web.Response(
-        headers={"Content-Type": "application/json"}, body=msgspec.json.encode(document), status=status
-    )
+    headers = {"Content-Type": "application/json", "Cache-Control": "no-cache"}
+    return web.Response(headers=headers, body=msgspec.json.encode(document), status=status)

@@ -95,8 +95,16 @@ def test_what_is_kept_is_told_apart(client: Connection) -> None:
         reply = client.request("GET", "/v1/kv/a", headers)
         assert "Accept" in reply.headers["vary"]
         assert reply.headers["cache-control"] == "no-cache", "a proxy would give an old value without asking"
-    for target in ("/v1/kv/missing", "/v1/kv?prefix=", "/v1/status", "/readyz"):
-        assert client.request("GET", target).headers["cache-control"] == "no-cache"
+
+
+@pytest.mark.parametrize(
+    "target", ["/v1/kv/missing", "/v1/terraform/missing", "/v1/leases/9", "/v1/kv?limit=x", "/unknown"]
+)
+def test_no_proxy_keeps_an_error(client: Connection, target: str) -> None:
+    for method in ("GET", "HEAD", "PATCH"):
+        reply = client.request(method, target)
+        assert reply.status >= 400
+        assert reply.headers["cache-control"] == "no-cache"
 
 
 JSON, MSGPACK = "application/json", "application/msgpack"

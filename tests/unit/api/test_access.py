@@ -198,6 +198,7 @@ def test_access(secured: RestNode, accounts: Accounts, route: str) -> None:
         for key in secured.run(places(secured)):
             secured.store.delete(key)
         reply = send(secured, route, headers, lease=prepare(secured, route))
+        assert reply.headers["cache-control"] in ("no-cache", "no-store"), "a proxy would give it to others"
         if user in allowed or "open" in allowed:
             assert ROWS[route].status <= reply.status < max(400, ROWS[route].status + 1), (user, reply)
         else:

@@ -92,10 +92,12 @@ async def test_a_cluster_that_is_not_created_yet(tmp_path: Path, token_file: Pat
             assert (await admin.status())["role"] == "bootstrapping"
         async with aiohttp.ClientSession() as browser, browser.get(f"{node.url}/readyz") as answer:
             assert await answer.json() == {"status": "waiting for members", "node": "n1"}
+            assert answer.headers["Cache-Control"] == "no-cache"
         # A user of the group that was at this address before must go on to another node.
         async with aiohttp.ClientSession(headers={"Authorization": "Bearer of a user"}) as user:
             answer = await user.get(f"{node.url}/v1/kv/k")
             assert (answer.status, "n2" in await answer.text()) == (503, False)
+            assert answer.headers["Cache-Control"] == "no-cache"
 
 
 async def test_invalid_http_is_not_logged_before_the_cluster_is_created(
