@@ -19,6 +19,7 @@ from typing import IO, Any, cast
 from raftkv import Client, SnapshotDownload, Unreachable
 from raftkv.backup.copied_download import CopiedDownload
 from raftkv.backup.errors import BackupError, os_errors_translated
+from raftkv.backup.file_systems import sync_directory
 from raftkv.backup.group_reader import GroupReader
 from raftkv.backup.locations import location_of
 from raftkv.backup.parts import (
@@ -35,7 +36,6 @@ from raftkv.base.cluster_id import SNAPSHOT_GROUP
 from raftkv.base.threads import in_background
 from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, StartError, Unauthenticated
-from raftkv.storage.disk import OsFiles
 
 # At most this many attempts are made to get parts that together have all shards of a store.
 ATTEMPTS = 10
@@ -143,10 +143,7 @@ def _new_file(path: Path) -> Iterator[_Sink]:
                     )
         with os_errors_translated(path):
             temporary.replace(path)
-
-            # Windows can't sync a directory.
-            if hasattr(os, "O_DIRECTORY"):
-                OsFiles().sync_directory(path.parent)
+            sync_directory(path.parent)
     finally:
         with suppress(OSError):
             temporary.unlink(missing_ok=True)

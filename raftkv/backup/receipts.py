@@ -11,8 +11,8 @@ from io import BytesIO
 from pathlib import Path
 
 from raftkv.backup.errors import BackupError, os_errors_translated
+from raftkv.backup.file_systems import sync_directory
 from raftkv.backup.locations import location_of
-from raftkv.storage.disk import OsFiles
 
 _TEXT = (
     b"raftkv serve has restored this backup. While this file exists, the same options won't do so again.\n"
@@ -28,7 +28,7 @@ def leave_receipt(source: str, name: str) -> None:
     # All members may write the receipt at once. Only its name counts, so it needs no temporary file.
     with os_errors_translated(place):
         place.write_bytes(_TEXT)
-        OsFiles().sync_directory(place.parent)
+        sync_directory(place.parent)
 
 
 def check_no_receipt(source: str, name: str) -> None:

@@ -2,6 +2,7 @@
 
 - A request may take any time while data arrives. It fails after ``STALL_S`` without any.
 - A download that breaks off is repeated, if the server still responds.
+- Servers differ, so neither ranges nor bulk deletions are required.
 - obstore doesn't tell how far an upload is. So a large upload gets much more time, and small requests check
   meanwhile that the server still responds.
 
@@ -25,17 +26,17 @@ from raftkv.backup.errors import BackupError, os_errors_translated
 from raftkv.base.threads import in_background
 
 if TYPE_CHECKING:
-    from obstore import GetOptions, PutMode
+    from obstore import PutMode
     from obstore.store import RetryConfig
 
 STALL_S = 30.0
 PART_BYTES = 8 << 20
+DOWNLOAD_ATTEMPTS = 4
 
 # At 0.1 Mbit/s, a small upload ends within ``STALL_S``, and the upload of a part within ``_UPLOAD_S``.
 _SMALL_BYTES = 256 << 10
 _UPLOAD_S = 1800.0
 _PARTS_AT_ONCE = 2
-_DOWNLOAD_ATTEMPTS = 4
 
 # obstore retries only briefly, because the callers try again and report each failure.
 _RETRIES: RetryConfig = {"retry_timeout": timedelta(seconds=5)}
@@ -55,16 +56,22 @@ def connect(url: str) -> S3Store:
     if not urlsplit(url).netloc:
         raise BackupError(f"{url} names no bucket. Use s3://BUCKET/PATH")
     _check_endpoint(url)
-    return S3Store.from_url(url, client_options=_client_options(STALL_S), retry_config=_RETRIES)
+    return S3Store.from_url(
+        url,
+        client_options=_client_options(STALL_S),
+        retry_config=_RETRIES,
+        conditional_put="etag",
+        disable_bulk_delete=True,
+    )
 
 
-def download(store: ObjectStore, name: str, options: GetOptions | None = None) -> bytes:
-    """Return an object, or the range of it that ``options`` selects."""
-    for _ in range(_DOWNLOAD_ATTEMPTS - 1):
-        response = store.get(name, options=options)
+def download(store: ObjectStore, name: str) -> bytes:
+    """Return an object that fits in memory."""
+    for _ in range(DOWNLOAD_ATTEMPTS - 1):
+        response = store.get(name)
         with suppress(GenericError):
             return bytes(response.bytes())
-    return bytes(store.get(name, options=options).bytes())
+    return bytes(store.get(name).bytes())
 
 
 def upload(store: ObjectStore, name: str, content: bytes | IO[bytes], mode: PutMode) -> None:

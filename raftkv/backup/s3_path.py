@@ -3,23 +3,18 @@
 from __future__ import annotations
 
 import io
-import os
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO
 
 from obstore.exceptions import PermissionDeniedError
 from obstore.store import ObjectStore
 
 from raftkv.backup import s3
 from raftkv.backup.errors import BackupError
+from raftkv.backup.s3_reader import PIECE_BYTES, S3Reader
 from raftkv.backup.store_errors import explained, is_missing_object
-
-if TYPE_CHECKING:
-    from obstore import ObjectMeta
-
-_HEADER_BYTES = 16 << 10
 
 
 @dataclass(frozen=True, order=True)
@@ -65,7 +60,8 @@ class S3Path:
         """Return whether there is such an object that may be read."""
         with explained(str(self)):
             try:
-                return bool(self.key and self._meta())
+                # This uses GET, because the response to HEAD would have no body with the reason for an error.
+                return bool(self.key and self.store.get(self.key).meta)
             except PermissionDeniedError as error:
                 # A policy for PATH/* denies the access to PATH itself.
                 if "<Code>AccessDenied<" not in str(error):
@@ -96,41 +92,6 @@ class S3Path:
 
     @contextmanager
     def opened(self) -> Iterator[IO[bytes]]:
-        """Yield the object as a file, of which only the parts that are read are downloaded."""
-        with explained(str(self)):
-            meta = self._meta()
-        with io.BufferedReader(_Ranges(self, meta), _HEADER_BYTES) as file:
+        """Yield the object as a file, which is downloaded as it is read."""
+        with io.BufferedReader(S3Reader(str(self), self.store, self.key), PIECE_BYTES) as file:
             yield file
-
-    def _meta(self) -> ObjectMeta:
-        # This uses GET, because the response to HEAD would have no body with the reason for an error.
-        return self.store.get(self.key).meta
-
-
-class _Ranges(io.RawIOBase):
-    """Reads one version of an object, with a request for each range."""
-
-    def __init__(self, path: S3Path, meta: ObjectMeta) -> None:
-        self._path, self._meta, self._offset = path, meta, 0
-
-    def readable(self) -> bool:
-        return True
-
-    def seekable(self) -> bool:
-        return True
-
-    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        origins = {os.SEEK_SET: 0, os.SEEK_CUR: self._offset, os.SEEK_END: self._meta["size"]}
-        self._offset = origins[whence] + offset
-        return self._offset
-
-    def readinto(self, buffer: Any) -> int:
-        path, end = self._path, min(self._offset + len(buffer), self._meta["size"])
-        if end <= self._offset:
-            return 0
-        with explained(str(path)):
-            options = {"range": (self._offset, end), "if_match": self._meta["e_tag"] or "*"}
-            data = s3.download(path.store, path.key, options)  # type: ignore[arg-type]
-        buffer[: len(data)] = data
-        self._offset += len(data)
-        return len(data)

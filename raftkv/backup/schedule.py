@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import NoReturn, TypeVar, cast
 
 from raftkv.backup.errors import BackupError, os_errors_translated, start_errors_translated
+from raftkv.backup.file_systems import file_locks_required
 from raftkv.backup.locations import Location
 from raftkv.backup.parts import Origin, origins_of
 from raftkv.base.text import counted
@@ -59,12 +60,13 @@ def repeat(
     ``BackupError`` if ``directory`` can't be used.
     """
     _lock = _prepare(directory)
+    new: L | None = None
     while True:
         due_s = 0.0
 
         # If the directory can't be listed, the following attempt to save reports that.
         with suppress(BackupError):
-            due_s = due_in_s(directory, _now(), every_s)
+            due_s = due_in_s(directory, _now(), every_s, new)
         end_if_told()
         time.sleep(due_s)
         new = _save_next(save, directory, every_s, end_if_told, inform)
@@ -83,7 +85,8 @@ def _prepare(directory: Location) -> object:
     try:
         with os_errors_translated(directory):
             directory.mkdir(mode=0o700, exist_ok=True)
-            lock = OsFiles().lock(directory / ".lock")
+            with file_locks_required(directory):
+                lock = OsFiles().lock(directory / ".lock")
             for path in directory.glob(_TEMPORARY):
                 path.unlink()
     except LockHeldError as error:
@@ -114,12 +117,15 @@ def _save_next(
             return path
 
 
-def due_in_s(directory: Location, now: datetime, every_s: float) -> float:
-    """Return the seconds until the next backup is due: from 0 to ``every_s``."""
-    backups = backups_in(directory)
-    if not backups:
+def due_in_s(directory: Location, now: datetime, every_s: float, last: Location | None = None) -> float:
+    """Return the seconds until the next backup is due: from 0 to ``every_s``.
+
+    ``last`` is the last backup that this process has made. It counts even if the listing lacks it.
+    """
+    times = [begun(each) for each in (*backups_in(directory), last) if each is not None]
+    if not times:
         return 0.0
-    return min(max(every_s - (now - begun(backups[-1])).total_seconds(), 0.0), every_s)
+    return min(max(every_s - (now - max(times)).total_seconds(), 0.0), every_s)
 
 
 def next_path(directory: L, now: datetime) -> L:
@@ -135,8 +141,14 @@ def rotate(directory: Location, new: Location, keep: int | None, warn: Callable[
     """
     with start_errors_translated():
         origins = origins_of(new)
+    listed = backups_in(directory)
+    if new.name not in (each.name for each in listed):
+        warn(
+            f"The listing of {directory} lacks {new.name}, which is stored there. Backups that aren't listed "
+            "are never deleted. Use a server that lists new objects at once, or a directory"
+        )
     by_reason = defaultdict[str, list[Location]](list)
-    for path in backups_in(directory):
+    for path in listed:
         # NB: a later backup is from a second command, and the two must not delete each other's backups.
         if begun(path) < begun(new):
             by_reason[_reason_to_keep(path, origins)].append(path)

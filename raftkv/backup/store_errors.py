@@ -17,6 +17,7 @@ from raftkv.backup.errors import BackupError, Full
 _KEYS = "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY"
 _QUOTED_CHARS = 300
 _NO_SPACE = ("No space left", "quota exceeded", "QuotaExceeded", "StorageFull", "Insufficient Storage")
+_UNSUPPORTED = "(status code: (405|501)|<Code>NotImplemented<)"
 
 # The first pattern that is found in an error's text selects the message.
 _CAUSES = {
@@ -33,7 +34,14 @@ _CAUSES = {
     "bucket is in another region. Set AWS_REGION to {region}",
     "<Code>AccessDenied<": "access is denied. Allow these credentials to list the bucket and to read its "
     "objects. To make backups, they must also write and delete objects",
-    "<Code>PreconditionFailed<": "it was replaced during the download. Try again",
+    r"list-type=2.*<Code>(NotImplemented|MethodNotAllowed)<": "{server} can't list objects (ListObjectsV2). "
+    "Use another server, or a directory",
+    rf"POST \S+\?uploads.*{_UNSUPPORTED}": "{server} doesn't support multipart uploads, which a large backup "
+    "needs. Use another server, or a directory",
+    rf"performing DELETE .*{_UNSUPPORTED}": "{server} can't delete objects. Use another server, or a "
+    "directory",
+    rf"performing PUT .*{_UNSUPPORTED}": "{server} doesn't support this upload. It must accept writes, and "
+    "for a continuous backup also conditional writes (If-None-Match). Check AWS_ENDPOINT_URL",
     r"InvalidCertificate\(\s*NotValidForName": "the certificate of {server} is for another name. Use that "
     "name in AWS_ENDPOINT_URL",
     r"InvalidCertificate\(\s*(Expired|NotValidYet)": "the certificate of {server} has expired or isn't valid "
@@ -81,6 +89,14 @@ def explanation(error: str) -> str:
 def is_missing_object(error: FileNotFoundError) -> bool:
     """Return whether only the object is missing. obstore raises the same class for a missing bucket."""
     return "<Code>NoSuchBucket<" not in str(error)
+
+
+def is_about_ranges(error: Exception) -> bool:
+    """Return whether a request for a range has failed because the server lacks ranges, or gets them wrong.
+
+    For example, rclone sends a range with the status 200 (findings/rclone-serve-s3-ranges.sh).
+    """
+    return re.search(f"non-partial response|Content-Range|{_UNSUPPORTED}", str(error)) is not None
 
 
 def _found(pattern: str, text: str) -> str:

@@ -49,12 +49,17 @@ def s3_server(directory: Path) -> Iterator[None]:
     with subprocess.Popen(command, env=environment) as server, pytest.MonkeyPatch.context() as patch:
         try:
             block_until(is_ready)
-            for name in [name for name in os.environ if name.startswith("AWS_")]:
-                patch.delenv(name)
-            patch.setenv("AWS_ENDPOINT_URL", f"http://{address}")
-            patch.setenv("AWS_ALLOW_HTTP", "true")
-            patch.setenv("AWS_ACCESS_KEY_ID", _USER)
-            patch.setenv("AWS_SECRET_ACCESS_KEY", _PASSWORD)
+            use_s3_at(address, patch)
             yield
         finally:
             server.kill()
+
+
+def use_s3_at(address: str, patch: pytest.MonkeyPatch) -> None:
+    """Makes the environment name the server at ``HOST:PORT``, and nothing else about S3."""
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        patch.delenv(name)
+    patch.setenv("AWS_ENDPOINT_URL", f"http://{address}")
+    patch.setenv("AWS_ALLOW_HTTP", "true")
+    patch.setenv("AWS_ACCESS_KEY_ID", _USER)
+    patch.setenv("AWS_SECRET_ACCESS_KEY", _PASSWORD)

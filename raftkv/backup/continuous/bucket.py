@@ -119,7 +119,8 @@ class Bucket:
     def claim(self, cluster_id: str) -> bool:
         """Reserve the bucket for a cluster, unless another cluster owns it.
 
-        Returns whether this cluster is the owner. Also checks that the store doesn't replace objects.
+        Returns whether this cluster is the owner. Also checks that the store lists its objects, and doesn't
+        replace them.
         """
         content = cluster_id.encode()
         try:
@@ -130,6 +131,12 @@ class Bucket:
                 owner = self.read(_OWNER)
             except Unusable as error:
                 raise BackupError(f"{self.url}: {error}. Delete it, and try again") from error
+        if _OWNER not in self.sizes():
+            raise BackupError(
+                f"{self.url} can't be used, because its listing lacks {_OWNER}, which is stored there. Use a "
+                "server that lists new objects at once, or a directory"
+            )
+
         # A full bucket is accepted, so that the command can start and delete old objects.
         with suppress(Full):
             if owner == content and self._put(_OWNER, content):

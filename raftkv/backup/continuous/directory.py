@@ -13,6 +13,7 @@ from functools import partial
 from pathlib import Path
 
 from raftkv.backup.errors import BackupError
+from raftkv.backup.file_systems import file_locks_required, lacks_hard_links, sync_open_directory
 
 _CONFIGURED_MOUNTS, _MOUNTS = Path("/etc/fstab"), Path("/proc/self/mounts")
 
@@ -42,14 +43,30 @@ class Directory:
                     file.write(data)
                     file.flush()
                     os.fsync(file.fileno())
-                os.link(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
+                self._name_file(directory, temporary, name)
             except FileExistsError:
                 return False
             finally:
                 with suppress(FileNotFoundError):
                     os.unlink(temporary, dir_fd=directory)
-            os.fsync(directory)
+            sync_open_directory(directory)
         return True
+
+    def _name_file(self, directory: int, temporary: str, name: str) -> None:
+        """Give a complete file its name, in one step. Raises ``FileExistsError`` if the name is taken."""
+        try:
+            os.link(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
+        except OSError as error:
+            if not lacks_hard_links(error):
+                raise
+            import fcntl  # noqa: PLC0415 - restores import this module also on Windows
+
+            # A rename would replace a file, so writers take turns. Closing the descriptor ends the lock.
+            with file_locks_required(self._path):
+                fcntl.flock(directory, fcntl.LOCK_EX)
+            if os.access(name, os.F_OK, dir_fd=directory):
+                raise FileExistsError(name) from None
+            os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
 
     @contextmanager
     def _opened(self) -> Iterator[int]:

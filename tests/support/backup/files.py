@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import tarfile
+from collections.abc import Callable
 from pathlib import Path
+from typing import NoReturn
 
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
@@ -56,3 +59,12 @@ def started(directory: Path, node: str = "n1") -> start.Start:
     begin = start.read(config, files, identity)
     begin.wal.close()
     return begin
+
+
+def failing_with(number: int) -> Callable[..., NoReturn]:
+    """A system call that always fails with this ``errno``, as on a file system that lacks it."""
+
+    def call(*_: object, **__: object) -> NoReturn:
+        raise OSError(number, os.strerror(number))
+
+    return call

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import re
 from collections.abc import Iterator
@@ -24,7 +25,7 @@ from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER, RestNode
 from tests.support.backup.commands import run
-from tests.support.backup.files import CLUSTER, KEYS, tar_file
+from tests.support.backup.files import CLUSTER, KEYS, failing_with, tar_file
 from tests.support.s3 import BUCKET, s3_server
 from tests.support.waiting import DEADLINE_S
 
@@ -35,9 +36,11 @@ def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
         yield
 
 
-@pytest.fixture(params=["directory", "s3"])
-def bucket(request: pytest.FixtureRequest, tmp_path: Path) -> Bucket:
-    if request.param == "directory":
+@pytest.fixture(params=["directory", "directory without hard links", "s3"])
+def bucket(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Bucket:
+    if request.param == "directory without hard links":
+        monkeypatch.setattr(os, "link", failing_with(errno.EPERM))
+    if request.param != "s3":
         return Bucket.at(str(tmp_path / "backup"), create=True)
     request.getfixturevalue("s3")
     return Bucket.at(f"{BUCKET}/{uuid4()}")

@@ -13,6 +13,7 @@ import pytest
 from raftkv.backup import BackupError, s3
 from raftkv.backup.continuous.bucket import Bucket
 from tests.support.certificates import node_files
+from tests.support.s3 import use_s3_at
 
 CONTENT = os.urandom(300_000)
 
@@ -60,12 +61,7 @@ class Handler(BaseHTTPRequestHandler):
 @pytest.fixture
 def server(monkeypatch: pytest.MonkeyPatch) -> Iterator[Server]:
     with Server() as server:
-        for name in [name for name in os.environ if name.startswith("AWS_")]:
-            monkeypatch.delenv(name)
-        monkeypatch.setenv("AWS_ENDPOINT_URL", f"http://127.0.0.1:{server.server_port}")
-        monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
-        monkeypatch.setenv("AWS_ACCESS_KEY_ID", "any")
-        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "any")
+        use_s3_at(f"127.0.0.1:{server.server_port}", monkeypatch)
         monkeypatch.setattr(s3, "_RETRIES", {"max_retries": 0})
         Thread(target=server.serve_forever, args=(0.01,)).start()
         yield server

@@ -150,6 +150,22 @@ def test_a_failure_is_reported_and_tried_again(tmp_path: Path, monkeypatch: pyte
     assert kept == ["raftkv-20260301T150700Z.snap", "raftkv-20260301T160700Z.snap"]
 
 
+def test_a_listing_that_lacks_the_backups_does_not_hasten_the_next(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    clock = Clock(NOON + timedelta(hours=1.5))
+    monkeypatch.setattr(schedule.time, "sleep", clock.sleep)
+    monkeypatch.setattr(schedule, "_now", lambda: clock.now)
+    monkeypatch.setattr(schedule, "backups_in", lambda _: [])
+
+    def save(path: Path) -> None:
+        assert not path.exists()
+        path.write_bytes(A)
+
+    warnings = repeat_until_stopped(save, tmp_path, keep=1)
+    assert ["lacks raftkv-20260301T1" in each for each in warnings] == [True, True]
+
+
 def test_a_clock_that_was_ahead_delays_no_retry(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     clock = Clock(NOON + timedelta(hours=1.5))
     monkeypatch.setattr(schedule.time, "sleep", clock.sleep)

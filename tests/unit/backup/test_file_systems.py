@@ -1,0 +1,86 @@
+"""A file system that lacks hard links, locks or a directory's sync: a backup works, or names the lack."""
+
+from __future__ import annotations
+
+import errno
+import fcntl
+import os
+import stat
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv.backup import BackupError
+from raftkv.backup.continuous.bucket import Bucket
+from raftkv.backup.download import destination
+from raftkv.backup.receipts import leave_receipt
+from raftkv.backup.schedule import repeat
+from tests.support.backup.files import failing_with
+
+
+@pytest.mark.parametrize("number", [errno.EPERM, errno.ENOTSUP, errno.ENOSYS])
+def test_without_hard_links_other_writers_wait_for_the_rename(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    rename = os.rename
+    other = os.open(tmp_path, os.O_RDONLY)
+
+    def rename_while_locked(*names: str, **options: Any) -> None:
+        with pytest.raises(BlockingIOError):
+            fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        rename(*names, **options)
+
+    monkeypatch.setattr(os, "link", failing_with(number))
+    monkeypatch.setattr(os, "rename", rename_while_locked)
+    bucket = Bucket.at(str(tmp_path))
+    bucket.create("one", b"first")
+    with pytest.raises(BackupError, match="exists already"):
+        bucket.create("one", b"second")
+    assert bucket.read("one") == b"first"
+    assert list(tmp_path.iterdir()) == [tmp_path / "one"]
+
+    # The lock has ended.
+    fcntl.flock(other, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    os.close(other)
+
+
+def test_a_lack_of_locks_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(fcntl, "flock", failing_with(errno.ENOTSUP))
+    unused: Any = pytest.fail
+    with pytest.raises(BackupError, match="has no file locks"):
+        repeat(unused, tmp_path, 1, 1, end_if_told=unused, inform=unused, warn=unused)
+
+    # A continuous backup needs either hard links or locks.
+    bucket = Bucket.at(str(tmp_path))
+    bucket.create("one", b"")
+    monkeypatch.setattr(os, "link", failing_with(errno.EPERM))
+    with pytest.raises(BackupError, match="has no file locks"):
+        bucket.create("two", b"")
+
+
+@pytest.mark.parametrize("number", [errno.EINVAL, errno.EIO])
+@pytest.mark.parametrize("kind", ["single", "continuous", "receipt"])
+def test_a_directory_need_not_support_a_sync_but_must_not_fail_in_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, number: int
+) -> None:
+    def fsync(descriptor: int) -> None:
+        if stat.S_ISDIR(os.fstat(descriptor).st_mode):
+            failing_with(number)()
+
+    def write() -> None:
+        if kind == "single":
+            with destination(tmp_path / "one") as sink:
+                sink.write(b"content")
+        elif kind == "continuous":
+            Bucket.at(str(tmp_path)).create("one", b"content")
+        else:
+            leave_receipt(str(tmp_path), "one")
+
+    monkeypatch.setattr(os, "fsync", fsync)
+    if number == errno.EINVAL:
+        write()
+        assert len(list(tmp_path.iterdir())) == 1
+    else:
+        with pytest.raises(BackupError, match=os.strerror(number)):
+            write()
