@@ -280,7 +280,8 @@ async def roll_back_keys(request: Request) -> Response:
     """Restore keys to their state at an earlier moment, with new writes.
 
     Requires `key`, `prefix`, `start` or `end`. Repeat the request with the returned `cursor` until the cursor
-    is `null`. A rollback isn't atomic. With pinned moments, any request may be repeated.
+    is `null`. A rollback isn't atomic. With pinned moments, any request may be repeated. After the rollback
+    of a Terraform state, discard its saved plans.
     """
     moments = _required(request, _TARGET), request[_UNCHANGED_SINCE] or NOW
     return request.respond(await roll_back(request, _keys(request), moments, request[CURSOR]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 import shlex
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
@@ -45,6 +46,12 @@ _SKIPPED = {
 
 # Keys that are skipped for these reasons leave the exit code at 0.
 _HARMLESS = ("leased", "unused")
+
+_TERRAFORM_STATE = re.compile(r"terraform/\{[^{}]+\}/state")
+_SAVED_PLANS = (
+    "Discard all saved plans of a Terraform state that you roll back. Its serial goes back, too, so "
+    "Terraform may later accept a plan that is out of date."
+)
 
 _COPIES = """\
 Copies remain:
@@ -243,6 +250,8 @@ def rollback(
         print_json([each.document for each in plan.changes])
     elif dry_run or asks:
         _print_plan(plan.changes, None if dry_run else _SHOWN_KEYS)
+    if any(map(_may_roll_back_a_state, plan.changes)):
+        click.echo(_SAVED_PLANS, err=True)
     if dry_run:
         if not plan.changes:
             click.echo(_why_unchanged(client, keys, to, unchanged_since), err=True)
@@ -266,6 +275,12 @@ def rollback(
     _report(done, output, f"{command} {plan.until} {selection}")
     if not plan.changes:
         click.echo(_why_unchanged(client, keys, to, unchanged_since), err=True)
+
+
+def _may_roll_back_a_state(change: Difference) -> bool:
+    """Return whether this may write a Terraform state. Another member may have a version that is gone."""
+    is_state = _TERRAFORM_STATE.fullmatch(change.key) is not None
+    return is_state and (change.reversible or change.reason == "gone")
 
 
 def _why_unchanged(client: Client, keys: dict[str, Any], to: str, until: str | None) -> str:

@@ -243,6 +243,8 @@ class AsyncHistory(Calls):
         This is not atomic. To roll back exactly what ``diff`` has shown, pass its ``since`` as ``to``, and
         its ``until`` as ``unchanged_since``. Then the same call also resumes an interrupted rollback.
 
+        After you roll back a Terraform state, discard its saved plans: see docs/guide/terraform.md.
+
         Args:
             prefix: Roll back the keys that begin with it. "" means all.
             key: Instead of ``prefix``, one key.

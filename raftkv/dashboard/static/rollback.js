@@ -28,6 +28,9 @@ const SHOWN_BYTES = 50_000;
 const PAGE_KEYS = 1000;
 // This is long enough for the node's own timeout to come first.
 const TIMEOUT_MS = 65_000;
+const TERRAFORM_STATE = /^terraform\/\{[^{}]+\}\/state$/;
+const SAVED_PLANS =
+  "Discard all saved plans of a Terraform state that you roll back. Its serial goes back, too, so Terraform may later accept a plan that is out of date.";
 const LOCAL_TIME = /^\d{4}-\d\d-\d\d([ T]\d\d:\d\d(:\d\d(\.\d+)?)?)?$/;
 const TIME_OF_DAY = /^\d\d:\d\d(:\d\d)?$/;
 const REASONS = {
@@ -69,7 +72,7 @@ export function rollbackPanel(prefix, onChanged) {
   async function preview(moment) {
     if (isWriting) return;
     clear();
-    const plan = (shown = { changes: [], skipped: [], restored: 0, deleted: 0 });
+    const plan = (shown = { changes: [], skipped: [], restored: 0, deleted: 0, hasState: false });
     try {
       for (let cursor; cursor !== null && shown === plan; ) {
         const wanted = SHOWN_CHANGES - plan.changes.length;
@@ -79,6 +82,7 @@ export function rollbackPanel(prefix, onChanged) {
           if (!each.reversible) plan.skipped.push(each);
           else plan[each.change === "created" ? "deleted" : "restored"]++;
           if (each.reversible && wanted > 0) plan.changes.push(each);
+          if (each.reversible && TERRAFORM_STATE.test(each.key)) plan.hasState = true;
         }
         [plan.to, plan.since, cursor] = [found.from_moment, found.to_moment, found.cursor];
       }
@@ -100,6 +104,7 @@ export function rollbackPanel(prefix, onChanged) {
     }
     fill(
       details,
+      plan.hasState && notice("warn", SAVED_PLANS),
       skippedTable(skipped),
       changes.map(change),
       hidden > 0 && quiet(`And ${counted(hidden, "more key")}.`),

@@ -114,6 +114,19 @@ def values_of(client: Client) -> dict[str, str]:
     return {item.key: item.text for item in client.scan("app/")}
 
 
+@pytest.mark.usefixtures("ada")
+def test_the_preview_for_a_terraform_state_says_to_discard_saved_plans(page: Page) -> None:
+    see(page, "Show deleted keys")
+    url = page.url.partition("/ui")[0]
+    with Client(url, token=TOKEN, timeout=DEADLINE_S) as root:
+        good = root.put("terraform/{app}/state", '{"serial": 1}').revision
+        root.put("terraform/{app}/state", '{"serial": 2}')
+    page.goto(f"{url}/ui#keys?prefix=terraform/")
+    expect(page.get_by_role("link", name="{app}/")).to_be_visible()
+    preview(page, good)
+    see(page, "Discard all saved plans")
+
+
 def test_a_prefix_is_rolled_back_and_that_is_undone(
     page: Page, ada: Client, check_access: Callable[[], None]
 ) -> None:

@@ -113,6 +113,18 @@ def test_reading_the_past_in_the_local_zone(shell: Shell, mistake: str) -> None:
     ]
 
 
+def test_a_rollback_of_a_terraform_state_says_to_discard_saved_plans(shell: Shell, mistake: str) -> None:
+    good = shell.store.set("terraform/{prod}/state", '{"serial": 1}')
+    shell.store.set("terraform/{prod}/state", '{"serial": 2}')
+    command = f"rollback --prefix terraform/ --to {good}"
+    for options, stdin, code in (("--dry-run", "", 0), ("", "n\n", 1), ("--yes --output json", "", 0)):
+        assert "Discard all saved plans" in shell.run(f"{command} {options}", stdin, code).stderr
+
+    # The state needs no write now, and other keys have no plans.
+    for line in (command, f"rollback --prefix c/ --to {mistake}"):
+        assert "plans" not in shell.run(f"{line} --yes").output
+
+
 def test_a_rollback_asks_and_can_be_undone(shell: Shell, mistake: str) -> None:
     assert "2 keys to restore, 1 to delete" in shell.run("rollback --prefix c/ --to 5m --dry-run").stdout
     assert "delete c/new" in shell.run("rollback --prefix c/ --to 5m", "n\n", code=1).stdout
