@@ -494,7 +494,7 @@ class AsyncClient(BaseClient):
             lease: Delete the key when the lease with this id ends. It can't be combined with ``ttl``. With
                 neither, the key stays, even if it had a lease before.
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
                 within an hour. None means a key that only covers the retries of this call.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
@@ -539,7 +539,7 @@ class AsyncClient(BaseClient):
             key: The key, as text or bytes.
             if_revision: Delete the key only if this is its ``mod_revision``.
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
                 within an hour. None means a key that only covers the retries of this call.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
@@ -575,7 +575,7 @@ class AsyncClient(BaseClient):
             end: The key after the range, which is not deleted. None means up to the last key.
             limit: The maximum number of keys to delete, from the start of the range. None means all of them.
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
                 within an hour. None means a key that only covers the retries of this call.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
@@ -615,7 +615,7 @@ class AsyncClient(BaseClient):
             prefix: The prefix, as text or bytes. "" means all keys.
             on_page: A function that is called after each page, with the number of keys that it deleted.
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             timeout: The time limit for each page, in seconds. None means the client's.
 
         Returns:
@@ -762,7 +762,7 @@ class AsyncClient(BaseClient):
                 and its content type.
             by: The number to add, which may be negative.
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
                 within an hour. None means a key that only covers the retries of this call.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
@@ -811,7 +811,7 @@ class AsyncClient(BaseClient):
             txn: The transaction, or the JSON body of ``POST /v1/txn`` as bytes. By default, it can have 500
                 conditions and operations, and a size of 1.5 MiB.
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
                 within an hour. None means a key that only covers the retries of this call.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
@@ -850,7 +850,7 @@ class AsyncClient(BaseClient):
             operations: Up to 10,000 operations, or the JSON body of ``POST /v1/batch`` as bytes. By default,
                 the request can have 1.5 MiB.
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
                 within an hour. None means a key that only covers the retries of this call.
             timeout: The time limit in seconds, for all attempts together. None means the client's.
@@ -1891,7 +1891,7 @@ class AsyncTxnBuilder(TxnParts):
 
         Args:
             replicated: With ``all``, return only when every member has applied the write, so that stale
-                reads show it on every node. See docs/guide/consistency.md.
+                reads show it on each of them. See docs/guide/consistency.md.
             idempotency_key: Calls with the same key, of up to 256 ASCII characters, are applied only once
                 within an hour. None means a key that only covers the retries of this call.
             timeout: The time limit in seconds, for all attempts together. None means the client's.

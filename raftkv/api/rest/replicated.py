@@ -20,7 +20,8 @@ REPLICATED = replace(
         "replicated",
         ("majority", "all"),
         "majority",
-        "`all`: respond when every member has applied the write, so that stale reads show it on every node",
+        "`all`: respond when every member has applied the write, so that even their stale reads show it. "
+        "With shards, these are the members of the group that has the key now",
     ),
     errors=(NotReplicated,),
 )
