@@ -133,6 +133,11 @@ class Dispatcher:
             except ValueError as error:
                 # A header is invalid, so nothing has been sent yet.
                 await exchange.send(response := self._failed(exchange, error))
+        except ConnectionError:
+            raise
+        except Exception as error:
+            self._traffic.crashed("Response failed", method=http.method, path=http.path)
+            raise ConnectionResetError("internal error") from error
         finally:
             exchange.allowance.release()
         return response
@@ -262,7 +267,7 @@ class Dispatcher:
         shows_state = route is not None and route.shows_state
 
         # A node that has just started shows its state at once.
-        if accounts.is_open or (shows_state and not accounts.required):
+        if accounts.is_open or (shows_state and not accounts.may_be_required):
             record.database = self._database
             return self._database
         http = exchange.http

@@ -5,6 +5,7 @@ order. ``process`` runs it as a process, and ``embedding`` within another progra
 from __future__ import annotations
 
 import asyncio
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
@@ -14,7 +15,7 @@ from raftkv.base.metrics import NodeHistograms
 from raftkv.config import Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import InvariantBroken, Limits, NodeId
+from raftkv.consensus.types import Index, InvariantBroken, Limits, NodeId
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.group_status import REPORT_S
 from raftkv.database.sharding.mover import Mover
@@ -194,6 +195,8 @@ class NodeRuntime:
             other_groups=self._other_groups,
             archive=self._history.archive,
         )
+        unapplied = core.replica.node.log.slice(Index(core.replica.last_applied + 1), sys.maxsize)
+        self.database.accounts.note_unapplied(entry.data for entry in unapplied)
         self._environment.secrets.on_new_root_tokens = self.database.accounts.set_root_tokens
 
     async def run(self, on_open: Callable[[], None] = lambda: None) -> None:

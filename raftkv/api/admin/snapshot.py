@@ -153,6 +153,6 @@ async def _send_pieces(request: Request, response: web.StreamResponse, backup: B
         return "this node is stopping"
     except Exception:
         # The response has begun, so it is too late for a problem document.
-        logger.exception("Backup failed")
+        request.context.traffic.crashed("Backup failed")
         return "internal error"
     return ""

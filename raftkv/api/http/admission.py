@@ -17,13 +17,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Hashable
-from contextlib import nullcontext, suppress
 from typing import Protocol
 
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage, require_share
 from raftkv.database.authorized import UserDatabase
-from raftkv.errors import RaftkvError
+from raftkv.errors import PermissionDenied, RaftkvError, Unauthenticated
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 
 # A request that only shows the node's state waits this long for the latest users and tokens.
@@ -81,7 +80,8 @@ class Admission:
         """Return the database with the permissions of a request's user.
 
         If this node may have missed changes of the accounts, it first catches up, for at most ``timeout_s``.
-        A request that ``shows_state`` of the node or its cluster waits only briefly, and needs no quorum.
+        A request that ``shows_state`` of the node or its cluster waits only briefly. It needs no quorum,
+        unless the accounts must verify its credentials (decision 119).
 
         While ``accounts.is_open``, this returns the node's own database, so a caller may skip it.
 
@@ -96,11 +96,22 @@ class Admission:
             # A node that has just started may yet learn that credentials are required.
             must_catch_up = not accounts.settles()
         if must_catch_up:
-            with suppress(RaftkvError) if shows_state else nullcontext():
+            try:
                 await accounts.catch_up(deadline)
+            except RaftkvError:
+                if accounts.may_be_required or not shows_state:
+                    raise
         if not accounts.required:
             return self._database
-        database = await credentials.find_user(deadline)
+        try:
+            database = await credentials.find_user(deadline)
+        except (Unauthenticated, PermissionDenied):
+            if must_catch_up or accounts.are_known(for_write=True) or not credentials.depend_on_accounts():
+                raise
+
+            # The credentials may have been created since this node last heard from a leader.
+            await accounts.catch_up(deadline)
+            database = await credentials.find_user(deadline)
         session = database.session
         session.require_role()
         if session.usage is not None:

@@ -83,10 +83,19 @@ class Logins:
         return http.headers[FORWARDED] if self.is_forwarded_by_node(http) else address_of(http.transport)
 
     def depends_on_accounts(self, http: web.BaseRequest) -> bool:
-        """Whether the request has credentials other than the root token, which the accounts must verify."""
+        """Whether the accounts must verify the request's credentials.
+
+        They needn't verify the root token, or the certificate of a node.
+        """
         if HEADER not in http.headers:
-            return CERTIFIED in http.headers or bool(_certificate(http.transport))
+            return CERTIFIED in http.headers or _certificate_name(http.transport) not in (None, NODE_URI)
         return not self._has_root_token(http)
+
+    def etcd_depends_on_accounts(self, token: str, transport: Any) -> bool:
+        """Whether the accounts must verify a call's token, or else the client's certificate."""
+        if not token:
+            return bool(_certificate(transport))
+        return not self._authentication.is_root(token.removeprefix("Bearer "))
 
     def _has_root_token(self, http: web.BaseRequest) -> bool:
         scheme, _, token = http.headers.get(HEADER, "").partition(" ")

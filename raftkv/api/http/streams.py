@@ -25,12 +25,9 @@ from raftkv.api.http.request import Request
 from raftkv.api.http.response import common_headers
 from raftkv.api.http.routes import STORE_HEADERS, Returns
 from raftkv.base.cluster_id import MEMBERS
-from raftkv.base.logs import get_logger
 from raftkv.database.large_requests import LARGE_BYTES, next_slice
 from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import CrossShard, PermissionDenied, ShardMoved, Unauthenticated
-
-logger = get_logger(__name__)
 
 _EVENTS_AT_ONCE = 200
 _MOVED = "these keys have moved to another group of nodes: watch again"
@@ -159,7 +156,7 @@ async def stream(
         raise
     except Exception:
         # The response has begun, so it is too late for a problem document.
-        logger.exception("Stream failed")
+        request.context.traffic.crashed("Stream failed")
         if request.http.transport is not None:
             request.http.transport.abort()
         raise ConnectionResetError("internal error") from None

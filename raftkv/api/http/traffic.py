@@ -37,12 +37,17 @@ class Traffic:
             logger.debug("request", method=method, path=path, status=status)
 
     def failed(self, error: Exception, method: str, path: str) -> RaftkvError:
-        """Count or log ``error``, and return the error for the client. Call this in the ``except`` block."""
+        """Count ``error``, and return the error for the client. Call this in the ``except`` block."""
         if isinstance(error, RaftkvError):
             self._histograms.errors[error.code] += 1
 
             # The frames of the traceback may hold large results.
             error.__traceback__ = None
             return error
-        logger.exception("Request failed", method=method, path=path)
+        self.crashed("Request failed", method=method, path=path)
         return RaftkvError("internal error; the node's log has the details", outcome=Outcome.UNKNOWN)
+
+    def crashed(self, event: str, **fields: str) -> None:
+        """Log an unexpected exception as ``event``, and count it. Call this in the ``except`` block."""
+        logger.exception(event, **fields)
+        self._histograms.errors[RaftkvError.code] += 1

@@ -442,6 +442,8 @@ async def _streamed(request: Request, answer: Answer, size_bytes: int | None) ->
             request.http.transport.abort()
         if isinstance(error, asyncio.CancelledError):
             raise
+        if not isinstance(error, RaftkvError | ConnectionError):
+            request.context.traffic.crashed("Stream failed")
         raise ConnectionResetError("the response of the other group broke off") from error
     if is_endless:
         response.force_close()

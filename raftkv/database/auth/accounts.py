@@ -92,6 +92,7 @@ class Accounts:
         # ``version`` grows with every change of the accounts or the root tokens.
         self.version = 0
         self._is_settled = False
+        self._log_names_required = False
         self._executor = executor
         self._store = machine.store
         self._hub = hub
@@ -116,6 +117,15 @@ class Accounts:
         # Wake the watches, so that they check their permissions.
         self._hub.beat()
 
+    def note_unapplied(self, entries: Iterable[bytes]) -> None:
+        """Takes the data of the log entries that this node has at its start, but can't apply yet."""
+        self._log_names_required = not self.required and any(REQUIRED in data for data in entries)
+
+    @property
+    def may_be_required(self) -> bool:
+        """Whether clients must authenticate, or an entry that this node hasn't applied yet may say so."""
+        return self.required or (self._log_names_required and not self.settles())
+
     def settles(self) -> bool:
         """Returns whether this node has applied what was committed when it started, and updates ``is_open``.
 
@@ -139,7 +149,10 @@ class Accounts:
             await self._executor.service.barrier(deadline)
         except NoQuorum as error:
             if not self.settles():
-                error.detail += ". This node has just started, and serves its data once it reaches a leader"
+                error.detail += (
+                    ". This node has just started. It checks credentials and serves its data once it reaches "
+                    "a leader"
+                )
             raise
         self._is_settled = True
         self.settles()

@@ -243,7 +243,10 @@ class EtcdCall:
     # -- the call as ``admission.RequestCredentials`` ------------------------------------------------------
 
     def depend_on_accounts(self) -> bool:
-        return True
+        # A call for data waits whatever its token is, so that it never reads a log that is partly applied.
+        if not self.method.shows_state:
+            return True
+        return self.context.logins.etcd_depends_on_accounts(self.token, self.connection.transport)
 
     async def find_user(self, deadline: float) -> UserDatabase:
         """Returns the database of the user that the token names, or else the client's certificate."""

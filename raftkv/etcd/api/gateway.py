@@ -18,6 +18,7 @@ from aiohttp import WSMsgType, web
 from raftkv.api.extension import ClientPort
 from raftkv.api.http.exchange import Exchange
 from raftkv.api.http.formats import check_document_type
+from raftkv.base.logs import get_logger
 from raftkv.database.etcd.alarms import ALARMS
 from raftkv.database.large_requests import LARGE_BYTES
 from raftkv.errors import BadRequest, Outcome, RaftkvError, TimedOut
@@ -27,6 +28,8 @@ from raftkv.etcd.api.server import EtcdServer
 from raftkv.etcd.api.status import Code, Status, status_of, too_large
 from raftkv.etcd.formats.json_format import Json, Splitter
 from raftkv.etcd.formats.messages import Piece
+
+logger = get_logger(__name__)
 
 _JSON = {"Content-Type": "application/json"}
 _TEXT = {"Content-Type": "text/plain; charset=utf-8", "X-Content-Type-Options": "nosniff"}
@@ -164,6 +167,10 @@ class _HttpCall(EtcdCall):
             if self.connection.transport is not None:
                 self.abort(BadRequest("the body can't be read"))
             self.end()
+        except Exception:
+            # The call counts this error when it ends.
+            logger.exception("Request failed", method=self.method.grpc_path)
+            self.abort(RaftkvError("internal error; the node's log has the details", outcome=Outcome.UNKNOWN))
 
     async def _read(self) -> None:
         http, body, is_stream = self._http, Splitter(), self.method.takes_stream

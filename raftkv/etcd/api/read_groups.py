@@ -18,7 +18,6 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from typing import Any
 
-from raftkv.errors import RaftkvError
 from raftkv.etcd.api.calls import CallContext, EtcdCall
 
 # The node's limit of waiting requests counts a group as one. So further calls wait by themselves.
@@ -67,14 +66,14 @@ class ReadGroups:
             return
         try:
             barrier = asyncio.ensure_future(self._context.service.barrier(next(iter(group)).deadline))
-        except RaftkvError:
+        except Exception:
             # Each call gets this error from a barrier of its own.
             self._separate_all(group)
             return
 
         # Each call gets the barrier's error when its handler awaits it.
         self._closed[barrier] = group
-        with suppress(RaftkvError):
+        with suppress(Exception):
             await barrier
         del self._closed[barrier]
         for call in group:

@@ -10,7 +10,6 @@ from urllib.parse import urlencode
 from raftkv.api.extension import ClientPort
 from raftkv.api.http.allowance import SMALL_BYTES, MustWait
 from raftkv.api.http.client_certificates import CERTIFICATE_REQUIRED
-from raftkv.base.logs import get_logger
 from raftkv.database.large_requests import LARGE_BYTES, in_batches, pause_if_large
 from raftkv.errors import (
     NoQuorum,
@@ -27,8 +26,6 @@ from raftkv.etcd.api.read_groups import ReadGroups
 from raftkv.etcd.api.status import NO_LEADER, STOPPED, Code, Status, status_of, too_large
 from raftkv.etcd.formats.messages import Fields, Message
 from raftkv.kv.store.fair_share import FairShares, share_used_up
-
-logger = get_logger(__name__)
 
 # Importing these modules declares their methods.
 SERVICES = (keys, watch, leases, members, maintenance, auth, locks, health)
@@ -216,20 +213,22 @@ class EtcdServer:
     def _failed(self, call: EtcdCall, error: BaseException) -> Status:
         outcome = Outcome.NOT_APPLIED if call.method.is_read else Outcome.UNKNOWN
         if isinstance(error, RaftkvError):
-            status = status_of(error)
+            cause = error
         elif call.failure is not None:
-            status = status_of(call.failure)
+            cause = call.failure
         elif not isinstance(error, asyncio.CancelledError | ConnectionError):
-            logger.exception("Request failed", method=call.method.grpc_path)
-            status = Status(Code.UNKNOWN, "raftkv: internal error; the node's log has the details", outcome)
+            self._traffic.crashed("Request failed", method=call.method.grpc_path)
+            return Status(Code.UNKNOWN, "raftkv: internal error; the node's log has the details", outcome)
         elif self._traffic.is_draining:
-            status = Status(Code.UNAVAILABLE, STOPPED, outcome)
+            cause = Status(Code.UNAVAILABLE, STOPPED, outcome)
         else:
             return Status(Code.CANCELED, "context canceled", outcome)
-        self._service.histograms.errors[status.code] += 1
+
+        # An error that both APIs have is counted under the same code, so that the alerts see it in both.
+        self._service.histograms.errors[NoQuorum.code if cause.detail == NO_LEADER else cause.code] += 1
         if isinstance(error, NoQuorum | TimedOut) and not call.method.is_read:
             self._service.histograms.etcd_failed_writes += 1
-        return status
+        return status_of(cause)
 
     # -- users ---------------------------------------------------------------------------------------------
 

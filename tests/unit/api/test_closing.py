@@ -91,12 +91,16 @@ def test_a_client_that_reads_only_after_it_has_sent_too_much_gets_its_error(clie
 
 
 def test_a_bug_while_a_response_is_sent_is_logged(
-    client: Connection, monkeypatch: pytest.MonkeyPatch, log_lines: list[MutableMapping[str, Any]]
+    node: RestNode,
+    client: Connection,
+    monkeypatch: pytest.MonkeyPatch,
+    log_lines: list[MutableMapping[str, Any]],
 ) -> None:
     monkeypatch.setattr(Exchange, "send", None)
     client.send(PUT)
     assert client.is_closed()
     assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Response failed"]
+    assert node.service.histograms.errors == {"internal": 1}
 
 
 # -- the client leaves -------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from prometheus_client import generate_latest
 from raftkv.backup.continuous.metrics import Metrics as BackupMetrics
 from raftkv.kv.commands import steps
 from raftkv.kv.machine.sharding.moves import execute
-from tests.support.api.client import Connection
+from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import scraped
 
@@ -39,6 +39,20 @@ def test_requests_are_counted_by_method_and_route(node: RestNode, client: Connec
     errors = {key[1]: value for key, value in found.items() if key[0] == "raftkv_request_errors_total"}
     assert errors == {"key_not_found": 1, "no_such_lease": 1, "not_found": 1, "method_not_allowed": 1}
     assert scraped(node, client)["raftkv_request_seconds_count", "GET", "/metrics"] == 1
+
+
+@pytest.mark.parametrize("path", ["/v3/kv/range", "/v3/watch"])
+@pytest.mark.parametrize(
+    "broken", ["raftkv.etcd.api.calls.EtcdCall.feed", "raftkv.etcd.api.calls.EtcdCall.take"]
+)
+def test_bugs_in_the_api_of_etcd_are_counted(
+    node: RestNode, client: Connection, monkeypatch: pytest.MonkeyPatch, path: str, broken: str
+) -> None:
+    """The bug occurs while the request is read, or while it is handled."""
+    monkeypatch.setattr(broken, None)
+    client.send(request_bytes("POST", path, (), b'{"key": "aw=="}'))
+    node.wait(lambda: node.service.histograms.errors)
+    assert node.service.histograms.errors == {"internal": 1}
 
 
 def test_the_state_of_a_leader(node: RestNode, client: Connection) -> None:

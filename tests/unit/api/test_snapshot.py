@@ -245,6 +245,7 @@ def test_a_fault_on_the_way_is_no_end(
         assert answer.status == 200
         cut_off(answer)
     assert [line["event"] for line in log_lines if line["log_level"] == "error"] == ["Backup failed"]
+    assert node.service.histograms.errors == {"internal": 1}
     assert not node.store._open_snapshots
 
 

@@ -18,6 +18,7 @@ from raftkv.etcd.formats.messages import Protobuf, class_of
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS
 from tests.support.etcd.http2 import begin_call, new_client
+from tests.support.logs import capture_logs
 
 RANGE = METHODS["Range"]
 
@@ -93,6 +94,15 @@ def test_calls_share_a_barrier_and_keep_their_results(reader: Reader) -> None:
     assert list(map(reader.values, streams[:4])) == [[b"1"], [b"2"], [], [b"1", b"2"]]
     assert reader.code(streams[4]) == Code.OUT_OF_RANGE
     assert (len(reader.barriers), reader.counted("OK"), reader.counted("OutOfRange")) == (1, 4, 1)
+
+
+def test_a_bug_in_the_barrier_fails_and_counts_each_call(reader: Reader) -> None:
+    streams = reader.send(A, B)
+    with capture_logs() as lines:
+        reader.barriers[0].set_exception(RuntimeError("a bug"))
+        assert list(map(reader.code, streams)) == [Code.UNKNOWN] * 2
+    assert [line["event"] for line in lines] == ["Request failed"] * 2
+    assert reader.node.service.histograms.errors == {"internal": 2}
 
 
 def test_a_later_call_needs_a_later_barrier(reader: Reader) -> None:

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from raftkv.base.certificate_names import NODE_URI
+from raftkv.errors import NoQuorum
 from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.groups import KEY, Groups
@@ -165,6 +166,25 @@ def test_a_certificate_with_the_name_root_is_not_that_of_a_node(
     open_to_all(groups.home)
     groups.headers = []
     assert groups.ask(groups.home, *REQUESTS[0]).status == 401
+
+
+@pytest.mark.parametrize(
+    ("certificate", "status"),
+    [({"subjectAltName": (("URI", NODE_URI),)}, 200), ({"subject": ((("commonName", "admin"),),)}, 503)],
+)
+def test_only_the_certificate_of_a_node_needs_no_quorum_after_a_start(
+    groups: Groups,
+    accounts: Accounts,
+    monkeypatch: pytest.MonkeyPatch,
+    certificate: dict[str, Any],
+    status: int,
+) -> None:
+    service = groups.home.service
+    show_certificate(monkeypatch, groups.home, certificate)
+    service.staleness, service.barrier_error = None, NoQuorum("no leader")
+    service.database.accounts._is_settled = False
+    groups.headers = []
+    assert groups.ask(groups.home, "GET", "/openapi.json").status == status
 
 
 def test_the_certificate_of_a_node_does_not_replace_that_of_the_client(

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from raftkv.database import listing
-from raftkv.database.sharding.sharding import Sharding
+from raftkv.database.sharding.sharding import Answer, Sharding
 from raftkv.errors import NoQuorum
 from raftkv.kv.commands import steps
 from raftkv.kv.commands.operations import Put
@@ -20,6 +20,7 @@ from tests.support.api.hold import Hold
 from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.kv.encoded import encode_step
+from tests.support.logs import capture_logs
 from tests.support.scale import spread_rows
 from tests.support.virtual_time import MemoryLoop
 
@@ -436,6 +437,18 @@ def test_a_node_that_has_just_started_calls_no_group_a_stranger(groups: Groups) 
     groups.headers = list({**genuine, "Raftkv-Sender": f"{genuine['Raftkv-Sender']}-new"}.items())
     groups.other.service.staleness = None
     assert groups.ask(groups.other, "PUT", f"/v1/kv/{KEY}", b"v").json["code"] == "no_quorum"
+
+
+def test_a_bug_while_a_stream_is_passed_on_is_counted(
+    groups: Groups, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    groups.move("g2")
+    monkeypatch.setattr(Answer, "pieces", None)
+    with capture_logs() as lines:
+        stream = Stream(groups.home, f"?key={KEY}")
+        groups.home.wait(lambda: "internal" in groups.home.service.histograms.errors)
+    stream.close()
+    assert [line["event"] for line in lines if line["log_level"] == "error"] == ["Stream failed"]
 
 
 def test_clients_see_no_headers_that_are_for_groups(groups: Groups) -> None:

@@ -1,0 +1,105 @@
+"""A node without a quorum neither accepts nor rejects credentials that it can't check."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from tests.support.api.accounts import PASSWORD, ROOT_TOKEN, basic
+from tests.support.cluster.access import TOKEN_VARIABLE
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.relays import running_with_relays
+from tests.support.virtual_time import advance
+
+
+@pytest.fixture
+def secured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The options of nodes that require credentials. The harness has the root token."""
+    token_file = tmp_path / "root.token"
+    token_file.touch(0o600)
+    token_file.write_text(ROOT_TOKEN)
+    monkeypatch.setenv(TOKEN_VARIABLE, ROOT_TOKEN)
+    return ["--root-token-file", str(token_file)]
+
+
+async def new_token(cluster: Cluster, node: Node, user: str) -> str:
+    await cluster.request("PUT", node, "/v1/roles/monitoring", json={"permissions": []})
+    await cluster.request(
+        "PUT", node, f"/v1/users/{user}", json={"roles": ["monitoring"], "password": PASSWORD}
+    )
+    token: str = (await cluster.request("POST", node, "/v1/tokens", json={"user": user})).body["token"]
+    return token
+
+
+async def statuses(cluster: Cluster, node: Node, token: str) -> set[int]:
+    """Ask for the node's state in both APIs."""
+    headers = {"Authorization": f"Bearer {token}"}
+    replies = [
+        await cluster.request("GET", node, path, headers=headers) for path in ("/metrics", "/v1/status")
+    ]
+    replies.append(await cluster.request("POST", node, "/v3/maintenance/status", headers=headers, json={}))
+    return {reply.status for reply in replies}
+
+
+async def restart_alone(cluster: Cluster, node: Node) -> None:
+    for each in cluster.nodes:
+        each.kill()
+    node.start()
+    await advance(3_000)
+
+
+async def test_after_a_restart_only_the_root_token_can_be_checked(tmp_path: Path, secured: list[str]) -> None:
+    async with running(tmp_path, 2, options=secured) as cluster:
+        node, other = cluster.nodes
+        deleted = await new_token(cluster, node, "former")
+        assert (await cluster.request("POST", node, "/v1/snapshot")).status == 200
+        await cluster.request("DELETE", node, "/v1/users/former")
+        valid = await new_token(cluster, node, "ada")
+        login = {"name": "ada", "password": PASSWORD}
+        etcd_token = (await cluster.request("POST", node, "/v3/auth/authenticate", json=login)).body["token"]
+
+        async def other_logins() -> set[int]:
+            by_password = await cluster.request("GET", node, "/metrics", headers=dict(basic("ada", PASSWORD)))
+            headers = {"Authorization": etcd_token}
+            by_login = await cluster.request("POST", node, "/v3/maintenance/status", headers=headers, json={})
+            return {by_password.status, by_login.status}
+
+        await restart_alone(cluster, node)
+        assert await statuses(cluster, node, ROOT_TOKEN) == {200}
+        assert await statuses(cluster, node, valid) == {503}
+        assert await statuses(cluster, node, deleted) == {503}
+        assert await other_logins() == {503}
+
+        other.start()
+        await cluster.leader()
+        assert await statuses(cluster, node, valid) == {200}
+        assert await statuses(cluster, node, deleted) == {401}
+        assert await other_logins() == {200}
+
+
+async def test_a_node_that_is_cut_off_rejects_no_new_token(tmp_path: Path, secured: list[str]) -> None:
+    async with running_with_relays(tmp_path, options=secured) as (cluster, network):
+        leader = await cluster.leader()
+        node = cluster.others(leader)[0]
+        known = await new_token(cluster, leader, "ada")
+        network.isolate(node)
+        new = await new_token(cluster, leader, "bob")
+        await advance(3_000)
+        assert await statuses(cluster, node, known) == {200}
+        assert await statuses(cluster, node, new) == {503}
+
+
+@pytest.mark.parametrize(("is_required", "expected"), [(True, 503), (False, 200)])
+async def test_only_the_log_may_say_that_credentials_are_required(
+    tmp_path: Path, is_required: bool, expected: int
+) -> None:
+    """Without a root token, the node can't tell from its options."""
+    async with running(tmp_path, 2) as cluster:
+        node = cluster.nodes[0]
+        await cluster.request("POST", node, "/v3/auth/user/add", json={"name": "root", "password": PASSWORD})
+        await cluster.request("POST", node, "/v3/auth/user/grant", json={"user": "root", "role": "root"})
+        if is_required:
+            assert (await cluster.request("POST", node, "/v3/auth/enable", json={})).status == 200
+        await restart_alone(cluster, node)
+        assert await statuses(cluster, node, "no token at all") == {expected}
