@@ -1,13 +1,32 @@
-# Alert rules for Prometheus. docs/operations/troubleshooting.md says what to do about each. They expect the scrape job to be named raftkv.
+# Alert rules for Prometheus. docs/operations/troubleshooting.md says what to do about each.
+# A node that is down has no metrics. The rules know it by the scrape job raftkv, or for a day by its last metrics.
 groups:
   - name: raftkv
     rules:
       - alert: RaftkvNoQuorum
-        expr: sum by (job) (raftkv_has_leader) == 0
+        expr: |
+          group by (job, cluster_id) (
+            (
+              # No target that has been in this cluster has a leader. A restore gives the same targets a new id.
+              last_over_time(raftkv_node_info[1d]) and on (job, instance) up
+              unless on (cluster_id) (last_over_time(raftkv_node_info[1d]) and on (job, instance) raftkv_has_leader == 1)
+            ) or on (cluster_id) (
+              # A sharded store has this group, but none of its nodes reports a leader.
+              raftkv_group_info and on (job, instance) raftkv_has_leader == 1
+              unless on (cluster_id) (raftkv_node_info and on (job, instance) raftkv_has_leader == 1)
+            )
+          )
+          # A node of raftkv 0.1.0 doesn't name its cluster, so it may belong to any of them.
+          unless on () (raftkv_node_info{cluster_id=""} and on (job, instance) raftkv_has_leader == 1)
+          # A whole job needs a leader, too, even if its nodes have never responded or are no longer discovered.
+          or on (job) (
+            group by (job) (last_over_time(up{job="raftkv"}[1d]) or raftkv_has_leader)
+            unless on (job) raftkv_has_leader == 1
+          )
         for: 15s
         labels: {severity: critical}
         annotations:
-          summary: No node of {{ $labels.job }} has a leader. Writes and linearizable reads fail.
+          summary: No node of {{ $labels.job }}{{ with $labels.cluster_id }} in cluster {{ . }}{{ end }} reports a leader. Writes and linearizable reads fail.
       - alert: RaftkvLogStuck
         expr: max by (job) (raftkv_log_stuck) == 1
         for: 15s
@@ -15,11 +34,11 @@ groups:
         annotations:
           summary: The leader of {{ $labels.job }} can't commit its entries. Writes time out.
       - alert: RaftkvNodeDown
-        expr: up{job="raftkv"} == 0
+        expr: up{job="raftkv"} == 0 or (up == 0 and on (job, instance) last_over_time(raftkv_node_info[1d]))
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.instance }} doesn't respond. The cluster tolerates fewer failures."
+          summary: "{{ $labels.instance }} doesn't serve its metrics. If it is down, the cluster tolerates fewer failures."
       - alert: RaftkvNodeWithoutLeader
         expr: raftkv_has_leader == 0
         for: 1m
@@ -76,10 +95,14 @@ groups:
         annotations:
           summary: The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}.
       - alert: RaftkvLeaderChanges
-        expr: max by (job) (increase(raftkv_leader_changes_total[15m])) > 4
+        expr: |
+          max by (job) (increase(raftkv_leader_changes_total[15m]))
+          # In a rolling restart, each node may hand over its leadership once.
+          - sum by (job) (resets(raftkv_loop_late_seconds_count[15m]) > bool 0)
+          > 4
         labels: {severity: warning}
         annotations:
-          summary: The leader of {{ $labels.job }} changed {{ $value | humanize }} times within 15 minutes.
+          summary: The leader of {{ $labels.job }} changed {{ $value | humanize }} times within 15 minutes, apart from restarts.
       - alert: RaftkvSlowDisk
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(raftkv_fsync_seconds_bucket[5m]))) > 0.1
         for: 5m

@@ -28,6 +28,7 @@ from raftkv.database import Database
 from raftkv.database.etcd.alarms import ALARMS
 from raftkv.database.queue_load import QueueLoad
 from raftkv.database.sharding.shard_load import Load
+from raftkv.database.sharding.sharding import Sharding
 from raftkv.database.status import NodeStatus
 from raftkv.database.types import Statistics
 
@@ -68,9 +69,12 @@ class _NodeCollector(Collector):
         status = database.node.status()
         store = database.statistics()
         quota_bytes = database.quota_bytes
-        yield InfoMetricFamily(
-            PREFIX + "node", "This node.", {"node": database.service.node_id, "version": __version__}
-        )
+        node = {
+            "node": database.service.node_id,
+            "version": __version__,
+            "cluster_id": database.service.cluster_id,
+        }
+        yield InfoMetricFamily(PREFIX + "node", "This node.", node)
         yield from _histogram_metrics(histograms)
         yield from _status_metrics(status)
         yield from _store_metrics(store, quota_bytes)
@@ -79,6 +83,7 @@ class _NodeCollector(Collector):
         yield from _queue_metrics(self._queues)
         if self._shards is not None:
             yield from _shard_metrics(self._shards)
+            yield _group_metric(database.sharding)
 
 
 def _histogram_metrics(histograms: NodeHistograms) -> Iterator[Metric]:
@@ -232,6 +237,17 @@ def _shard_metrics(loads: Sequence[Load]) -> Iterator[Metric]:
     )
     yield _gauge("shard_keys", "Number of keys, by shard.", keys, by="shard")
     yield _gauge("shard_bytes", "Size of keys and values, by shard.", sizes, by="shard")
+
+
+def _group_metric(sharding: Sharding) -> Metric:
+    """List the store's groups, so that an alert notices a group of which no node responds (decision 119)."""
+    groups = InfoMetricFamily(PREFIX + "group", "The groups of this node's store.")
+
+    # The table of a group that was removed or restored may name clusters that no longer exist.
+    if sharding.table is not None and sharding.shards is not None and sharding.shards.is_member:
+        for name, group in sharding.table.groups.items():
+            groups.add_metric((), {"group": name, "cluster_id": group.cluster_id})
+    return groups
 
 
 def _queue_metrics(queues: Mapping[str, QueueLoad]) -> Iterator[Metric]:

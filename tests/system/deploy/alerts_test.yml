@@ -1,35 +1,27 @@
 # For `promtool test rules`: a healthy cluster raises no alert, and each alert is raised by its problem.
+# The alerts about availability and errors aren't here: test_alerts.py gives them scrapes of real nodes.
 rule_files: [../../../deploy/alerts.yml]
 evaluation_interval: 15s
 tests:
-  - name: a healthy cluster, whose leader changes once
+  - name: a healthy cluster
     interval: 15s
     input_series:
-      - {series: 'up{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'up{job="raftkv-backup", instance="b1"}', values: "1x120"}
       - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", instance="b1", group="g1"}', values: "5x120"}
       - {series: 'raftkv_backup_losses_total{job="raftkv-backup", instance="b1"}', values: "0x120"}
       - {series: 'raftkv_backup_refused_writes_total{job="raftkv-backup", instance="b1"}', values: "0x120"}
-      - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x60 0 1x60"}
-      - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "1x60 0x4 1x60"}
+      - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="mail"}', values: "30x120"}
       - {series: 'raftkv_queue_jobs{job="raftkv", instance="n1", queue="mail", state="dead"}', values: "0x120"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "0x120"}
-      - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "0x120"}
-      - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "0x120"}
-      - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_history_cut_short{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "+Inf+0x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "700000x120"}
-      - {series: 'raftkv_leader_changes_total{job="raftkv", instance="n1"}', values: "1x60 2x60"}
-      - {series: 'raftkv_task_failures_total{job="raftkv", instance="n1", task="mover"}', values: "0x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="0.01"}', values: "0+99x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="+Inf"}', values: "0+100x120"}
-      - {series: 'raftkv_request_errors_total{job="raftkv", instance="n1", code="key_not_found"}', values: "0+50x120"}
-      - {series: 'raftkv_request_seconds_count{job="raftkv", instance="n1", method="GET"}', values: "0+100x120"}
     promql_expr_test:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 16m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 30m, exp_samples: []}
@@ -37,36 +29,26 @@ tests:
   - name: every problem at once
     interval: 15s
     input_series:
-      - {series: 'up{job="raftkv", instance="n2"}', values: "0x120"}
       - {series: 'up{job="raftkv-backup", instance="b2"}', values: "0x120"}
       - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", instance="b1", group="g1"}', values: "0+15x120"}
       - {series: 'raftkv_backup_losses_total{job="raftkv-backup", instance="b1"}', values: "0+1x120"}
       - {series: 'raftkv_backup_refused_writes_total{job="raftkv-backup", instance="b1"}', values: "0+1x120"}
-      - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "0x120"}
-      - {series: 'raftkv_peer_connected{job="raftkv", instance="n1", peer="n2"}', values: "0x120"}
       - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_has_leader{job="jobs", instance="q1"}', values: "1x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="jobs", instance="q1", queue="mail"}', values: "900+15x120"}
       - {series: 'raftkv_queue_jobs{job="jobs", instance="q1", queue="mail", state="dead"}', values: "2x120"}
-      - {series: 'raftkv_disk_full{job="raftkv", instance="n1"}', values: "1x120"}
-      - {series: 'raftkv_etcd_alarm{job="raftkv", instance="n1", alarm="NOSPACE"}', values: "1x120"}
-      - {series: 'raftkv_log_stuck{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_history_cut_short{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "950x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "600000x120"}
-      - {series: 'raftkv_leader_changes_total{job="raftkv", instance="n1"}', values: "0+1x120"}
-      - {series: 'raftkv_task_failures_total{job="raftkv", instance="n1", task="mover"}', values: "0x100 1x20"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="0.1"}', values: "0+90x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="1"}', values: "0+100x120"}
       - {series: 'raftkv_fsync_seconds_bucket{job="raftkv", instance="n1", le="+Inf"}', values: "0+100x120"}
       - {series: 'raftkv_loop_late_seconds_bucket{job="raftkv", instance="n1", le="0.1"}', values: "0+90x120"}
       - {series: 'raftkv_loop_late_seconds_bucket{job="raftkv", instance="n1", le="1"}', values: "0+100x120"}
       - {series: 'raftkv_loop_late_seconds_bucket{job="raftkv", instance="n1", le="+Inf"}', values: "0+100x120"}
-      - {series: 'raftkv_request_errors_total{job="raftkv", instance="n1", code="timeout"}', values: "0+5x120"}
-      - {series: 'raftkv_request_seconds_count{job="raftkv", instance="n1", method="GET"}', values: "0+100x120"}
     promql_expr_test:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
@@ -78,19 +60,9 @@ tests:
           - {labels: '{alertname="RaftkvDamageFound"}', value: 1}
           - {labels: '{alertname="RaftkvDataDiffers"}', value: 1}
           - {labels: '{alertname="RaftkvDeadLetters"}', value: 1}
-          - {labels: '{alertname="RaftkvDiskFull"}', value: 1}
-          - {labels: '{alertname="RaftkvErrors"}', value: 1}
-          - {labels: '{alertname="RaftkvEtcdAlarm"}', value: 1}
           - {labels: '{alertname="RaftkvHistoryCutShort"}', value: 1}
-          - {labels: '{alertname="RaftkvLeaderChanges"}', value: 1}
-          - {labels: '{alertname="RaftkvLogStuck"}', value: 1}
-          - {labels: '{alertname="RaftkvNoQuorum"}', value: 1}
-          - {labels: '{alertname="RaftkvNodeDown"}', value: 1}
-          - {labels: '{alertname="RaftkvNodeWithoutLeader"}', value: 1}
           - {labels: '{alertname="RaftkvOverloaded"}', value: 1}
-          - {labels: '{alertname="RaftkvPeerDisconnected"}', value: 1}
           - {labels: '{alertname="RaftkvQueueStuck"}', value: 1}
           - {labels: '{alertname="RaftkvRepairIncomplete"}', value: 1}
           - {labels: '{alertname="RaftkvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftkvStoreNearQuota"}', value: 1}
-          - {labels: '{alertname="RaftkvTaskFails"}', value: 1}

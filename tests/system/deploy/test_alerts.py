@@ -1,20 +1,337 @@
 """The alert rules for Prometheus: ``deploy/alerts.yml``.
 
-``tests/unit/api/test_metrics.py`` checks the names of their metrics.
+The rules about availability and errors get scrapes of real nodes, and the others the series of
+``alerts_test.yml``. ``tests/unit/api/test_metrics.py`` checks the names of their metrics.
 """
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
+import sys
+from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
 
+from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.cluster.access import TOKEN_VARIABLE, credentials
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.prometheus import Prometheus, scrape
+from tests.support.patience import patient_nodes  # noqa: F401
+from tests.support.waiting import until
+
+pytestmark = pytest.mark.skipif(
+    shutil.which("promtool") is None, reason="promtool isn't installed (Debian: prometheus)"
+)
+
 CASES = Path(__file__).with_name("alerts_test.yml")
+NO_QUORUM = {"RaftkvNoQuorum": 1}
+ETCD_KEY = {"key": "aw=="}
+
+# With these timeouts, a busy machine causes no series of elections.
+CALM = ("--election-timeout-min-ms", "1000", "--election-timeout-max-ms", "1500")
 
 
-@pytest.mark.skipif(shutil.which("promtool") is None, reason="promtool isn't installed (Debian: prometheus)")
-def test_alerts_are_raised_by_their_problems() -> None:
+@pytest.fixture(autouse=True)
+def secured(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """All nodes require credentials, and the harness has the root token."""
+    token_file = tmp_path / "root.token"
+    token_file.touch(0o600)
+    token_file.write_text(ROOT_TOKEN)
+    monkeypatch.setenv("RAFTKV_ROOT_TOKEN_FILE", str(token_file))
+    monkeypatch.setenv(TOKEN_VARIABLE, ROOT_TOKEN)
+
+
+async def monitoring_user(cluster: Cluster) -> dict[str, str]:
+    """Create the user that the documentation advises, and return the headers with its token."""
+    node = await cluster.leader()
+    await cluster.request("PUT", node, "/v1/roles/monitoring", json={"permissions": []})
+    await cluster.request("PUT", node, "/v1/users/prometheus", json={"roles": ["monitoring"]})
+    created = await cluster.request("POST", node, "/v1/tokens", json={"user": "prometheus"})
+    headers = {"Authorization": f"Bearer {created.body['token']}"}
+    await until_reported(cluster.nodes, "raftkv_has_leader", 1, headers)
+    return headers
+
+
+async def until_reported(
+    nodes: Sequence[Node], series: str, value: float, headers: Mapping[str, str] | None = None
+) -> None:
+    async def is_reported() -> bool:
+        return all([(await scrape(node, headers or credentials())).get(series) == value for node in nodes])
+
+    await until(is_reported, f"{series} is {value}")
+
+
+async def until_connected(cluster: Cluster) -> None:
+    for peer in cluster.nodes:
+        await until_reported(cluster.others(peer), f'raftkv_peer_connected{{peer="{peer.name}"}}', 1)
+    await cluster.leader()
+
+
+async def use_both_apis(cluster: Cluster, node: Node) -> None:
+    """Send requests that succeed, and some that fail through the client's fault."""
+    assert (await cluster.put(node, "k", "v")).status < 300
+    assert (await cluster.get(node, "missing")).status == 404
+    assert (await cluster.request("POST", node, "/v3/kv/range", json=ETCD_KEY)).status == 200
+    assert (await cluster.request("POST", node, "/v3/kv/range", json={})).status == 400
+
+
+async def transfer_leadership(cluster: Cluster, target: Node) -> None:
+    async def leads() -> bool:
+        await cluster.request("POST", await cluster.leader(), "/v1/cluster/leader", json={"id": target.name})
+        return await cluster.leader() is target
+
+    await cluster.until(leads, f"{target.name} leads")
+
+
+@asynccontextmanager
+async def running_with_bugs(
+    directory: Path, size: int, options: Sequence[str] = ()
+) -> AsyncIterator[Cluster]:
+    """Start nodes whose faults are switched on by files in ``directory``: see ``buggy.py``."""
+    async with running(directory, size, options=options, start=False) as cluster:
+        for node in cluster.nodes:
+            node.program = (sys.executable, "-m", "tests.support.cluster.buggy", str(directory))
+            node.start()
+        await until_connected(cluster)
+        yield cluster
+
+        # The harness accepts no traceback in a log.
+        for node in cluster.nodes:
+            node.kill()
+            node.log_path.write_text(re.sub(r".*planted bug.*\n", "", node.log_path.read_text()))
+
+
+def test_the_other_alerts_are_raised_by_their_problems() -> None:
     done = subprocess.run(["promtool", "test", "rules", CASES], capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+async def test_a_rolling_restart_raises_nothing_but_many_elections_do(tmp_path: Path) -> None:
+    """In this restart, each of five nodes is the leader when its turn comes."""
+    async with running(tmp_path, 5, options=CALM) as cluster:
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
+        await transfer_leadership(cluster, cluster.nodes[0])
+        await until_connected(cluster)
+        await prometheus.scrape()
+        prometheus.hold(minutes=15)
+        for node, successor in zip(cluster.nodes, [*cluster.nodes[1:], cluster.nodes[0]], strict=True):
+            await transfer_leadership(cluster, successor)
+            await node.terminate()
+            await use_both_apis(cluster, successor)
+            for _ in range(3):
+                await prometheus.scrape()
+            node.start()
+            await until_connected(cluster)
+            await until_reported(cluster.nodes, "raftkv_has_leader", 1, prometheus.headers)
+            await prometheus.scrape()
+            prometheus.hold(minutes=1)
+        prometheus.hold(minutes=20)
+        prometheus.expect_none_so_far()
+
+        for node in (*cluster.nodes[1:], cluster.nodes[0]):
+            await transfer_leadership(cluster, node)
+            await prometheus.scrape()
+        prometheus.expect(warning={"RaftkvLeaderChanges": 1})
+    prometheus.check(tmp_path)
+
+
+@pytest.mark.parametrize("job", ["raftkv", "another-name"])
+async def test_the_critical_alert_lasts_from_the_loss_of_the_quorum_to_its_return(
+    tmp_path: Path, job: str
+) -> None:
+    async with running(tmp_path, options=CALM) as cluster:
+        last, *others = cluster.nodes
+        user = await monitoring_user(cluster)
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, job), user, interval_s=120)
+        await until_connected(cluster)
+        await prometheus.scrape()
+        prometheus.hold(minutes=10)
+        prometheus.expect_none_so_far()
+
+        for node in others:
+            node.kill()
+            await until_reported([last], f'raftkv_peer_connected{{peer="{node.name}"}}', 0)
+        await until_reported([last], "raftkv_has_leader", 0)
+        await prometheus.scrape()
+        prometheus.hold(minutes=10)
+        alone = {"RaftkvNodeDown": 2, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 2}
+        prometheus.expect(critical=NO_QUORUM, warning=alone)
+
+        last.kill()
+        await prometheus.scrape()
+        prometheus.hold(minutes=12 * 60)
+        prometheus.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 3})
+
+        # The only node that runs can't check the token of Prometheus.
+        last.start()
+        await cluster.until_serving(last)
+        assert (await cluster.request("GET", last, "/metrics", headers=user)).status == 503
+        await prometheus.scrape()
+        prometheus.hold(minutes=10)
+        prometheus.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 3})
+
+        for node in others:
+            node.start()
+        await until_connected(cluster)
+        await until_reported(cluster.nodes, "raftkv_has_leader", 1, user)
+        await prometheus.scrape()
+        prometheus.expect()
+    prometheus.check(tmp_path)
+
+
+async def test_nodes_that_never_respond_or_are_no_longer_discovered(tmp_path: Path) -> None:
+    async with running(tmp_path, start=False) as cluster:
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
+        await prometheus.scrape()
+        prometheus.hold(minutes=48 * 60)
+        prometheus.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 3})
+        prometheus.jobs.clear()
+        await prometheus.scrape()
+        prometheus.hold(minutes=12 * 60)
+        prometheus.expect(critical=NO_QUORUM)
+    prometheus.check(tmp_path)
+
+
+@pytest.mark.parametrize("jobs", [("raftkv", "raftkv"), ("east", "west")], ids=["one job", "two jobs"])
+async def test_a_healthy_group_hides_no_outage_of_another(tmp_path: Path, jobs: tuple[str, str]) -> None:
+    for name in ("g1", "g2"):
+        (tmp_path / name).mkdir()
+    async with running(tmp_path / "g1", 1) as home, running(tmp_path / "g2", 2, options=CALM) as other:
+        user = await monitoring_user(home)
+        group = {"name": "g2", "urls": [node.url for node in other.nodes]}
+        assert (await home.request("POST", home.nodes[0], "/v1/groups", json=group)).status == 200
+        await until_reported(other.nodes, "raftkv_has_leader", 1, user)
+        await until_connected(other)
+        targets = dict.fromkeys(home.nodes, jobs[0]) | dict.fromkeys(other.nodes, jobs[1])
+        prometheus = Prometheus(targets, user, interval_s=300)
+        await prometheus.scrape()
+        prometheus.hold(minutes=20)
+        prometheus.expect_none_so_far()
+
+        # During an upgrade, the nodes of one group may not name their cluster yet.
+        upgrading = Prometheus(targets, user)
+        await upgrading.scrape()
+        label = f',cluster_id="{(await other.running_status(other.nodes[0]))["cluster_id"]}"'
+        samples = upgrading.scrapes[0]
+        for series in [each for each in samples if each.startswith("raftkv_node_info")]:
+            samples[series.replace(label, "")] = samples.pop(series)
+        upgrading.hold(minutes=2)
+        upgrading.expect_none_so_far()
+
+        first, last = other.nodes
+        first.kill()
+        await until_reported([last], f'raftkv_peer_connected{{peer="{first.name}"}}', 0)
+        await until_reported([last], "raftkv_has_leader", 0)
+        await prometheus.scrape()
+        prometheus.hold(minutes=10)
+        alone = {"RaftkvNodeDown": 1, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 1}
+        prometheus.expect(critical=NO_QUORUM, warning=alone)
+
+        # After a day, only the home cluster tells that the group exists.
+        last.kill()
+        await prometheus.scrape()
+        prometheus.hold(minutes=30 * 60)
+        prometheus.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 2} if jobs[1] == "raftkv" else {})
+    upgrading.check(tmp_path)
+    prometheus.check(tmp_path)
+
+
+@pytest.mark.parametrize("path", ["/v1/txn", "/v3/kv/range"])
+async def test_errors_for_lack_of_a_quorum(tmp_path: Path, path: str) -> None:
+    options = ["--request-timeout-ms", "100"]
+    async with running(tmp_path, 2, options=options) as cluster:
+        lost, node = cluster.nodes
+        prometheus = Prometheus({node: "raftkv"}, credentials())
+        lost.kill()
+        await until_reported([node], f'raftkv_peer_connected{{peer="{lost.name}"}}', 0)
+        await until_reported([node], "raftkv_has_leader", 0)
+        await prometheus.scrape()
+        body = ETCD_KEY if path.startswith("/v3") else {"then": [{"get": {"key": "k"}}]}
+        assert (await cluster.request("POST", node, path, json=body)).status == 503
+        await prometheus.scrape()
+    prometheus.repeat(minutes=10)
+    warnings = {"RaftkvErrors": 1, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 1}
+    prometheus.expect(critical=NO_QUORUM, warning=warnings)
+    prometheus.check(tmp_path)
+
+
+async def test_bugs_raise_warnings_but_mistakes_of_clients_do_not(tmp_path: Path) -> None:
+    async with running_with_bugs(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        prometheus = Prometheus({node: "raftkv"}, await monitoring_user(cluster))
+        await prometheus.scrape()
+        await use_both_apis(cluster, node)
+        await prometheus.scrape()
+        prometheus.repeat(minutes=10)
+        prometheus.expect_none_so_far()
+        prometheus.check(tmp_path)
+
+        (tmp_path / "reads-fail").touch()
+        for method, path, body in (
+            ("GET", "/v1/kv/k", None),
+            ("POST", "/v1/calls", {"calls": [{"get": {"key": "k"}}]}),
+            ("POST", "/v3/kv/range", ETCD_KEY),
+        ):
+            prometheus = Prometheus({node: "raftkv"}, prometheus.headers)
+            await prometheus.scrape()
+            assert (await cluster.request(method, node, path, json=body)).status == 500
+            await prometheus.scrape()
+            prometheus.repeat(minutes=10)
+            prometheus.expect(warning={"RaftkvErrors": 1})
+            prometheus.check(tmp_path)
+        (tmp_path / "reads-fail").unlink()
+
+        prometheus = Prometheus({node: "raftkv"}, prometheus.headers)
+        await prometheus.scrape()
+        (tmp_path / "task-fails").touch()
+        await cluster.logged(node, "Background task failed")
+        await prometheus.scrape()
+        prometheus.expect(warning={"RaftkvTaskFails": 1})
+        prometheus.check(tmp_path)
+
+
+async def test_a_leader_stays_while_all_disks_hang(tmp_path: Path) -> None:
+    async with running_with_bugs(tmp_path, 2, [*CALM, "--disk-timeout-ms", "600000"]) as cluster:
+        leader = await cluster.leader()
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
+        (tmp_path / "disk-hangs").touch()
+
+        async def is_stuck() -> bool:
+            await cluster.put(leader, "k", "v", "?timeout=500ms")
+            return bool((await cluster.running_status(leader))["log_stuck"])
+
+        await cluster.until(is_stuck, "the log is stuck")
+        await until_reported(cluster.nodes, "raftkv_log_stuck", 1)
+        await prometheus.scrape()
+    prometheus.hold(minutes=1)
+    prometheus.expect(critical={"RaftkvLogStuck": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_an_alarm_of_etcd(tmp_path: Path) -> None:
+    async with running(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        prometheus = Prometheus({node: "raftkv"}, credentials())
+        alarm = {"action": "ACTIVATE", "alarm": "NOSPACE", "memberID": "1"}
+        assert (await cluster.request("POST", node, "/v3/maintenance/alarm", json=alarm)).status == 200
+        await until_reported([node], 'raftkv_etcd_alarm{alarm="NOSPACE"}', 1)
+        await prometheus.scrape()
+    prometheus.expect(critical={"RaftkvEtcdAlarm": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_a_disk_with_too_little_space(tmp_path: Path) -> None:
+    async with running(tmp_path, 1, options=["--min-free-disk", str(1 << 60)], start=False) as cluster:
+        (node,) = cluster.nodes
+        node.start()
+        prometheus = Prometheus({node: "raftkv"}, credentials())
+        await until_reported([node], "raftkv_disk_full", 1)
+        await until_reported([node], "raftkv_has_leader", 1)
+        await prometheus.scrape()
+    prometheus.hold(minutes=2)
+    prometheus.expect(critical={"RaftkvDiskFull": 1})
+    prometheus.check(tmp_path)

@@ -20,5 +20,5 @@ def test_every_alert_has_a_runbook_entry() -> None:
 
 
 def test_every_alert_is_tested() -> None:
-    cases = read("tests/system/deploy/alerts_test.yml")
-    assert set(re.findall(r'alertname="(\w+)"', cases)) == alerts()
+    cases = read("tests/system/deploy/alerts_test.yml") + read("tests/system/deploy/test_alerts.py")
+    assert set(re.findall(r'"(Raftkv\w+)"', cases)) == alerts()

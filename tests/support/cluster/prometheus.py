@@ -1,0 +1,110 @@
+"""Scrapes real nodes, and has ``promtool`` evaluate ``deploy/alerts.yml`` on what they have answered.
+
+The time is Prometheus' own: each scrape takes one interval, and a test lets minutes pass by repeating it.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from itertools import pairwise
+from pathlib import Path
+
+import aiohttp
+
+from tests.support.cluster.harness import Node
+
+RULES = Path(__file__).parents[3] / "deploy" / "alerts.yml"
+
+# These alerts tell the truth about a busy test machine, too.
+_FIRING = 'ALERTS{alertstate="firing", alertname!~"RaftkvSlowDisk|RaftkvOverloaded"}'
+
+# This has the value of each series, by its name and labels.
+Samples = dict[str, float]
+
+
+async def scrape(node: Node, headers: Mapping[str, str]) -> Samples:
+    """Return the node's metrics and ``up``. Like Prometheus, this counts any error as down."""
+    try:
+        async with aiohttp.request("GET", f"{node.url}/metrics", headers=headers) as response:
+            response.raise_for_status()
+            lines = (await response.text()).splitlines()
+    except aiohttp.ClientError:
+        return {"up": 0}
+    pairs = (line.rsplit(" ", 1) for line in lines if not line.startswith("#"))
+    return {"up": 1} | {series: float(value) for series, value in pairs}
+
+
+@dataclass
+class Prometheus:
+    """``jobs`` has the scrape job of each target. Call ``check`` to verify all expectations."""
+
+    jobs: dict[Node, str]
+    headers: Mapping[str, str] = field(default_factory=dict)
+    interval_s: int = 15
+    scrapes: list[Samples] = field(default_factory=list)
+    _expected: list[dict[str, object]] = field(default_factory=list)
+
+    async def scrape(self) -> None:
+        """Scrape all targets once. Their only labels are ``job`` and ``instance``."""
+        samples = {}
+        for node, job in self.jobs.items():
+            for series, value in (await scrape(node, self.headers)).items():
+                name, _, labels = series.removesuffix("}").partition("{")
+                samples[f'{name}{{job="{job}",instance="{node.port}",{labels}}}'] = value
+        self.scrapes.append(samples)
+
+    def hold(self, minutes: int) -> None:
+        """Let time pass in which nothing changes."""
+        self.scrapes += [self.scrapes[-1]] * (60 * minutes // self.interval_s)
+
+    def repeat(self, minutes: int) -> None:
+        """Let time pass in which the counters keep growing as between the last two scrapes."""
+        before, after = self.scrapes[-2:]
+        steps = {series: value - before.get(series, 0) for series, value in after.items() if _counts(series)}
+        for times in range(1, 60 * minutes // self.interval_s + 1):
+            self.scrapes.append(after | {each: after[each] + times * step for each, step in steps.items()})
+
+    def expect(self, *, critical: Mapping[str, int] = {}, warning: Mapping[str, int] = {}) -> None:
+        """Expect that exactly these alerts fire now, each as many times as given."""
+        samples = [
+            {"labels": f'{{alertname="{name}",severity="{severity}"}}', "value": count}
+            for severity, alerts in (("critical", critical), ("warning", warning))
+            for name, count in alerts.items()
+        ]
+        self._expect(f"count by (alertname, severity) ({_FIRING})", samples)
+
+    def expect_none_so_far(self) -> None:
+        """Expect that no alert has fired at any time."""
+        self._expect(f"last_over_time({_FIRING}[1y])", [])
+
+    def _expect(self, query: str, samples: object) -> None:
+        now_s = (len(self.scrapes) - 1) * self.interval_s
+        self._expected.append({"expr": query, "eval_time": f"{now_s}s", "exp_samples": samples})
+
+    def check(self, directory: Path) -> None:
+        rules, interval = RULES.read_text(), f"{self.interval_s}s"
+        used = sorted(each for each in set[str]().union(*self.scrapes) if each.partition("{")[0] in rules)
+        series = [{"series": each, "values": self._values(each)} for each in used]
+        test = {"interval": interval, "input_series": series, "promql_expr_test": self._expected}
+        path = directory / "scrapes.json"
+        path.write_text(
+            json.dumps({"rule_files": [str(RULES)], "evaluation_interval": interval, "tests": [test]})
+        )
+        done = subprocess.run(
+            ["promtool", "test", "rules", path], capture_output=True, text=True, check=False
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+
+    def _values(self, series: str) -> str:
+        """Return a series in the notation of ``promtool``. Prometheus marks it as stale when it vanishes."""
+        return " ".join(
+            f"{now[series]:f}" if series in now else "stale" if series in before else "_"
+            for before, now in pairwise([{}, *self.scrapes])
+        )
+
+
+def _counts(series: str) -> bool:
+    return series.partition("{")[0].endswith(("_total", "_count", "_sum", "_bucket"))
