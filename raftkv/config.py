@@ -12,6 +12,7 @@ import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
+from importlib.util import find_spec
 from math import inf
 from pathlib import Path
 from typing import Literal, NamedTuple, get_args
@@ -160,11 +161,15 @@ class Config:
 
     add_self: bool = field(default=False, metadata=_option(Subject.NODE))
     """With ``join``: a node without data adds itself to the members. If it has lost its disk, it replaces the
-    member that it was."""
+    member that it was, also from another address."""
 
     advertise_peer: Address | None = field(default=None, metadata=_option(Subject.ADDRESSES))
     """Address at which the other nodes reach this one. By default, it is the one in ``cluster``, or else
     ``peer_listen``."""
+
+    grpc_listen: Address | None = field(default=None, kw_only=True, metadata=_option(Subject.ADDRESSES))
+    """Another address for the gRPC calls of etcd's API, with the same TLS and limits as ``listen``. It is
+    only needed behind a proxy that offers both HTTP/2 and HTTP/1.1 over TLS."""
 
     metrics_listen: Address | None = field(default=None, metadata=_option(Subject.ADDRESSES))
     """Another address for ``/metrics`` and the health checks, without TLS and credentials."""
@@ -372,6 +377,8 @@ class Config:
             other = at.setdefault(str(address), name)
             if other != name:
                 raise BadConfig(f"--cluster gives {other} and {name} the same address {address}")
+        if self.grpc_listen is not None and find_spec("ngh2") is None:
+            raise BadConfig("--grpc-listen needs the package for gRPC: run pip install 'raftkv[etcd]'")
         self._check_advertised()
         self._check_restore()
         self._check_tls()
@@ -521,6 +528,7 @@ class Config:
         named = (
             self.listen,
             self.peer_listen,
+            self.grpc_listen,
             self.metrics_listen,
             self.advertise_peer,
             *self.cluster.values(),

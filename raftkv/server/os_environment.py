@@ -88,7 +88,7 @@ class RealEnvironment:
     def other_groups(self) -> HttpGroups:
         config, certificates = self._config, self.secrets.certificates
         tls = None if certificates is None else lambda: certificates.current.outgoing
-        most = max_forwarded(config.max_connections, has_tls=config.has_tls)
+        most = max_forwarded(config.max_connections, tls_ports=_tls_ports(config))
         return HttpGroups(tls, self.secrets.root_tokens, most)
 
     def front_end(self, database: NodeDatabase) -> RestFrontEnd:
@@ -122,11 +122,15 @@ class RestFrontEnd:
     def __init__(
         self, config: Config, database: NodeDatabase, limits: ApiLimits, certificates: Certificates | None
     ) -> None:
-        self._listen, self._metrics_listen = config.listen, config.metrics_listen
+        self._config = config
         self._audit = None if config.audit_log is None else AuditLog(config.audit_log, config.node_id)
         self._api = RestServer(database, limits, self._audit, EtcdApi)
         self._acceptor = client_acceptor(self._api, certificates, self._api.clients.make_room)
         self._monitoring = TcpAcceptor(self._api.monitoring)
+
+        # Both ports lead to one server, so they share its limits, its admission and its orderly stop.
+        grpc_tls = None if certificates is None else lambda: certificates.current.grpc
+        self._grpc = TcpAcceptor(self._api, self._api.clients.make_room, tls=grpc_tls)
 
     async def open(self) -> None:
         try:
@@ -134,12 +138,16 @@ class RestFrontEnd:
                 self._audit.check()
         except OSError as error:
             raise StartError(f"cannot write the audit log: {error}", EXIT_UNUSABLE) from None
-        await listen(self._acceptor, self._listen)
-        if self._metrics_listen is not None:
-            await listen(self._monitoring, self._metrics_listen, "--metrics-listen")
+        config = self._config
+        await listen(self._acceptor, config.listen)
+        if config.grpc_listen is not None:
+            await listen(self._grpc, config.grpc_listen, "--grpc-listen")
+        if config.metrics_listen is not None:
+            await listen(self._monitoring, config.metrics_listen, "--metrics-listen")
 
     async def close(self) -> None:
         await self._acceptor.close()
+        await self._grpc.close()
 
     async def drain(self, within_s: float) -> None:
         await self._api.drain(within_s)
@@ -164,7 +172,7 @@ def limits_of(config: Config, memory_bytes: int = 0) -> ApiLimits:
         request_timeout_ms=config.request_timeout_ms,
         max_request_timeout_ms=config.max_request_timeout_ms,
         max_watches=config.max_watches,
-        max_connections=max_connections(config.max_connections, has_tls=config.has_tls),
+        max_connections=max_connections(config.max_connections, tls_ports=_tls_ports(config)),
         keep_alive_s=config.keep_alive_s,
         max_buffer_bytes=int(min(config.max_buffer_bytes, buffer_bytes)),
         allow_host=config.known_hosts,
@@ -180,9 +188,6 @@ RESERVED = 256
 # This many of the reserved descriptors are for connections to other groups.
 _MIN_FORWARDED = 64
 
-# TLS handshakes may be in progress at both the client port and the peer port.
-_HANDSHAKES = 2 * MAX_HANDSHAKES
-
 # The default is at most this many connections, because each connection takes memory, too.
 _MAX_DEFAULT_CONNECTIONS = 30_000
 
@@ -196,29 +201,37 @@ def raise_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-def max_connections(wanted: int, *, has_tls: bool = False) -> int:
+def max_connections(wanted: int, *, tls_ports: int = 0) -> int:
     """Return the maximum number of client connections: ``wanted``, or the default if that is 0, within this
     process's limit of open files.
     """
-    room = _unreserved(has_tls=has_tls)
+    room = _unreserved(tls_ports=tls_ports)
 
     # The default leaves a quarter for connections to other groups (``max_forwarded``).
     return min(wanted, room) if wanted else min(_MAX_DEFAULT_CONNECTIONS, room * 3 // 4)
 
 
-def max_forwarded(wanted: int, *, has_tls: bool = False) -> int:
+def max_forwarded(wanted: int, *, tls_ports: int = 0) -> int:
     """Return the maximum number of connections to other groups: what the clients
     (``max_connections``) leave.
     """
-    return max(_MIN_FORWARDED, _unreserved(has_tls=has_tls) - max_connections(wanted, has_tls=has_tls))
+    return max(
+        _MIN_FORWARDED, _unreserved(tls_ports=tls_ports) - max_connections(wanted, tls_ports=tls_ports)
+    )
 
 
-def _unreserved(*, has_tls: bool) -> int:
+def _tls_ports(config: Config) -> int:
+    """Return the number of ports at which TLS handshakes may be in progress."""
+    addresses = (config.listen, config.peer_listen, config.grpc_listen)
+    return sum(each is not None for each in addresses) if config.has_tls else 0
+
+
+def _unreserved(*, tls_ports: int) -> int:
     """Return the number of file descriptors that connections may use."""
     soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY:
         return sys.maxsize
-    reserved = RESERVED + (_HANDSHAKES if has_tls else 0)
+    reserved = RESERVED + tls_ports * MAX_HANDSHAKES
 
     # With a very low limit, only half of the limit is reserved.
     return max(soft - reserved, soft // 2)

@@ -230,6 +230,7 @@ def _config(options: dict[str, Any]) -> Config:
 def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
     try:
         advertised, cluster = options["advertise_peer"], parse_cluster(options["cluster"])
+        grpc = options["grpc_listen"]
         metrics = options["metrics_listen"]
         if options["peer_listen"] is None:
             # The host in --cluster isn't used, because the peer port is opened to other machines only on
@@ -239,6 +240,7 @@ def _serve(options: dict[str, Any], end_if_told: Callable[[], None]) -> None:
         options.update(
             listen=Address.parse(options["listen"], "--listen"),
             peer_listen=Address.parse(options["peer_listen"], "--peer-listen"),
+            grpc_listen=Address.parse(grpc, "--grpc-listen") if grpc else None,
             metrics_listen=Address.parse(metrics, "--metrics-listen") if metrics else None,
             cluster=cluster,
             join=parse_join(options["join"]),

@@ -13,7 +13,9 @@ def warn_if_exposed(config: Config, *, requires_credentials: bool) -> None:
     authenticate.
     """
     requires_credentials = requires_credentials or config.client_cert_auth
-    is_local = config.listen.is_loopback and config.peer_listen.is_loopback
+    options = {"listen": config.listen, "peer_listen": config.peer_listen, "grpc_listen": config.grpc_listen}
+    addresses = {name: address for name, address in options.items() if address is not None}
+    is_local = all(address.is_loopback for address in addresses.values())
     if is_local or config.insecure or (config.has_tls and requires_credentials):
         return
     if config.has_tls:
@@ -27,6 +29,5 @@ def warn_if_exposed(config: Config, *, requires_credentials: bool) -> None:
         missing.append("--root-token-file or --client-cert-auth" if config.has_tls else "--root-token-file")
     logger.warning(
         f"{risk} can read and change all data. Set {', and '.join(missing)}, or --insecure to accept this",
-        listen=str(config.listen),
-        peer_listen=str(config.peer_listen),
+        **{name: str(address) for name, address in addresses.items()},
     )

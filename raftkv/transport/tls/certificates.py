@@ -52,6 +52,8 @@ class Validity(NamedTuple):
 class Contexts:
     # This context accepts clients, whose certificates are optional.
     clients: NodeContext
+    # This context is like ``clients``, but prefers HTTP/2.
+    grpc: NodeContext
     # This context accepts other nodes.
     peers: NodeContext
     # This context connects to other nodes.
@@ -89,7 +91,8 @@ def load(files: TlsFiles, host: str = "", connections: VerifiedConnections | Non
     """
     try:
         *_, cas = (path.read_bytes() for path in (files.certificate, files.key, files.ca))
-        clients, peers, outgoing = (_context(files, is_server=each) for each in (True, True, False))
+        clients, grpc, peers = (_context(files, is_server=True) for _ in range(3))
+        outgoing = _context(files, is_server=False)
         authorities = Authorities(
             frozenset(b"".join(each.split()) for each in _PEM.findall(cas)),
             tuple(_validity(each).expires_s for each in peers.get_ca_certs()),
@@ -100,13 +103,15 @@ def load(files: TlsFiles, host: str = "", connections: VerifiedConnections | Non
         chain = _chain(files, _try(files, peers, outgoing, host), clients)
     except OSError as error:
         raise CertificateError(f"can't read {error.filename or 'the TLS files'}: {error.strerror}") from None
-    clients.verify_mode = ssl.CERT_OPTIONAL
+    clients.verify_mode = grpc.verify_mode = ssl.CERT_OPTIONAL
     # Only gRPC is served over HTTP/2, and its clients offer nothing else. So HTTP/1.1 is preferred.
     clients.set_alpn_protocols(["http/1.1", "h2"])
+    # A proxy may offer both protocols for gRPC, too. It needs a port of its own (decision 118).
+    grpc.set_alpn_protocols(["h2", "http/1.1"])
     connections = connections or VerifiedConnections()
-    for context in (clients, peers, outgoing):
+    for context in (clients, grpc, peers, outgoing):
         context.authorities, context.connections = authorities, connections
-    return Contexts(clients, peers, outgoing, tuple(map(_validity, chain)))
+    return Contexts(clients, grpc, peers, outgoing, tuple(map(_validity, chain)))
 
 
 def _context(files: TlsFiles, *, is_server: bool) -> NodeContext:

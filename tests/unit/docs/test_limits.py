@@ -17,6 +17,7 @@ from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS, MAX_USER_PERMISS
 from raftkv.kv.commands.cost import most_leased
 from raftkv.kv.store.lease import MAX_LEASES
 from raftkv.server import os_environment
+from raftkv.transport.tls.listener import MAX_HANDSHAKES
 from tests.support.api.node import DEFAULT_LIMITS
 from tests.support.pages import read
 
@@ -60,7 +61,8 @@ LIMITS = {
     "client connections, for each node": (
         f"{os_environment._MAX_DEFAULT_CONNECTIONS:,}, "
         f"or three quarters of the limit of open files less {os_environment.RESERVED} "
-        f"(less {os_environment.RESERVED + os_environment._HANDSHAKES} with encryption)"
+        f"(less {os_environment.RESERVED + 2 * MAX_HANDSHAKES} with encryption, "
+        f"or {os_environment.RESERVED + 3 * MAX_HANDSHAKES} if there is also `--grpc-listen`)"
     ),
     "memory for requests and responses in progress, for each node": size(DEFAULTS["max_buffer_bytes"]),
     "failed logins from one address": (

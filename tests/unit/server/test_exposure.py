@@ -35,3 +35,11 @@ def test_other_machines_can_use_it(host: str) -> None:
 
 def test_only_this_machine_can_use_it() -> None:
     assert warnings("127.0.0.1") == warnings("localhost") == []
+
+
+def test_only_the_port_for_grpc_is_exposed() -> None:
+    local, me = Address("127.0.0.1", 8001), NodeId("n1")
+    config = Config(me, Path("data"), local, local, {me: local}, grpc_listen=Address("10.0.0.1", 2379))
+    with capture_logs() as lines:
+        warn_if_exposed(config, requires_credentials=False)
+    assert [line["grpc_listen"] for line in lines] == ["10.0.0.1:2379"]

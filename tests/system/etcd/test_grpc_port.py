@@ -1,0 +1,124 @@
+"""``--grpc-listen``: a second client port, which prefers HTTP/2 and shares everything else with the first."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+import ssl
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager, closing
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import grpc
+import pytest
+
+from raftkv import Node
+from raftkv.config import Address, Config
+from raftkv.errors import StartError
+from raftkv.launcher import free_ports
+from raftkv.server.os_environment import limits_of
+from raftkv.transport.tls.listener import MAX_HANDSHAKES
+from tests.support.certificates import user_files
+from tests.support.etcd.grpc_client import fails, message_types
+from tests.support.server.embedded import ADVICE, OLD, configs, requiring, running
+from tests.support.waiting import DEADLINE_S
+
+
+def secured(directory: Path, **more: Any) -> tuple[Config, Address]:
+    address = Address("127.0.0.1", *free_ports(1))
+    (config,) = requiring(directory, grpc_listen=address, **more)
+    return config, address
+
+
+@asynccontextmanager
+async def like_a_proxy(address: Address) -> AsyncIterator[tuple[asyncio.StreamReader, asyncio.StreamWriter]]:
+    """Connect, and offer both protocols."""
+    ca, cert, key = user_files()
+    context = ssl.create_default_context(cafile=ca)
+    context.load_cert_chain(cert, key)
+    context.set_alpn_protocols(["h2", "http/1.1"])
+    reader, writer = await asyncio.open_connection(address.host, address.port, ssl=context)
+    with closing(writer):
+        yield reader, writer
+
+
+def channel_to(address: Address, *, has_certificate: bool = True) -> grpc.Channel:
+    ca, cert, key = (path.read_bytes() for path in user_files())
+    own = (key, cert) if has_certificate else ()
+    return grpc.secure_channel(str(address), grpc.ssl_channel_credentials(ca, *own))
+
+
+def read_key(channel: grpc.Channel, token: str = "") -> bytes:
+    path, request, response = message_types("Range")
+    call = channel.unary_unary(path, request.SerializeToString, response.FromString)
+    return bytes(call(request(key=b"k"), timeout=DEADLINE_S, metadata=[("token", token)]).kvs[0].value)
+
+
+async def test_each_port_chooses_its_protocol(tmp_path: Path) -> None:
+    config, address = secured(tmp_path)
+    async with running(config):
+        for port, expected in ((config.listen, "http/1.1"), (address, "h2")):
+            async with like_a_proxy(port) as (_, writer):
+                assert writer.get_extra_info("ssl_object").selected_alpn_protocol() == expected
+
+
+async def test_it_requires_the_same_certificates_and_credentials(tmp_path: Path) -> None:
+    (file := tmp_path / "root.token").write_text(OLD)
+    config, address = secured(tmp_path, root_token_file=file)
+    async with running(config):
+        with channel_to(address, has_certificate=False) as stranger, fails("UNAUTHENTICATED", ADVICE):
+            await asyncio.to_thread(read_key, stranger, OLD)
+        with channel_to(address) as known:
+            with fails("UNAUTHENTICATED", "invalid auth token"):
+                await asyncio.to_thread(read_key, known, "wrong")
+            assert await asyncio.to_thread(read_key, known, OLD) == b"v"
+
+
+async def test_both_ports_share_the_limit_of_connections(tmp_path: Path) -> None:
+    config, address = secured(tmp_path, max_connections=1)
+    async with Node(config) as node, AsyncExitStack() as stack:
+        await node.barrier()
+        reader, writer = await stack.enter_async_context(like_a_proxy(config.listen))
+        writer.write(b"GET /v1/watch?prefix=k HTTP/1.1\r\nHost: localhost\r\n\r\n")
+        assert b" 200 " in await reader.readline()
+        reader, writer = await stack.enter_async_context(like_a_proxy(address))
+        writer.write(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")
+        assert b"--max-connections" in await reader.read()
+
+
+async def test_a_stop_ends_its_streams_and_closes_it(tmp_path: Path) -> None:
+    config, address = secured(tmp_path)
+    path, request, response = message_types("Watch")
+    with channel_to(address) as channel:
+        async with running(config):
+            call = channel.stream_stream(path, request.SerializeToString, response.FromString)
+            watch = call(iter([request(create_request={"key": b"k"})]), timeout=DEADLINE_S)
+            assert (await asyncio.to_thread(next, watch)).created
+        with fails("UNAVAILABLE", "etcdserver: "):
+            await asyncio.to_thread(next, watch)
+    with pytest.raises(ConnectionRefusedError):
+        socket.create_connection((address.host, address.port))
+
+
+def test_its_handshakes_have_descriptors_of_their_own(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("resource.getrlimit", lambda kind: (4096, 4096))
+    config, _ = secured(tmp_path, max_connections=4096)
+    without = limits_of(replace(config, grpc_listen=None)).max_connections
+    assert limits_of(config).max_connections == without - MAX_HANDSHAKES
+
+
+async def test_an_address_that_is_in_use(tmp_path: Path) -> None:
+    (config,) = configs(tmp_path, 1)
+    with pytest.raises(StartError, match="another address with --grpc-listen"):
+        async with Node(replace(config, grpc_listen=config.listen)):
+            pass
+
+
+def test_it_needs_the_package_for_grpc(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.config.find_spec", lambda name: None)
+    with pytest.raises(StartError, match=r"pip install 'raftkv\[etcd\]'"):
+        secured(tmp_path)
