@@ -8,6 +8,7 @@ in the same log (``kv/machine/custom_machine.py``).
 from __future__ import annotations
 
 import asyncio
+from functools import partial
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
@@ -78,6 +79,9 @@ class Node:
         self._config = config
         self._guest = machine
         self._process: NodeRuntime | None = None
+
+        # This is true while the node looks for its cluster and loads its data, also when it joins again.
+        self._is_starting = True
 
         # This is set if the node has had to wait for its cluster to be created.
         self._bootstrap: Waiting | None = None
@@ -261,11 +265,14 @@ class Node:
         secrets = await Secrets.load(config)
         lock = lock_data_dir(files, config.data_dir)
         try:
-            identity = await restoring.enter(config, files, http_discovery(config, secrets), on_waiting)
-            machine = KvMachine() if self._guest is None else HostMachine(self._guest)
-            begin = await joining.to_its_end(lambda: start.read(config, files, identity, machine))
-            self._process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
-            await self._process.run(on_open)
+            while self._is_starting:
+                identity = await restoring.enter(config, files, http_discovery(config, secrets), on_waiting)
+                machine = KvMachine() if self._guest is None else HostMachine(self._guest)
+                begin = await joining.to_its_end(partial(start.read, config, files, identity, machine))
+                self._process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
+                self._is_starting = False
+                await self._process.run(on_open)
+                self._is_starting = self._process.must_rejoin
         finally:
             lock.release()
 
@@ -285,11 +292,11 @@ class Node:
             StartError: The node had failed before.
         """
         if self._running is not None:
-            if self._process is None:
+            if self._is_starting:
                 self._running.cancel()
             elif not self._running.done():
-                self._process.stop("stopped by its program")
-            await asyncio.gather(self._running, return_exceptions=self._process is None)
+                self._started.stop("stopped by its program")
+            await asyncio.gather(self._running, return_exceptions=self._is_starting)
 
     async def __aenter__(self) -> Self:
         await self.start()

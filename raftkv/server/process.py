@@ -81,30 +81,38 @@ async def _serve(config: Config) -> None:
         asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, secrets.reload)
     lock = lock_data_dir(files, config.data_dir)
     try:
-        entering = asyncio.ensure_future(restoring.enter(config, files, http_discovery(config, secrets)))
-        signals = StopSignals(lambda _: entering.cancel())
-        with suppress(asyncio.CancelledError):
-            identity = await entering
-
-        # The signal may have come too late to cancel anything, so check for it explicitly.
-        if signals.received:
-            return
-
-        # The loaded data isn't garbage, and scanning it would double the time for loading.
-        gc.disable()
-        begin = start.read(config, files, identity)
-        process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
-        signals.stop = process.stop
-        # The loaded data lives as long as the process, so exclude it from garbage collection.
-        gc.collect()
-        gc.freeze()
-        gc.set_threshold(*_GC_THRESHOLDS)
-        gc.enable()
-        with _timed_collections(process.histograms.gc_pause):
-            await process.run()
-        logger.info("Stopped")
+        signals = StopSignals(lambda _: None)
+        while await _run_node(config, files, secrets, signals):
+            pass
     finally:
         lock.release()
+
+
+async def _run_node(config: Config, files: OsFiles, secrets: Secrets, signals: StopSignals) -> bool:
+    """Find the cluster, load the data, and run the node. Returns whether that must be repeated."""
+    entering = asyncio.ensure_future(restoring.enter(config, files, http_discovery(config, secrets)))
+    signals.stop = lambda _: entering.cancel()
+    with suppress(asyncio.CancelledError):
+        identity = await entering
+
+    # The signal may have come too late to cancel anything, so check for it explicitly.
+    if signals.received:
+        return False
+
+    # The loaded data isn't garbage, and scanning it would double the time for loading.
+    gc.disable()
+    begin = start.read(config, files, identity)
+    process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
+    signals.stop = process.stop
+    # The loaded data lives as long as the process, so exclude it from garbage collection.
+    gc.collect()
+    gc.freeze()
+    gc.set_threshold(*_GC_THRESHOLDS)
+    gc.enable()
+    with _timed_collections(process.histograms.gc_pause):
+        await process.run()
+    logger.info("Stopped")
+    return process.must_rejoin
 
 
 class StopSignals:

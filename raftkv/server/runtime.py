@@ -39,7 +39,7 @@ from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.server.monitors.members import MemberTracker
 from raftkv.server.monitors.memory import MemoryMonitor
-from raftkv.server.monitors.self_add import add_self
+from raftkv.server.monitors.self_add import SelfAdd
 from raftkv.server.monitors.state_comparison import StateComparison
 from raftkv.server.revisions import RevisionWaiters
 from raftkv.server.service import NodeService
@@ -83,6 +83,9 @@ class NodeRuntime:
 
         # This is set to stop without finishing pending requests.
         self._stop_now = asyncio.Event()
+
+        # If this is true after ``run``, the caller must find the cluster again, and run a new node.
+        self.must_rejoin = False
 
         # The shards that this group served in the last turn.
         self._serving: bytes | None = None
@@ -171,6 +174,7 @@ class NodeRuntime:
         self._comparison = StateComparison(core, self._on_fatal)
         self._log_monitor = LogMonitor(core)
         self._alarms = AlarmMonitor(core.machine)
+        self._self_add = SelfAdd(core, self._stop_to_rejoin)
         self.service = NodeService(
             core,
             members=self._members,
@@ -261,7 +265,7 @@ class NodeRuntime:
             **self._history.background_work(),
         }
         if self._config.add_self:
-            work["add_self"] = partial(add_self, self._config, lambda: self._replica.node.log.last_index > 0)
+            work["add_self"] = self._self_add.run
         if self._damage.has_work:
             work["scrubbing"] = self._damage.run
         if self._environment.secrets.files:
@@ -329,12 +333,18 @@ class NodeRuntime:
 
     def stop(self, reason: str) -> None:
         """Transfer leadership, finish pending requests, and stop. The second call stops immediately."""
+        self.must_rejoin = False
         if self._stopping.is_set():
             logger.info("Stopping immediately", reason=reason)
             self._stop_now.set()
             return
         logger.info("Stopping", reason=reason)
         self._begin_to_stop()
+
+    def _stop_to_rejoin(self) -> None:
+        if not self._stopping.is_set():
+            self.must_rejoin = True
+            self._begin_to_stop()
 
     def _begin_to_stop(self) -> None:
         self.service.stopping = True

@@ -20,6 +20,7 @@ from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import (
     NO_MEMBERS,
     NO_SNAPSHOT,
+    NOTHING_LOST,
     Entry,
     EntryKind,
     HardState,
@@ -211,8 +212,10 @@ def begin_log(
     return member
 
 
-def has_empty_log(files: Files, directory: Path, identity: NodeIdentity) -> bool:
-    """Whether the node knows its cluster, but was never added to it. Raises ``StartError``."""
+def has_empty_log(files: Files, directory: Path, identity: NodeIdentity, *, any_term: bool = False) -> bool:
+    """Whether the node knows its cluster, but has never had an entry of it. Unless ``any_term`` is true, it
+    must not know a term either. Raises ``StartError``.
+    """
     names = _names(files, directory)
     if len(numbered_segments(names)) != 1 or SnapshotFiles(files, directory, identity.owner).paths():
         return False
@@ -221,7 +224,21 @@ def has_empty_log(files: Files, directory: Path, identity: NodeIdentity) -> bool
     except DamageError:
         # The start repairs or reports the damage.
         return False
-    return not log.entries and log.hard_state == NO_HARD_STATE
+    if log.entries or log.lost_end is not NOTHING_LOST:
+        return False
+    return any_term or log.hard_state == NO_HARD_STATE
+
+
+def leave_cluster(files: Files, directory: Path, identity: NodeIdentity) -> NodeIdentity:
+    """Give a directory with an empty log a new identity without a cluster, durably, and return it. Raises
+    ``StartError`` (73, 74) if the disk fails.
+    """
+    # NB: the manifest goes first, because next to such an identity, its count of starts would mean damage.
+    if MANIFEST_NAME in _names(files, directory):
+        _remove(files, [directory / MANIFEST_NAME])
+    unused = NodeIdentity(identity.node_id, random_id(files))
+    write_identity(files, directory, unused)
+    return unused
 
 
 def _first_write(last: SnapshotMeta, beginning: NewCluster) -> Write:

@@ -56,6 +56,7 @@ from tools.mutants import paxos as paxos_mutants
 from tools.mutants import races
 from tools.mutants import reads as reads_mutants
 from tools.mutants import scripted as scripted_mutants
+from tools.mutants import self_add as self_add_mutants
 from tools.mutants import sharding as sharding_mutants
 from tools.mutants import snapshots as snapshots_mutants
 from tools.mutants import time as time_mutants
@@ -371,6 +372,7 @@ _MUTANTS: tuple[Mutant, ...] = (
     *full_log_mutants.ALL,
     *history_mutants.ALL,
     *joined_calls_mutants.ALL,
+    *self_add_mutants.ALL,
 )
 # Random runs notice these mutants too rarely, so each has a scenario instead.
 _RACES = {

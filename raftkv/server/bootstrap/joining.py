@@ -2,7 +2,8 @@
 the other initial members in ``--cluster``, or it asks the members in ``--join``. With both options, it joins
 the cluster if that exists, and creates it otherwise.
 
-This happens once. Afterwards, the cluster is in the data directory, and the members are in the log.
+This happens once. Afterwards, the cluster is in the data directory, and the members are in the log. Only a
+node that has received nothing yet asks again, and follows ``--join`` to another cluster.
 """
 
 from __future__ import annotations
@@ -24,7 +25,7 @@ from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.bootstrap.discovery import Discovery
 from raftkv.server.bootstrap.initial_members import Bootstrap, Rejected, Waiting
 from raftkv.server.bootstrap.rules import RestoredMoment
-from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, open_identity
+from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, leave_cluster, open_identity
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, random_id, write_identity
 from raftkv.storage.segment import FileOwner
@@ -46,7 +47,7 @@ async def enter(
     ``on_waiting`` is called when the node waits for other initial members. Raises ``StartError``.
     """
     identity = open_identity(files, config.data_dir, config.node_id)
-    if identity.cluster_id and not (config.join and has_empty_log(files, config.data_dir, identity)):
+    if identity.cluster_id and not _may_change_cluster(config, files, identity):
         return identity
     async with discovery as others:
         # Without other initial members, no node would tell this node that the cluster exists already.
@@ -61,6 +62,11 @@ async def enter(
             if not may_join:
                 raise
             return join_existing(config, files, identity, rejected.cluster_id, config.data_dir)
+
+
+def _may_change_cluster(config: Config, files: Files, identity: NodeIdentity) -> bool:
+    # A node that has added itself may have learned a term, and then waited in vain for the data.
+    return bool(config.join) and has_empty_log(files, config.data_dir, identity, any_term=config.add_self)
 
 
 def join_existing(
@@ -88,7 +94,7 @@ async def _join(config: Config, files: Files, identity: NodeIdentity, others: Di
         write_identity(files, config.data_dir, identity)
         return identity
     if identity.cluster_id:
-        identity = NodeIdentity(config.node_id, random_id(files))
+        identity = leave_cluster(files, config.data_dir, identity)
     return begin_log(files, config.data_dir, identity, NewCluster(cluster_id, contacts))
 
 

@@ -1,8 +1,11 @@
 """With ``--add-self``, a node without data makes the requests of ``raftkv member add`` itself.
 
-- Only a node with an empty log does so. A member that was removed stays out.
-- If its id belongs to a member with another data directory, that member is removed first, but never while it
-  responds. This is an ordinary change of members: it needs a quorum of the others, and is never forced.
+- Only a node without data does so, and it adds itself only once. A member that was removed stays out.
+- If its id belongs to a member at another address or with another data directory, that member is removed
+  first, but only after no member has heard from it for a while. This is an ordinary change of members: it
+  needs a quorum of the others, and is never forced.
+- It only changes the cluster that its data directory names. If another one answers at ``--join``, the node
+  begins again, and ``bootstrap/joining.py`` moves the directory to that cluster.
 - Each attempt begins with the current list of members, so it doesn't matter where the previous attempt has
   ended.
 """
@@ -10,50 +13,145 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
 
 from raftkv.base.logs import get_logger
-from raftkv.config import Config
-from raftkv.errors import RaftkvError
+from raftkv.errors import ChangeRefused, NoQuorum, RaftkvError
+from raftkv.server.environment import NodeCore
+
+if TYPE_CHECKING:
+    from raftkv.client.async_client import AsyncClient
+    from raftkv.client.calls.cluster import Members
 
 logger = get_logger(__name__)
 
 _PAUSE_S = 1.0
 
+# A former member is removed after it was silent for this long, while the cluster had a leader. One look isn't
+# enough: the member may be restarting, or a new leader may not have heard from it yet.
+_SILENCE_S = 5.0
 
-async def add_self(config: Config, has_data: Callable[[], bool]) -> None:
-    """Add this node to the cluster at ``config.join``. Nothing is done once it ``has_data``."""
-    logged = ""
-    while True:
-        # An initial member needs no request: it gets its log as soon as there is a leader.
-        await asyncio.sleep(_PAUSE_S)
-        try:
-            if has_data() or await _maybe_add(config):
+# This limits the question to each member, and the removal. A removal that waited for long, for example for a
+# quorum, could hit a member that has returned meanwhile.
+_TIMEOUT_S = 2.0
+
+
+class SelfAdd:
+    def __init__(self, core: NodeCore, on_other_cluster: Callable[[], None]) -> None:
+        """``on_other_cluster`` is called if this node has no data, and the cluster at ``--join`` isn't the
+        one in its data directory.
+        """
+        self._config = core.config
+        self._cluster_id = core.identity.cluster_id
+        self._node = core.replica.node
+        self._on_other_cluster = on_other_cluster
+        self._has_added = False
+
+        # Since this time, each attempt has found the former member silent.
+        self._silent_since_s: float | None = None
+
+    async def run(self) -> None:
+        """Add this node to the cluster at ``--join``. Returns once it has data."""
+        logged = ""
+        while True:
+            # An initial member needs no request: it gets its log as soon as there is a leader.
+            await asyncio.sleep(_PAUSE_S)
+            if self._has_data:
                 return
-        except RaftkvError as error:
-            if str(error) != logged:
-                logged = str(error)
-                logger.warning("Adding this node to the cluster failed, retrying", reason=logged)
+            try:
+                async with self._client(self._config.join) as client:
+                    await self._attempt(client)
+            except RaftkvError as error:
+                self._silent_since_s = None
+                if str(error) != logged:
+                    logged = str(error)
+                    logger.warning("Adding this node to the cluster failed, retrying", reason=logged)
 
+    @property
+    def _has_data(self) -> bool:
+        """Whether the log has entries, or had some before it was damaged."""
+        return self._node.promised_index > 0
 
-async def _maybe_add(config: Config) -> bool:
-    # Only a node without data needs the client, so other nodes start without importing it.
-    from raftkv.client.async_client import AsyncClient  # noqa: PLC0415
+    async def _attempt(self, client: AsyncClient) -> None:
+        members = await client.members()
+        cluster = await client.cluster()
+        if self._has_data:
+            return
+        if cluster["cluster_id"] != self._cluster_id:
+            logger.warning(
+                "The cluster at --join has changed: this node has no data, so it joins the new one",
+                former_cluster_id=self._cluster_id,
+                cluster_id=cluster["cluster_id"],
+            )
+            self._on_other_cluster()
+        elif not self._has_added and await self._maybe_free_id(client, members):
+            await client.add_member(self._config.node_id, self._config.peer_address)
+            self._has_added = True
+            logger.info("Added this node to the cluster")
 
-    async with AsyncClient(
-        config.join,
-        learn=False,
-        ca=config.tls_ca,
-        cert=config.tls_cert,
-        key=config.tls_key,
-        token=config.root_token_file,
-    ) as client:
-        listed = next((each for each in (await client.members()).members if each.id == config.node_id), None)
-        if listed is not None:
-            if listed.healthy or not listed.rejected:
-                return False
-            logger.warning("This node has lost its data: removing the former member with its id")
-            await client.remove_member(config.node_id)
-        await client.add_member(config.node_id, config.peer_address)
-    logger.info("Added this node to the cluster")
-    return True
+    async def _maybe_free_id(self, client: AsyncClient, members: Members) -> bool:
+        """Remove a former member with this node's id, if it is due. Returns whether no member has the id."""
+        me = self._config.node_id
+        listed = next((each for each in members.members if each.id == me), None)
+        if listed is None:
+            return True
+        if listed.address == self._config.peer_address and not listed.rejected:
+            # This node is the member, or the others haven't tried its address yet.
+            self._silent_since_s = None
+            return False
+        if members.leader is None:
+            raise NoQuorum(f"the former member {me} can't be removed while the cluster has no leader")
+        if listed.healthy or await self._is_heard_by_any(client):
+            raise ChangeRefused(
+                f"the member {me} at {listed.address} responds, so it isn't replaced. Stop it, or give this "
+                "node another --id"
+            )
+        now_s = asyncio.get_running_loop().time()
+        if self._silent_since_s is None:
+            self._silent_since_s = now_s
+        if now_s - self._silent_since_s < _SILENCE_S or self._has_data:
+            return False
+        logger.warning(
+            "This node has lost its data: removing the former member with its id", address=listed.address
+        )
+        await client.remove_member(me, timeout=_TIMEOUT_S)
+        return True
+
+    async def _is_heard_by_any(self, client: AsyncClient) -> bool:
+        """Whether the former member responds to this node, or to any member that responds to this node.
+
+        The view of one member isn't enough, because only its own link may be broken.
+        """
+        urls = [each["url"] for each in (await client.cluster())["members"]]
+        others = [url for url in urls if url and url != self._config.client_url]
+        if any(await asyncio.gather(*map(self._is_heard_by, others))):
+            return True
+
+        # The member may have returned while this node waited for those that are down.
+        return self._lists_as_healthy(await client.members())
+
+    async def _is_heard_by(self, url: str) -> bool:
+        try:
+            async with self._client([url]) as client:
+                members = await client.members(timeout=_TIMEOUT_S)
+                return client.cluster_id == self._cluster_id and self._lists_as_healthy(members)
+        except RaftkvError:
+            return False
+
+    def _lists_as_healthy(self, members: Members) -> bool:
+        return any(each.id == self._config.node_id and each.healthy for each in members.members)
+
+    def _client(self, urls: Sequence[str]) -> AsyncClient:
+        # Only a node without data needs the client, so other nodes start without importing it.
+        from raftkv.client.async_client import AsyncClient  # noqa: PLC0415
+
+        config = self._config
+        return AsyncClient(
+            urls,
+            learn=False,
+            ca=config.tls_ca,
+            cert=config.tls_cert,
+            key=config.tls_key,
+            token=config.root_token_file,
+        )

@@ -26,9 +26,11 @@ _ENTRY_BYTES = 60
 _NEVER_BYTES = 1 << 50
 
 
-def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: bool = False) -> Config:
+def config_of(
+    plan: Plan, name: NodeId, host: str, consensus: str, *, joins: bool = False, add_at: Address | None = None
+) -> Config:
     """Returns a node's configuration. It listens for clients at ``host``. With ``joins``, the node starts as
-    a new member, even if it was an initial member.
+    a new member, even if it was an initial member. With ``add_at``, it adds itself, with that peer address.
 
     Some sizes are smaller than the configuration allows, so that short runs reach them.
     """
@@ -43,6 +45,8 @@ def config_of(plan: Plan, name: NodeId, host: str, consensus: str, *, joins: boo
         join=()
         if is_initial_member
         else tuple(f"http://{each}:2" for each in initial_members if each != name),
+        add_self=add_at is not None,
+        advertise_peer=add_at,
         snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
         # Most simulated clients bypass the quota, so it mustn't follow from the memory.

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from raftkv.archive.file import ArchiveFile
-from raftkv.config import Config
+from raftkv.config import Address, Config
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.roles import Leader
@@ -139,6 +139,9 @@ class SimServer:
 
         # The node starts as a new member.
         self.joins = False
+
+        # If this is set, a new member starts with ``--add-self``, and has this peer address.
+        self.adds_itself_at: Address | None = None
         self._main: asyncio.Task[None] | None = None
 
         # The state machine has applied this many batches.
@@ -170,7 +173,14 @@ class SimServer:
         """Does what ``server/process.py`` does."""
         plan = self.context.plan
         host = self.context.client_host(self.name)
-        config = config_of(plan, self.name, host, self.setup.draw_consensus(), joins=self.joins)
+        consensus = self.setup.draw_consensus()
+        config = config_of(plan, self.name, host, consensus, joins=self.joins, add_at=self.adds_itself_at)
+        while await self._run_node(config):
+            self.node = self.consensus = self.peers = None
+
+    async def _run_node(self, config: Config) -> bool:
+        """Runs the node, and returns whether it must find its cluster again."""
+        plan = self.context.plan
         try:
             identity = await enter(config, self.files, nullcontext(SimDiscovery(self)))
         except StartError as error:
@@ -192,6 +202,7 @@ class SimServer:
         self.consensus = self.node.replica.node
         self.check_machine(whole=True)
         await self.node.run()
+        return self.node.must_rejoin
 
     def _check_not_admitted(self, error: StartError) -> None:
         if error.exit_code in BAD_DISK:

@@ -5,14 +5,43 @@ from __future__ import annotations
 import asyncio
 import shutil
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
+import raftkv
+from raftkv.config import Address, Config
+from raftkv.consensus.types import NodeId
 from raftkv.launcher import free_ports
-from tests.support.cluster.harness import Node, running
-from tests.support.cluster.members import remove, roles, start_new_node, until_voters
+from raftkv.server.driver import Driver
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.members import add, remove, roles, start_new_node, until_voters
+from tests.support.cluster.relays import running_with_relays
 
 REMOVES = "This node has lost its data"
+FAILED = "Adding this node to the cluster failed"
+CHANGED = "The cluster at --join has changed"
+
+# A node that may replace a member has done so after this time.
+ENOUGH_S = 15
+
+
+def start_successor(cluster: Cluster, name: str, by: Node) -> Node:
+    """Start a node with the id of a member, but with other addresses and an empty directory."""
+    port, peer_port = free_ports(2)
+    directory = cluster.directory / f"{name}-{port}"
+    node = Node(name, port, peer_port, directory, options=("--add-self",), join=by.url)
+    cluster.nodes.append(node)
+    node.start()
+    return node
+
+
+def create_anew(node: Node) -> None:
+    """Let ``node`` create another cluster, alone."""
+    node.kill()
+    shutil.rmtree(node.data_dir)
+    node.cluster = f"{node.name}={node.peer_address}"
+    node.start()
 
 
 def start_empty(node: Node, by: Node) -> None:
@@ -41,7 +70,7 @@ async def test_a_node_that_lost_its_disk_replaces_itself_once_there_is_a_quorum(
         assert (await cluster.put(n1, "key", "value")).status == 201
         n3.kill()
         start_empty(n1, n2)
-        await cluster.logged(n1, "Adding this node to the cluster failed")
+        await cluster.logged(n1, FAILED)
         assert await roles(cluster, n2) == {"n1": "voter", "n2": "voter", "n3": "voter"}
         n3.start()
         await cluster.logged(n1, "Added this node to the cluster")
@@ -51,16 +80,138 @@ async def test_a_node_that_lost_its_disk_replaces_itself_once_there_is_a_quorum(
         assert (await cluster.get(n1, "key")).raw == b"value"
 
 
-@pytest.mark.deep
-async def test_a_second_node_with_the_id_of_a_working_member_removes_nothing(tmp_path: Path) -> None:
+async def test_a_successor_at_a_new_address_needs_a_quorum_and_the_former_member_stays_out(
+    tmp_path: Path,
+) -> None:
     async with running(tmp_path, size=3) as cluster:
-        port, peer_port = free_ports(2)
-        twin = Node(
-            "n3", port, peer_port, tmp_path / "twin", options=("--add-self",), join=cluster.nodes[0].url
-        )
-        cluster.nodes.append(twin)
-        twin.start()
-        await cluster.until_serving(twin)
-        await asyncio.sleep(4)
+        n1, n2, n3 = cluster.nodes
+        assert (await cluster.put(n1, "key", "value")).status == 201
+        n2.kill()
+        n3.kill()
+        successor = start_successor(cluster, "n3", n1)
+        await asyncio.sleep(ENOUGH_S)
+        assert not successor.events(REMOVES)
+        assert "no leader" in successor.events(FAILED)[-1]["reason"]
+        n2.start()
+        await until_voters(cluster, successor, "n1", "n2", "n3")
+        assert (await cluster.get(successor, "key")).raw == b"value"
+        n3.join, n3.options = n1.url, ("--add-self",)
+        n3.start()
+        assert await n3.exit_code() == 65
+        assert (await cluster.running_status(successor))["peer_address"] == successor.peer_address
+
+
+async def test_no_change_is_forced(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster:
+        n1, _, n3 = cluster.nodes
+        n3.kill()
+        with patch.object(Driver, "change_members", autospec=True, side_effect=Driver.change_members) as spy:
+            # A node looks the method up when it starts.
+            n1.kill()
+            n1.start()
+            await cluster.leader()
+            successor = start_successor(cluster, "n3", n1)
+            await until_voters(cluster, successor, "n1", "n2", "n3")
+        asked = {(type(call.args[1]).__name__, call.kwargs["force"]) for call in spy.call_args_list}
+        assert asked == {("RegisterRun", False), ("Remove", False), ("AddLearner", False)}
+
+
+async def test_a_node_that_was_added_at_another_address_before_it_had_data(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        assert (await add(cluster, Node("n2", *free_ports(2), tmp_path / "never"), n1)).status == 200
+        await until_voters(cluster, start_successor(cluster, "n2", n1), "n1", "n2")
+
+
+async def test_a_member_that_responds_or_is_silent_for_a_moment_is_not_replaced(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster:
+        n1, _, n3 = cluster.nodes
+        twin = start_successor(cluster, "n3", n1)
+        (refusal,) = await cluster.logged(twin, FAILED)
+        assert f"n3 at {n3.peer_address} responds" in refusal["reason"]
+        for _ in range(3):
+            n3.kill()
+            await asyncio.sleep(4.5)
+            n3.start()
+            await asyncio.sleep(3)
         assert not twin.events(REMOVES)
-        await until_voters(cluster, cluster.nodes[0], "n1", "n2", "n3")
+        await until_voters(cluster, n3, "n1", "n2", "n3")
+
+
+async def test_a_member_that_is_only_cut_off_from_the_asked_one_is_not_replaced(tmp_path: Path) -> None:
+    async with running_with_relays(tmp_path) as (cluster, network):
+        asked, member = cluster.others(await cluster.leader())
+        network.disconnect(asked, member)
+        twin = start_successor(cluster, member.name, asked)
+        await asyncio.sleep(ENOUGH_S)
+        listed = (await cluster.request("GET", asked, "/v1/cluster/members")).body["members"]
+        assert [each["id"] for each in listed if not each["healthy"]] == [member.name]
+        assert not twin.events(REMOVES)
+
+
+async def test_a_node_that_is_removed_before_it_has_data_stays_out(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        n2 = start_new_node(cluster, "n2", n1, "--add-self", "--advertise-peer", "127.0.0.1:1")
+        await cluster.logged(n2, "Added this node")
+        assert (await remove(cluster, "n2", n1)).status == 200
+        await asyncio.sleep(ENOUGH_S)
+        assert list(await roles(cluster, n1)) == ["n1"]
+
+
+async def test_only_a_node_without_data_follows_to_another_cluster(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        member = start_new_node(cluster, "n2", n1, "--add-self")
+        await until_voters(cluster, member, "n1", "n2")
+        former_id = (await cluster.running_status(member))["cluster_id"]
+
+        # Without a quorum, the next node can't be added.
+        member.kill()
+        await asyncio.sleep(2)
+        empty = start_new_node(cluster, "n3", n1, "--add-self")
+        await cluster.logged(empty, FAILED)
+        create_anew(n1)
+        member.start()
+        await until_voters(cluster, empty, "n1", "n3")
+        await asyncio.sleep(ENOUGH_S)
+        assert [each["former_cluster_id"] for each in empty.events(CHANGED)] == [former_id]
+        assert not member.events(CHANGED)
+        assert (await cluster.running_status(member))["cluster_id"] == former_id
+        assert list(await roles(cluster, n1)) == ["n1", "n3"]
+        assert not (await cluster.running_status(empty))["warnings"]
+        await empty.terminate()
+
+
+async def test_an_embedded_node_follows_to_another_cluster(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        listen, peer_listen = (Address("127.0.0.1", port) for port in free_ports(2))
+        config = Config(NodeId("n2"), tmp_path / "n2", listen, peer_listen, join=(n1.url,), add_self=True)
+        async with raftkv.Node(config) as node:
+            former_id = node.status()["cluster_id"]
+            create_anew(n1)
+            await until_voters(cluster, n1, "n1", "n2")
+            assert node.status()["cluster_id"] != former_id
+            await node.barrier()
+
+
+async def test_a_member_that_repairs_a_lost_log_keeps_its_cluster(tmp_path: Path) -> None:
+    async with running(tmp_path, size=3) as cluster:
+        n1, n2, n3 = cluster.nodes
+        former_id = (await cluster.running_status(n3))["cluster_id"]
+        n2.kill()
+        await n3.terminate()
+        create_anew(n1)
+        for segment in n3.data_dir.glob("*.log"):
+            segment.unlink()
+        n3.join, n3.options = n1.url, ("--add-self",)
+
+        # The second start finds a log that is intact, but empty.
+        for _ in range(2):
+            n3.start()
+            await asyncio.sleep(3)
+            status = await cluster.running_status(n3)
+            assert (status["cluster_id"], status["last_index"], status["repairing"]) == (former_id, 0, True)
+            assert not n3.events(CHANGED)
+            await n3.terminate()

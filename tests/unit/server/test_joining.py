@@ -14,7 +14,7 @@ import pytest
 from aiohttp import web
 
 from raftkv.config import Address, Config, parse_cluster
-from raftkv.consensus.types import HardState, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
 from raftkv.errors import StartError
 from raftkv.launcher import free_ports
 from raftkv.server.bootstrap import joining
@@ -143,6 +143,20 @@ async def test_a_joiner_asks_until_it_is_told(tmp_path: Path) -> None:
     assert len(reasons) == 4  # nobody there; 503, once; no JSON; nobody
     assert reasons[1] == "answered HTTP 503"
     assert await enter(joiner(tmp_path, NOWHERE)) == identity
+
+
+@pytest.mark.parametrize(("entries", "follows"), [(0, True), (1, False)])
+async def test_a_node_that_adds_itself_follows_until_it_has_had_an_entry(
+    tmp_path: Path, entries: int, follows: bool
+) -> None:
+    async with member(ANSWER, {**ANSWER, "cluster_id": "f" * 16}) as (url, _):
+        adding = replace(joiner(tmp_path, url), add_self=True)
+        first = await enter(adding)
+        wal, _ = open_wal(OsFiles(), tmp_path, cluster_id=first.cluster_id, node_id=first.node_id)
+        entry = Entry(Index(1), Term(1), EntryKind.BATCH, 0, b"")
+        wal.commit([Write(HardState(Term(1), None), (entry,) * entries)])
+        wal.close()
+        assert (await enter(adding) != first) == follows
 
 
 async def test_a_node_that_was_never_added_follows_a_corrected_list(tmp_path: Path) -> None:

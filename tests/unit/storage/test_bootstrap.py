@@ -18,6 +18,8 @@ from raftkv.storage.bootstrap import (
     NewCluster,
     begin_log,
     check_empty,
+    has_empty_log,
+    leave_cluster,
     open_identity,
     write_starting_data,
 )
@@ -135,6 +137,36 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
         _, opened = start(files)
         assert len(opened.recovery.log.entries) == 2
     assert members > 0 or not is_restored
+
+
+@pytest.mark.parametrize("tear", list(Tear))
+def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: Tear) -> None:
+    def prepared(seed: int) -> SimFiles:
+        files = new_files(seed)
+        begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, N1), NewCluster(OLD_ID, {}))
+        start(files)
+        return files
+
+    def change(files: SimFiles) -> None:
+        identity = open_identity(files, DIRECTORY, N1)
+        if identity.cluster_id == OLD_ID:
+            assert has_empty_log(files, DIRECTORY, identity)
+            identity = leave_cluster(files, DIRECTORY, identity)
+        if not identity.cluster_id:
+            begin_log(files, DIRECTORY, identity, NewCluster(CLUSTER_ID, {}))
+
+    files = prepared(0)
+    files.calls_until_power_cut = 1_000
+    change(files)
+    for calls in range(1_000 - files.calls_until_power_cut):
+        files = prepared(calls)
+        files.calls_until_power_cut = calls
+        with pytest.raises(PowerCut):
+            change(files)
+        files.crash(tear)
+        files.repair()
+        change(files)
+        assert start(files)[0].cluster_id == CLUSTER_ID
 
 
 @pytest.mark.parametrize("tear", list(Tear))

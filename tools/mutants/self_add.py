@@ -1,0 +1,117 @@
+"""Mutants of ``--add-self``, and their scenarios, for ``table.py``.
+
+The new node uses the real client, and the members answer it with the real REST API.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+
+from raftkv.config import Address, Config
+from raftkv.consensus.types import NodeId
+from raftkv.database import NodeDatabase
+from raftkv.server.environment import FrontEnd
+from raftkv.server.monitors import self_add
+from raftkv.server.runtime import NodeRuntime
+from raftkv.sim.node.rest import RestFrontEnd
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.report import Report, report
+from raftkv.sim.world.loop import VirtualLoop
+from raftkv.sim.world.network_loop import NetworkLoop
+from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.sockets import Sockets
+from tools.mutants.cluster import PLAN, CheckedCluster, Scenario, Script, ScriptedCluster
+from tools.mutants.mutant import Mutant
+
+# A node that may add itself has done so after this time.
+_ENOUGH_MS = 20_000.0
+
+
+class _RestCluster(ScriptedCluster):
+    def __init__(self, seed: int, plan: Plan, script: Script, consensus: str) -> None:
+        super().__init__(seed, plan, script, consensus)
+        self._sockets = Sockets(self.world)
+
+    def make_loop(self, name: str, rate: float, waited_s: Callable[[], float]) -> VirtualLoop:
+        return NetworkLoop(self._sockets, name, rate, waited_s)  # type: ignore[abstract]
+
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
+        return RestFrontEnd(server, self._sockets, config, database)
+
+
+class _CheckedRestCluster(_RestCluster, CheckedCluster):
+    pass
+
+
+def _scenario(kind: type[_RestCluster], plan: Plan) -> Callable[[Script], Scenario]:
+    def play(script: Script, seed: int) -> Report:
+        return report(kind(seed, plan, script, ("raft", "paxos", "mixed")[seed % 3]))
+
+    return lambda script: partial(play, script)
+
+
+def _start_at_a_new_address(server: SimServer) -> None:
+    server.joins = True
+    server.adds_itself_at = Address(server.name, 3)
+    server.start()
+
+
+def _until_voter(cluster: ScriptedCluster, server: SimServer) -> None:
+    def is_voter() -> bool:
+        node = server.consensus
+        return node is not None and server.name in node.membership.voters and not node.membership.is_joint
+
+    everyone = list(cluster.servers.values())
+    cluster.until(_ENOUGH_MS, lambda: is_voter() and cluster.has_converged(everyone), everyone, "no voter")
+
+
+@_scenario(_CheckedRestCluster, PLAN)
+def machine_is_lost(cluster: ScriptedCluster) -> None:
+    """The successor of a member waits for a quorum, and then takes its place."""
+    lost, other, survivor = cluster.world.random.sample(cluster.nodes, 3)
+    revision = cluster.put(survivor, b"kept")
+    other.kill()
+    lost.kill()
+    lost.replace_disk(None, is_foreign=False)
+    cluster.checks.forget_votes(lost.name)
+    _start_at_a_new_address(lost)
+    cluster.wait(_ENOUGH_MS)
+    assert survivor.consensus is not None
+    assert len(survivor.consensus.membership.voters) == 3, "a member is removed without a quorum"
+    other.start()
+    _until_voter(cluster, lost)
+    assert cluster.checks.membership.address(lost.name) == f"{lost.name}:3"
+    assert lost.machine.store.revision == revision
+
+
+@_scenario(_RestCluster, replace(PLAN, spares=1))
+def cluster_is_created_anew(cluster: ScriptedCluster) -> None:
+    """A node finds a cluster that has no quorum to add it. Then all members begin with empty disks."""
+    new = cluster.servers[NodeId("n4")]
+    for server in cluster.nodes[1:]:
+        server.kill()
+    _start_at_a_new_address(new)
+    cluster.wait_until(lambda: new.is_open, "the new node doesn't start")
+    cluster.wait(cluster.world.random.uniform(0, 3_000))
+    for server in cluster.nodes:
+        server.kill()
+        server.replace_disk(None, is_foreign=False)
+    cluster.heal(cluster.nodes)
+    _until_voter(cluster, new)
+    assert new.process == 1, "the node was restarted"
+
+
+ALL = (
+    Mutant(
+        "a former member is awaited for ever",
+        ((self_add, "_SILENCE_S", float("inf")),),
+        scenario=machine_is_lost,
+    ),
+    Mutant(
+        "a node without data stays with a cluster that is gone",
+        ((NodeRuntime, "_stop_to_rejoin", lambda self: None),),
+        scenario=cluster_is_created_anew,
+    ),
+)
