@@ -270,7 +270,10 @@ class NotInStore(RaftkvError):
 
 
 class TooStale(RaftkvError):
-    """The node can't confirm that its data is as recent as ``max_staleness`` requires."""
+    """The node can't confirm that its data is as recent as ``max_staleness`` requires.
+
+    It may also be too far behind the others to check the request's credentials.
+    """
 
     status, code, title = 503, "too_stale", "Data may be older than requested"
 

@@ -91,7 +91,14 @@ _ERRORS = {
     errors.Overloaded,
     RaftkvError,
 }
-_LOGIN_ERRORS = {errors.Unauthenticated, errors.PermissionDenied, errors.TooManyLogins, errors.UserLimit}
+_LOGIN_ERRORS = {
+    errors.Unauthenticated,
+    errors.PermissionDenied,
+    errors.TooManyLogins,
+    errors.UserLimit,
+    errors.NoQuorum,
+    errors.TooStale,
+}
 _BODY_ERRORS = {errors.TooLarge, errors.UnsupportedMediaType}
 _SCHEMES = {
     "token": {"type": "http", "scheme": "bearer"},

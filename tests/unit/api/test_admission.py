@@ -9,7 +9,8 @@ from math import inf
 
 import pytest
 
-from tests.support.api.accounts import ROOT_TOKEN, Accounts, create_accounts
+from raftkv.replica.waiting import too_far_behind
+from tests.support.api.accounts import ROOT_TOKEN, Accounts, bearer, create_accounts
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import RestNode
@@ -50,6 +51,15 @@ def test_all_apis_use_up_the_same_rate(node: RestNode, accounts: Accounts, sent:
         assert client.request("GET", "/v1/kv/k", user).status == 404
         assert client.request(method, path, user, body).status < 300
         assert client.request("GET", "/v1/kv/k", user).json["code"] == "user_limit"
+
+
+@pytest.mark.parametrize("sent", [PUT, JOINED_GETS, ETCD_PUT, ("GET", "/metrics", b"")])
+def test_a_node_that_is_behind_can_check_no_new_token(node: RestNode, sent: Sent) -> None:
+    method, path, body = sent
+    node.service.staleness, node.service.barrier_error = 60_000.0, too_far_behind(None)
+    with Connection(node) as client:
+        reply = client.request(method, path, bearer("unknown here"), body)
+    assert (reply.status, b"can't check credentials yet" in reply.body) == (503, True)
 
 
 @in_each_api
