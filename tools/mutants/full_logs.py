@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from typing import Any
 
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.database import NodeDatabase
 from raftkv.database.status import NodeStatus
-from raftkv.errors import Outcome, Overloaded, RaftkvError
+from raftkv.errors import NoSuccessor, Outcome, Overloaded, RaftkvError
 from raftkv.kv.commands.operations import Delete, Put
 from raftkv.server.memory import Budget
 from raftkv.server.monitors import memory as memory_module
@@ -43,6 +44,16 @@ def _write_logs(cluster: ScriptedCluster, server: SimServer, logs: int) -> None:
     for _ in range(logs * LOG_BYTES // VALUE_BYTES):
         _put(cluster, server)
         cluster.wait(200)
+
+
+def _pause_a_follower(cluster: ScriptedCluster) -> SimServer:
+    """Let the snapshots of a follower hang, and write until it pauses."""
+    slow = cluster.follower
+    slow.snapshot_calls.hang()
+    while not _status(cluster, slow)["replication_paused"]:
+        _put(cluster, cluster.leader)
+        assert cluster.world.now_ms < 60_000, f"{slow.name} never pauses"
+    return slow
 
 
 def _recovers(cluster: ScriptedCluster) -> None:
@@ -83,11 +94,7 @@ def slow_disk_of_a_follower(cluster: ScriptedCluster) -> None:
 @checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
 def clients_of_a_paused_follower(cluster: ScriptedCluster) -> None:
     """Their requests must not be applied, and the errors must not blame the majority."""
-    slow = cluster.follower
-    slow.snapshot_calls.hang()
-    while not _status(cluster, slow)["replication_paused"]:
-        _put(cluster, cluster.leader)
-        assert cluster.world.now_ms < 60_000, f"{slow.name} never pauses"
+    slow = _pause_a_follower(cluster)
     revision = _put(cluster, cluster.leader)
     requests = [
         cluster.send(slow, lambda db, deadline: db.get(b"k", deadline=deadline)),
@@ -99,6 +106,24 @@ def clients_of_a_paused_follower(cluster: ScriptedCluster) -> None:
         assert isinstance(error, RaftkvError), repr(error)
         assert (error.outcome, "quorum" in str(error)) == (Outcome.NOT_APPLIED, False), repr(error)
     assert cluster.leader.machine.store.revision == revision
+    _recovers(cluster)
+
+
+@checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
+def election_while_a_follower_is_paused(cluster: ScriptedCluster) -> None:
+    """The follower must not become the leader, for which all writes would wait. But it must vote."""
+    leader, slow = cluster.leader, _pause_a_follower(cluster)
+    [healthy] = [each for each in cluster.nodes if each not in (leader, slow)]
+    cluster.wait(1_000)
+    with suppress(NoSuccessor):
+        cluster.call(leader, lambda db, deadline: db.service.transfer(slow.name, deadline))
+    assert leader.leads, f"leadership moved to {slow.name}, whose log is full"
+    _put(cluster, leader)
+    leader.kill()
+    cluster.wait_until(lambda: healthy.leads, f"{healthy.name} isn't elected")
+    slow.snapshot_calls.resume()
+    _put(cluster, healthy)
+    leader.start()
     _recovers(cluster)
 
 
@@ -175,6 +200,11 @@ ALL = (
         scenario=slow_disk_of_a_follower,
     ),
     Mutant("a paused follower never resumes", (_never_resumes(),), scenario=clients_of_a_paused_follower),
+    Mutant(
+        "transfer to a member with a full log begins",
+        ((ConsensusNode, "avoid_leadership", lambda self, source, reason: None),),
+        scenario=election_while_a_follower_is_paused,
+    ),
     Mutant(
         "writes don't wait for a majority with full logs",
         (_ignores("needed for a majority"),),

@@ -23,6 +23,13 @@ def test_a_write_without_space_gets_507_after_another_look_and_a_delete_works(no
     assert len(node.service.commands) == 1
 
 
+def test_the_error_names_a_minority_that_lacks_space(node: RestNode, client: Connection) -> None:
+    fill(node, is_freeing=False)
+    node.service.database.write_space.shortage = "there is no free disk space on n2"
+    reply = client.request("PUT", "/v1/kv/a?timeout=1s", body=b"v")
+    assert reply.json["detail"].startswith("there is no free disk space on n2: delete keys")
+
+
 def test_a_write_waits_for_space_that_is_being_freed(node: RestNode) -> None:
     fill(node, is_freeing=False)  # the last look was before the deletes
     with Connection(node) as client:
