@@ -178,6 +178,7 @@ SEEDS = {
     "told to stand without the whole log": 7,
     "told to stand, own vote not awaited": 0,
     "transfer targets get spent votes": 0,
+    "transfer to a member with a full log begins": 0,
     "transfer to an unreachable member begins": 0,
     "truncation without a conflict": 2,
     "two changes of members at once": 0,
