@@ -12,7 +12,7 @@ from raftkv.archive import range_gaps, sqlite
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.database import terraform
-from raftkv.database.history import reading
+from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import pinned
 from raftkv.database.history.moments import Moment, Pin
 from raftkv.kv.machine.timeline import Timeline
@@ -61,6 +61,11 @@ ALL = (
         "a cluster that joins brings its past",
         ((Timeline, "join", _nothing),),
         scenario=scenarios.cluster_with_a_past_joins,
+    ),
+    Mutant(
+        "an earlier deletion counts as the last",
+        ((merging, "_drop_doubtful_deletions", _nothing),),
+        scenario=scenarios.deleted_again_in_a_removed_group,
     ),
     Mutant(
         "a restored cluster answers for earlier times",

@@ -10,6 +10,7 @@ from raftkv.base.moments import as_text
 from raftkv.database.terraform import StateKeys
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.commands.operations import Delete, Put, Txn
+from raftkv.kv.store.ring import shard_of
 from raftkv.sim.history.clients import Age, Keys, Time
 from raftkv.sim.history.model import AskedMoment, Rollback
 from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, LARGE_BYTES, HistoryPlan
@@ -104,6 +105,23 @@ async def cluster_with_a_past_joins(stage: Stage) -> None:
     await stage.operators.join()
     await asyncio.sleep(1.0)
     await stage.clients.roll_back(stage.servers[0], SETTINGS, time)
+
+
+@scenario(HistoryPlan(size=1, joins=True))
+async def deleted_again_in_a_removed_group(stage: Stage) -> None:
+    """Only the group that is removed knows of the key's last deletion."""
+
+    async def put_and_delete() -> None:
+        await stage.put(RARE)
+        stage.workload.write(RARE, Delete(RARE))
+        await asyncio.sleep(0.2)
+
+    await put_and_delete()
+    await stage.operators.join()
+    await stage.operators.move_shard(shard_of(RARE))
+    await put_and_delete()
+    await stage.operators.remove()
+    await stage.clients.list_deleted(stage.servers[0], SETTINGS)
 
 
 @scenario(HistoryPlan(size=1, duration_ms=1_000.0))

@@ -69,6 +69,7 @@ SEEDS = {
     "acknowledgements of members are forgotten": 16,
     "an age goes by a clock that was set back": 0,
     "an archive that has skipped a purge is kept": 0,
+    "an earlier deletion counts as the last": 0,
     "an earlier snapshot installed": 0,
     "an entry may cost any amount": 3,
     "an idempotency key is applied each time": 1,

@@ -13,6 +13,8 @@ from typing import NamedTuple
 from raftkv.archive.records import ChangeRecord, Former, RangeGap
 from raftkv.database.history.moments import Moment, of_another_history
 from raftkv.database.history.reading import HistoryPage, KeyChanges
+from raftkv.kv.machine.sharding.owners import FIRST_EPOCH
+from raftkv.kv.store.ring import shard_of
 from raftkv.kv.store.row import Item, item_of, mod_revision_of
 
 _REVISION = attrgetter("revision")
@@ -82,6 +84,8 @@ def key_states(
         _Past.of(formers, has_moment=bool(pages[0].moments))
         for formers in zip(*(each.formers for each in pages), strict=True)
     ]
+    if not pages[0].moments:
+        _drop_doubtful_deletions(pasts[0].changes, pages)
     keys = set(rows).union(*(each.changes for each in pasts), *(each.gone for each in pasts))
     prefixes = sorted(gap for each in pasts for gap in each.gaps if not gap.is_leased)
     for gap in prefixes:
@@ -97,6 +101,20 @@ def key_states(
         now = _item(rows.get(key))
         found.append(KeyStates(key, now, [each.then(key, now) for each in pasts]))
     return found, rest
+
+
+def _drop_doubtful_deletions(deletions: dict[bytes, ChangeRecord], pages: Sequence[HistoryPage]) -> None:
+    """Remove the deletions that may not be their key's last.
+
+    A key whose shard has moved may have been created and deleted again in another group. That is only ruled
+    out from the time on for which all groups have their history.
+    """
+    since_ms = max(each.since_ms for each in pages)
+    epochs = [max(of_shard) for of_shard in zip(*(each.epochs for each in pages), strict=True)]
+    for key, deletion in list(deletions.items()):
+        has_moved = bool(epochs) and epochs[shard_of(key)] > FIRST_EPOCH
+        if has_moved and deletion.wall_ms < since_ms:
+            del deletions[key]
 
 
 class _Past(NamedTuple):

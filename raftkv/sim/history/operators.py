@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from functools import partial
 from math import inf
 
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
@@ -77,12 +76,15 @@ class Operators:
         self._world.probes["cluster with a past joined"] += 1
 
     async def move(self) -> None:
-        for shard in map(shard_of, self._random.sample(SETTING_KEYS, 3)):
-            await self._ask_until(
-                partial(lambda shard: self._live[SECOND].serving[shard], shard),
-                f"move {shard}",
-                partial(lambda shard, admin, deadline: admin.move(shard, SECOND, deadline), shard),
-            )
+        for key in self._random.sample(SETTING_KEYS, 3):
+            await self.move_shard(shard_of(key))
+
+    async def move_shard(self, shard: int) -> None:
+        await self._ask_until(
+            lambda: self._live[SECOND].serving[shard],
+            f"move {shard}",
+            lambda admin, deadline: admin.move(shard, SECOND, deadline),
+        )
 
     async def remove(self) -> None:
         await self._ask_until(

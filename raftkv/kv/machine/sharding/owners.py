@@ -18,13 +18,16 @@ from raftkv.kv.store.ring import SHARDS
 # The home cluster stores its table under this key, and the other groups store their copies.
 TABLE_KEY = b"\x00shards/table"
 
+# This is the epoch of a shard that has never moved.
+FIRST_EPOCH = 1
+
 
 class Owner(NamedTuple):
     """The group that owns a shard, and the state of the shard's move."""
 
     group: str
     # The epoch of the shard's last move.
-    epoch: int = 1
+    epoch: int = FIRST_EPOCH
     # The group that the shard is moving to, or "" if it isn't moving.
     target: str = ""
     # Whether the move is being undone.
