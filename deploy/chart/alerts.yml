@@ -84,6 +84,17 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} lacks space for its history, so undo reaches back less far than configured."
+      - alert: RaftkvHistoryLost
+        expr: max by (job) (raftkv_history_lost) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: All members of a cluster of {{ $labels.job }} lack some recent changes, so those can't be undone.
+      - alert: RaftkvArchiveBehind
+        expr: raftkv_archive_blocked + raftkv_history_missing > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't use its archive, or hasn't got its history back yet."
       - alert: RaftkvEtcdAlarm
         expr: max by (job, alarm) (raftkv_etcd_alarm) == 1
         labels: {severity: critical}

@@ -3,7 +3,7 @@
 It collects the changes that the state machine applies, and a thread writes them about once a second. So no
 entry waits for the archive, and after a crash the log supplies the changes that weren't written.
 
-If the file fails, it is erased and fetched from the other members again. The node keeps running.
+The node keeps running whatever happens to the file: see ``guard.py``.
 """
 
 from __future__ import annotations
@@ -14,26 +14,31 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol, TypedDict, TypeVar
 
+from raftkv.archive import sqlite
 from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
+from raftkv.archive.guard import Flush, Guard
 from raftkv.archive.range_gaps import RECIPE_PREFIXES
 from raftkv.archive.records import (
+    Cause,
     Changed,
     ChangeRecord,
     Former,
     Founded,
     Gap,
+    Loss,
     Note,
     Older,
     Purged,
+    Report,
     Skipped,
     Span,
 )
 from raftkv.base.logs import get_logger
 from raftkv.base.moments import as_text
 from raftkv.base.text import format_duration, size_text
-from raftkv.errors import RaftkvError, RevisionCompacted, TimedOut
+from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.timeline import Period, Timeline
+from raftkv.kv.machine.timeline import TOLERANCE_MS, Period, Timeline
 from raftkv.kv.store.history import Change
 from raftkv.kv.store.row import MAX_REVISION, key_text, mod_revision_of
 
@@ -57,12 +62,19 @@ _MAX_WAITING_BYTES = 64 << 20
 _CHANGE_BYTES = 200
 # After making room, the archive takes this share of its size limit.
 KEPT_SHARE = 0.9
+# Dropped changes are only fetched again below this share of the limit, so that they aren't dropped again.
+_ROOMY_SHARE = 0.8
+# A write of this size is tried even if the disk is short of space.
+_SMALL_WRITE_BYTES = 256 << 10
 # One pass of the event loop handles this many changes of a large revision.
 _STEP_CHANGES = 2_000
 _ATTEMPTS = 5
 # The scrub pauses for this long after each MiB.
 _SCRUB_PAUSE_S = 0.25
 _FETCH_WAIT_S = 2.0
+
+# A call of the file raises the first after damage, and the second while the archive is blocked.
+FILE_ERRORS = (RevisionCompacted, TimedOut)
 
 
 class Thread(Protocol):
@@ -79,13 +91,19 @@ class ArchiveStatus(TypedDict):
     cut_short_ms: int | None
     fetching: bool
     failures: int
+    # This says why the file can't be used at the moment.
+    blocked: str | None
+    # These have a ``Cause``: of changes that this node lacks, and of those that all members lack.
+    missing: str | None
+    lost: str | None
 
 
 class Archive:
     """Stores this node's history on disk, and reads it.
 
-    Reads raise ``RevisionCompacted`` if the changes that they need are gone. They check no permissions, and
-    see all that this node has applied. Compaction doesn't affect them: see ``oldest_revision``.
+    Reads raise ``RevisionCompacted`` if the changes that they need are gone, and ``TimedOut`` while the
+    archive is blocked. They check no permissions, and see all that this node has applied. Compaction doesn't
+    affect them: see ``oldest_revision``.
     """
 
     def __init__(
@@ -98,20 +116,27 @@ class Archive:
         max_age_ms: float,
         cluster_ms: Callable[[], int],
         busy_prefixes: Sequence[bytes] = (),
+        min_bytes: int = 0,
+        is_log_waiting: Callable[[], bool] = lambda: False,
     ) -> None:
         """Creates the archive, and subscribes to the changes of ``machine``.
 
         ``cluster_ms`` returns the current cluster time, by which changes expire. Stored keys with one of the
-        ``busy_prefixes`` give way, as the keys of recipes do.
+        ``busy_prefixes`` give way, as the keys of recipes do. A full disk doesn't shrink the archive below
+        ``min_bytes``. ``is_log_waiting`` returns whether the node's log waits for disk space.
         """
         self._busy_prefixes = (*RECIPE_PREFIXES, *busy_prefixes)
         self._machine, self._store, self._file, self._thread = machine, machine.store, file, thread
         self._max_bytes, self._max_age_ms, self._cluster_ms = max_bytes, max_age_ms, cluster_ms
+        self._min_bytes = min_bytes
+        self._is_log_waiting = is_log_waiting
+        self._guard = Guard(file, _MAX_WAITING_BYTES)
+        # The archive had this much room when changes last didn't fit.
+        self._lacking_room_bytes = 0.0
         # This is the disk space that is left for clients' data.
         self.free_disk_bytes = float("inf")
         # This returns the time up to which history was lost together with another group.
         self.lost_ms: Callable[[], int] = lambda: 0
-        self.failures = 0
         # The backfill is stalled while it gets no answers.
         self._is_stalled = False
         self._notes: list[Note] = []
@@ -127,7 +152,6 @@ class Archive:
         self._written = -1
         # Changes up to this revision were skipped, as by a snapshot. The file may not know that yet.
         self._skipped = 0
-        self._has_failed = False
         self._is_due = asyncio.Event()
         # Reads take turns, so that a write waits for at most one read.
         self._reading = asyncio.Lock()
@@ -163,7 +187,7 @@ class Archive:
             logger.warning("The disk is too slow for the archive: it lacks some changes")
             self._notes = [each for each in self._notes if type(each) is not Changed]
             self._waiting_bytes = self._added_bytes = 0
-            self.note_snapshot()
+            self._skip(Cause.BLOCKED)
 
     @property
     def is_behind(self) -> bool:
@@ -174,12 +198,16 @@ class Archive:
         """
         return (
             _BACKPRESSURE_BYTES < self._added_bytes < _OWN_SHARE * self.accepted_bytes
+            and self._guard.blocked is None
             and asyncio.get_running_loop().time() < self._flushed_s + _STALLED_S
         )
 
     def note_snapshot(self) -> None:
+        self._skip(Cause.MISSED)
+
+    def _skip(self, cause: Cause) -> None:
         self._skipped, self._stored_bytes = self._store.revision, self._memory_bytes
-        self._notes.append(self._skipped_to(self._skipped))
+        self._notes.append(self._skipped_to(self._skipped)._replace(cause=cause))
         self._is_due.set()
 
     def _skipped_to(self, revision: int) -> Skipped:
@@ -193,47 +221,44 @@ class Archive:
     # -- writing and removing --------------------------------------------------------------------------------
 
     async def flush(self) -> None:
-        """Return when all changes that were applied before are on disk, or lost with the file."""
-        notes, self._notes, self._waiting_bytes, self._added_bytes = self._notes, [], 0, 0
-        self._stored_bytes, self._flushed_s = self._memory_bytes, asyncio.get_running_loop().time()
-        self.accepted_bytes = 0
+        """Return when all changes that were applied before are on disk, or lost with the file, or wait
+        because the archive is blocked.
+        """
+        revision = self._store.revision
+        self._flushed_s = asyncio.get_running_loop().time()
+        flush = Flush(self._notes, revision, self._waiting_bytes, self._added_bytes, self._flushed_s)
+        self._notes = []
+        self._waiting_bytes = self._added_bytes = self.accepted_bytes = 0
+        self._stored_bytes = self._memory_bytes
+        guard = self._guard
         if (founded := self.timeline.begins_after) > self.state.founded:
-            notes.append(Founded(founded))
-        revision, written = self._store.revision, self._written
+            flush.notes.append(Founded(founded))
+        is_new = bool(flush.notes) or revision != self._written
         self._written = revision
-        write = partial(self._file.write, notes, revision)
-        with suppress(RevisionCompacted):
-            # Even with nothing to write, a call in the thread waits for the earlier writes.
-            await self._do(write if notes or revision != written else lambda: None)
+        # The rest of the disk is for the log and for snapshots.
+        room_bytes = max(self.free_disk_bytes, _SMALL_WRITE_BYTES)
+        skipped = self._skipped_to(revision)
+
+        def write() -> None:
+            if is_new or guard.blocked is not None or guard.has_failed:
+                guard.write(flush, room_bytes, skipped)
+
+        # Even with nothing to write, a call in the thread waits for the earlier writes.
+        await self._thread.do(write)
 
     async def _do(self, call: Callable[[], T]) -> T:
-        skipped = self._skipped_to(self._written)
+        """Runs a call of the file in the thread. Raises ``FILE_ERRORS``."""
+        return await self._thread.do(partial(self._guard.call, call, self._skipped_to(self._written)))
 
-        def call_or_erase() -> T:
-            try:
-                if self._has_failed:
-                    self._file.erase()
-                    self._file.write([skipped], skipped.revision)
-                    self._has_failed = False
-                return call()
-            except (RaftkvError, OverflowError):
-                # The request is at fault, for example with a number that is too large for SQLite.
-                raise
-            except Exception as error:
-                # Damage may also show as a decoding error or a memory error.
-                if not self._has_failed:
-                    path = str(self._file.path)
-                    logger.warning(
-                        "Can't use the archive: erasing it, and fetching it from the other members",
-                        file=path,
-                        reason=repr(error),
-                    )
-                self._has_failed, self.failures = True, self.failures + 1
-                with suppress(OSError):
-                    self._file.erase()
-                raise RevisionCompacted(f"this node's archive has failed ({error}): ask another") from None
+    @property
+    def failures(self) -> int:
+        """How often the file was found damaged."""
+        return self._guard.failures
 
-        return await self._thread.do(call_or_erase)
+    @property
+    def is_blocked(self) -> bool:
+        """Whether the file can't be used, for a reason that may pass."""
+        return self._guard.blocked is not None
 
     async def write_for_ever(self, turn: Callable[[], float] = lambda: 0) -> None:
         """Writes the waiting changes regularly, until cancelled. ``turn`` returns when this node writes, as a
@@ -254,7 +279,7 @@ class Archive:
     async def remove_for_ever(self) -> None:
         while True:
             await asyncio.sleep(WRITE_EVERY_S)
-            with suppress(RevisionCompacted):
+            with suppress(*FILE_ERRORS):
                 await self.make_room()
 
     async def scrub_for_ever(self, interval_s: float) -> None:
@@ -265,14 +290,15 @@ class Archive:
 
     async def scrub(self) -> None:
         before = None
-        with suppress(RevisionCompacted):
+        with suppress(*FILE_ERRORS):
             while before := await self._do(partial(self._file.scrub, before)):  # noqa: ASYNC110 - a pause
                 await asyncio.sleep(_SCRUB_PAUSE_S)
 
     @property
     def limit_bytes(self) -> float:
         """The size limit: at most half of the disk space that is left for the archive and clients' data."""
-        return min(self._max_bytes, (self._file.size_bytes + self.free_disk_bytes) / 2)
+        half_bytes = (self._file.size_bytes + self.free_disk_bytes) / 2
+        return min(self._max_bytes, max(self._min_bytes, half_bytes))
 
     async def make_room(self) -> None:
         """Removes changes that are too old, and more if the archive is too large.
@@ -282,19 +308,30 @@ class Archive:
         """
         file = self._file
         async with self._removing:
-            while await self._do(partial(file.expire, self._cluster_ms() - self._max_age_ms)):
-                pass
-            limit_bytes = self.limit_bytes
-            target_bytes = limit_bytes * KEPT_SHARE
-            if file.size_bytes <= limit_bytes or await self._give_way(target_bytes) <= limit_bytes:
+            try:
+                while await self._do(partial(file.expire, self._cluster_ms() - self._max_age_ms)):
+                    pass
+                if file.size_bytes > (limit_bytes := self.limit_bytes):
+                    await self._shrink(limit_bytes)
+                    self.note_lack_of_room()
+            except TimedOut:
+                # The disk is so full that nothing can be removed, because that needs a journal.
+                is_stuck = self._guard.blocked == sqlite.NO_SPACE and file.size_bytes > self.limit_bytes
+                if not (is_stuck and self._is_log_waiting()):
+                    raise
+                await self._thread.do(self._guard.give_up)
+
+    async def _shrink(self, limit_bytes: float) -> None:
+        target_bytes = limit_bytes * KEPT_SHARE
+        if await self._give_way(target_bytes) <= limit_bytes:
+            return
+        counts = await self._do(self._file.busiest)
+        # Changes that are written meanwhile may give way, too.
+        while (excess := await self._give_way(target_bytes) - target_bytes) > 0:
+            if counts:
+                counts = await self._thin(counts, excess)
+            elif not await self._do(partial(self._file.expire, float("inf"), excess)):
                 return
-            counts = await self._do(file.busiest)
-            # Changes that are written meanwhile may give way, too.
-            while (excess := await self._give_way(target_bytes) - target_bytes) > 0:
-                if counts:
-                    counts = await self._thin(counts, excess)
-                elif not await self._do(partial(file.expire, float("inf"), excess)):
-                    return
 
     async def _give_way(self, target_bytes: float) -> int:
         """Removes changes of keys that give way, and returns the size that is left.
@@ -321,7 +358,7 @@ class Archive:
 
     async def close(self) -> None:
         await self.flush()
-        with suppress(RevisionCompacted):
+        with suppress(*FILE_ERRORS):
             await self._do(self._file.close)
 
     # -- the backfill ----------------------------------------------------------------------------------------
@@ -339,7 +376,7 @@ class Archive:
     def reach(self) -> tuple[int, bool]:
         """The revision after which the archive has all changes except gaps, and whether it may fetch more."""
         span = self.state.span
-        if self._has_failed or self._skipped > span.until:
+        if self._guard.has_failed or self._skipped > span.until:
             return self._store.revision, True
         return span.after, not span.is_final
 
@@ -360,8 +397,62 @@ class Archive:
             return
         if older is None or self._file.size_bytes > self.limit_bytes:
             await self._do(partial(self._file.end_backfill, asked.after, older.records if older else ()))
+            if older is not None:
+                self.note_lack_of_room()
         else:
             await self._do(partial(self._file.add_older, older, asked))
+
+    @property
+    def losses(self) -> int | None:
+        """A number that rises when other changes may be missing than before, or None if none are missing."""
+        state = self.state
+        is_whole = self._file.loss is None and state.cut_cluster_ms is None and not state.range_gaps
+        return None if is_whole else self._file.losses
+
+    def report(self) -> Report:
+        span = self.state.span
+        return Report(self._file.gains, span.after, span.after_wall_ms)
+
+    @property
+    def room_bytes(self) -> float:
+        """How much may be fetched, without anything being removed for it."""
+        return max(0.0, self.limit_bytes * KEPT_SHARE - self._file.size_bytes)
+
+    @property
+    def has_room(self) -> bool:
+        """Whether there is clearly more room than when changes last didn't fit."""
+        margin_bytes = self.limit_bytes * (KEPT_SHARE - _ROOMY_SHARE)
+        return self.free_disk_bytes > 0 and self.room_bytes > self._lacking_room_bytes + margin_bytes
+
+    def note_lack_of_room(self) -> None:
+        """Notes that some changes don't fit, so that they aren't fetched until there is more room."""
+        self._lacking_room_bytes = self.room_bytes
+
+    async def resume_backfill(self) -> None:
+        """Lets the backfill ask for the changes before the span again, unless those would have expired."""
+        span = self.state.span
+        if span.after > self.timeline.begins_after and span.after_wall_ms > self._expired_ms:
+            await self._do(self._file.resume_backfill)
+
+    async def last_gap(self, until: int = MAX_REVISION, unfillable: Sequence[Gap] = ()) -> int:
+        """See ``ArchiveFile.last_gap``."""
+        return await self._do(partial(self._file.last_gap, until, unfillable))
+
+    async def fill_gaps(self, older: Older, until: int) -> bool:
+        """Returns False if there is no room. See ``ArchiveFile.fill_gaps``."""
+        return await self._do(partial(self._file.fill_gaps, older, until, self.room_bytes))
+
+    async def settle(self, losses: int, reports: Sequence[Report], *, has_asked_all: bool) -> None:
+        """Notes whether changes are still missing. See ``ArchiveFile.settle``."""
+        await self._do(partial(self._file.date_span, reports))
+        bounds = self.timeline.begins_after, self._expired_ms
+        await self._do(partial(self._file.settle, losses, *bounds, has_asked_all=has_asked_all))
+
+    @property
+    def _expired_ms(self) -> float:
+        """The history time up to which changes may have expired."""
+        present_ms = self.timeline.present_ms(self._machine.wall_clock(), self._cluster_ms())
+        return present_ms - self._max_age_ms + TOLERANCE_MS
 
     def note_backfill(self, *, is_stalled: bool) -> None:
         """Notes that the backfill has asked for a page, and wakes the reads that wait."""
@@ -396,10 +487,13 @@ class Archive:
         """Flushes, and runs ``call`` in the thread. The call needs all changes after revision ``after``."""
 
         def checked() -> T:
+            self._guard.check_written()
             if after < self.state.span.after:
                 raise RevisionCompacted(f"the changes after revision {after} are no longer kept")
             return call()
 
+        # Only the regular writes try whether a blocked archive works again.
+        self._guard.check_written()
         async with self._reading:
             await self.flush()
             return await self._do(checked)
@@ -409,7 +503,7 @@ class Archive:
         """The oldest revision that clients may read by its number. Compaction raises it, as in etcd."""
         state = self.state
         skipped = self._skipped if self._skipped > state.span.until else 0
-        if self._has_failed:
+        if self._guard.has_failed:
             return self._store.revision
         return max(state.span.after, skipped, self._oldest_anywhere)
 
@@ -420,14 +514,18 @@ class Archive:
     def is_fetching(self, revision: int) -> bool:
         """Whether the archive lacks the changes after ``revision``, but may still get them from others."""
         is_missing = self._oldest_anywhere <= revision < self.state.span.after
-        return is_missing and not (self.state.span.is_final or self._is_stalled or self._has_failed)
+        return is_missing and not (self.state.span.is_final or self._is_stalled or self._guard.has_failed)
 
     async def can_read(self, revision: int) -> bool:
-        """Whether ``revision`` is at least ``oldest_revision``. Waits briefly if it is being fetched."""
+        """Whether ``revision`` is at least ``oldest_revision``. Waits briefly if it is being fetched.
+
+        Raises ``TimedOut`` if that isn't known, because the archive is blocked.
+        """
         if self._oldest_anywhere <= revision < self.oldest_revision:
             deadline = asyncio.get_running_loop().time() + _FETCH_WAIT_S
             with suppress(TimedOut, RevisionCompacted):
                 await self._read_when_fetched(lambda: self.state.span.after <= revision or None, deadline)
+            self._guard.check_written()
         return revision >= self.oldest_revision
 
     @property
@@ -558,9 +656,20 @@ class Archive:
         age_ms = max(0, self._cluster_ms() - cut_ms)
         return age_ms if age_ms < self._max_age_ms else None
 
+    @property
+    def _loss(self) -> Loss | None:
+        """What the archive lacks, unless it would have expired by now."""
+        loss = self._file.loss
+        return loss if loss is not None and loss.until_ms > self._expired_ms else None
+
     def status(self) -> ArchiveStatus:
         """Returns the status of the archive, in JSON types."""
         span = self.state.span
+        missing = lost = None
+        if (loss := self._loss) is not None and loss.is_everywhere:
+            lost = loss.cause.value
+        elif loss is not None and loss.cause is not Cause.MISSED:
+            missing = loss.cause.value
         return {
             "bytes": self._file.size_bytes,
             "after_revision": span.after,
@@ -569,6 +678,9 @@ class Archive:
             "cut_short_ms": self._cut_short_ms,
             "fetching": not span.is_final or self._skipped > span.until,
             "failures": self.failures,
+            "blocked": self._guard.blocked,
+            "missing": missing,
+            "lost": lost,
         }
 
 

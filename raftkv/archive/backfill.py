@@ -1,30 +1,36 @@
-"""Fetches the changes that a node has missed, because it is new, got a snapshot, or lost its archive. It asks
-the other members for pages of their archives, from the newest to the oldest.
+"""Fetches the changes that a node lacks, because it is new, got a snapshot, lost its archive, or had no room.
+
+It asks the other members for pages of their archives, from the newest to the oldest: first for the changes
+before its span, and then for those in its gaps. What no member has is lost.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
 from msgspec import DecodeError
 from msgspec.msgpack import Decoder, encode
 
-from raftkv.archive.archive import Archive
-from raftkv.archive.records import Older
+from raftkv.archive.archive import FILE_ERRORS, Archive
+from raftkv.archive.records import Older, Report
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
-from raftkv.errors import RevisionCompacted
 
 logger = get_logger(__name__)
 
 _POLL_S = 0.25
 _RETRY_S = 2.0
+# A gap is only filled with whole revisions, which are collected in memory up to this size.
+_MAX_REVISION_BYTES = 64 << 20
 
 Ask = Callable[[NodeId, bytes], Awaitable[bytes]]
 """Sends a question to a member, and returns its ``answer``. Raises ``OSError``."""
+
+Reports = Callable[[], Mapping[NodeId, Report]]
+"""Returns the last report of each other member that has sent one."""
 
 
 class _Question(NamedTuple):
@@ -58,7 +64,7 @@ async def answer(archive: Archive | None, question: bytes) -> bytes | None:
         raise ValueError("this question isn't for this cluster")
     if _lacks_purge(archive, purged):
         return None
-    with suppress(RevisionCompacted):
+    with suppress(*FILE_ERRORS):
         older = await archive.older(after, until, missing)
         # If this node is behind, its having nothing doesn't mean that the changes are gone.
         if older is not None or until <= archive.state.span.until:
@@ -71,19 +77,123 @@ def _lacks_purge(archive: Archive, purged: int) -> bool:
     return archive.timeline.purged < purged
 
 
-async def backfill(archive: Archive, others: Callable[[], Sequence[NodeId]], ask: Ask) -> None:
+async def backfill(
+    archive: Archive,
+    others: Callable[[], Sequence[NodeId]],
+    ask: Ask,
+    reports: Reports = dict,
+) -> None:
     """Fetches missing changes until cancelled. ``others`` returns the other members."""
+    review = _Review(archive, others, ask, reports)
     while True:
         pause_s = _POLL_S
-        with suppress(RevisionCompacted):
-            while not archive.state.span.is_final:
-                if not await _fetch_page(archive, others(), ask):
-                    pause_s = _RETRY_S
-                    break
+        with suppress(*FILE_ERRORS):
+            if not archive.is_blocked and not await review.run():
+                pause_s = _RETRY_S
         with suppress(TimeoutError):
             async with asyncio.timeout(pause_s):
                 await archive.is_wanted.wait()
         archive.is_wanted.clear()
+
+
+class _Review:
+    """Asks each member once for what the archive lacks, and again whenever the result may be different."""
+
+    def __init__(
+        self, archive: Archive, others: Callable[[], Sequence[NodeId]], ask: Ask, reports: Reports
+    ) -> None:
+        self._archive = archive
+        self._others = others
+        self._ask = ask
+        self._reports = reports
+        # The last review began in this situation.
+        self._situation: object = None
+        self._is_done = False
+        # These members have filled all the gaps that they can.
+        self._asked: set[NodeId] = set()
+
+    async def run(self) -> bool:
+        """Fetches what is due. Returns False if it must be repeated, because a member doesn't answer."""
+        archive = self._archive
+        have_all_answered = await self._extend_span()
+        if (losses := archive.losses) is None:
+            return have_all_answered
+        had_room = archive.has_room
+        reports = self._reports()
+        situation = losses, had_room, {node: each.gains for node, each in reports.items()}
+        if situation != self._situation:
+            if had_room:
+                await archive.resume_backfill()
+            self._situation = situation
+            self._is_done = False
+            self._asked.clear()
+            have_all_answered = have_all_answered and await self._extend_span()
+        if self._is_done:
+            return have_all_answered
+        for node in self._others():
+            if archive.has_room and node not in self._asked:
+                have_all_answered &= await self._fill_gaps(node)
+        if have_all_answered:
+            await archive.settle(losses, list(reports.values()), has_asked_all=had_room and archive.has_room)
+            self._is_done = True
+        return have_all_answered
+
+    async def _extend_span(self) -> bool:
+        while not self._archive.state.span.is_final:
+            if not await _fetch_page(self._archive, self._others(), self._ask):
+                return False
+        return True
+
+    async def _fill_gaps(self, node: NodeId) -> bool:
+        """Fills the gaps with the changes of one member. Returns False if it doesn't answer."""
+        archive = self._archive
+        until = await archive.last_gap()
+        while until:
+            purged = archive.timeline.purged
+            try:
+                older = await self._whole_revisions(node, until)
+            except (OSError, DecodeError) as error:
+                logger.debug("Can't fetch history", peer=node, reason=str(error))
+                return False
+            if older is None:
+                break
+            if archive.timeline.purged != purged:
+                # The answer may have what was purged meanwhile. Ask again.
+                continue
+            if older.missing or not await archive.fill_gaps(older, until):
+                archive.note_lack_of_room()
+                break
+            until = await archive.last_gap(older.after, older.gaps)
+        self._asked.add(node)
+        return True
+
+    async def _whole_revisions(self, node: NodeId, until: int) -> Older | None:
+        """Returns a member's last changes up to ``until``, or None if it has none.
+
+        ``missing`` of the result is 0, unless that one revision is too large.
+        """
+        archive = self._archive
+        after = archive.state.span.after
+        whole = Older(until, 0, [], [], [], 0)
+        room_bytes = min(archive.room_bytes, _MAX_REVISION_BYTES)
+        while whole.after == until:
+            if after >= until:
+                return None
+            if room_bytes < 0:
+                return whole
+            question = _Question(
+                archive.state.cluster_id, after, until, whole.missing, archive.timeline.purged
+            )
+            answered = await self._ask(node, encode(question))
+            if (page := _answers.decode(answered)) is None:
+                return None
+            room_bytes -= len(answered)
+            whole = page._replace(
+                records=page.records + whole.records,
+                gaps=sorted({*page.gaps, *whole.gaps}),
+                range_gaps=sorted({*page.range_gaps, *whole.range_gaps}),
+            )
+        return whole._replace(missing=0)
 
 
 async def _fetch_page(archive: Archive, others: Sequence[NodeId], ask: Ask) -> bool:

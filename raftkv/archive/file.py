@@ -1,7 +1,7 @@
 """The archive's file: an SQLite database with one row for each change.
 
-All calls block, and raise ``apsw.Error``, ``DamagedArchive`` or ``OSError``. After any exception, call
-``erase``. Use the file in one thread. Other threads may read ``state`` and ``size_bytes``.
+All calls block, and raise ``apsw.Error``, ``DamagedArchive`` or ``OSError``. After an exception, call
+``close`` or ``erase`` (see ``guard.py``). Use the file in one thread. Other threads may read its attributes.
 """
 
 # ruff: noqa: S608 - queries are put together from constants
@@ -21,15 +21,18 @@ import msgspec
 from raftkv.archive import range_gaps, sqlite
 from raftkv.archive.range_gaps import KEPT_KEY_BYTES, LAST_KEY, key_range, prefix_range
 from raftkv.archive.records import (
+    Cause,
     Changed,
     ChangeRecord,
     Former,
     Founded,
     Gap,
+    Loss,
     Note,
     Older,
     Purged,
     RangeGap,
+    Report,
     Skipped,
     Span,
 )
@@ -53,6 +56,8 @@ _ROW_BYTES = 100
 _SIZE = f"(ifnull(length(old), 0) + {_ROW_BYTES})"
 # One call removes at most this much.
 _STEP_BYTES = 8 << 20
+# Removing needs space for the journal. So after a full disk, the steps begin with this size, and then double.
+_FIRST_STEP_BYTES = 16 << 10
 _BUSY_KEYS = 10_000
 # This position is after any change of a revision.
 _LAST_POSITION = 1 << 62
@@ -95,6 +100,9 @@ class State(NamedTuple):
 
     ``spans`` are in order, and only the last span is used for reads. ``purged`` is the revision of the last
     purge that the file has applied.
+
+    NB: release 0.1.0 erases a file whose state has more fields. So ``Loss`` is a second row of the table,
+    which that release ignores and deletes.
     """
 
     version: int
@@ -118,9 +126,6 @@ class State(NamedTuple):
 
     def with_gaps(self, more: Iterable[RangeGap]) -> State:
         return self._replace(range_gaps=range_gaps.with_gaps(self.range_gaps, more))
-
-    def with_cut(self, cluster_ms: int) -> State:
-        return self._replace(cut_cluster_ms=max(cluster_ms, self.cut_cluster_ms or 0))
 
     def gaps_within(self, start: bytes, end: bytes | None, after: int) -> tuple[RangeGap, ...]:
         """Returns the range gaps that may cover changes of these keys after a revision."""
@@ -149,7 +154,13 @@ class ArchiveFile:
         """For ``syncs``, see ``sqlite.connect``."""
         self.path, self._syncs = path, syncs
         self.state = self._empty = State(_VERSION, cluster_id)
+        self.loss: Loss | None = None
         self.size_bytes = 0
+        # This number rises whenever the file may lack other changes than before.
+        self.losses = 0
+        # This number rises whenever the file has got changes from another member.
+        self.gains = 0
+        self._step_bytes = _STEP_BYTES
         # Up to this revision and position, all changes of keys that give way have been removed.
         self._gave_way_until = 0, 0
         self._connection: apsw.Connection | None = None
@@ -160,6 +171,9 @@ class ArchiveFile:
             self._connection = sqlite.connect(self.path, syncs=self._syncs)
             if self._first_value("SELECT count(*) FROM sqlite_schema"):
                 self.state = self._stored_state()
+                loss = self._first_value("SELECT json FROM state LIMIT 1 OFFSET 1")
+                self.loss = None if loss is None else msgspec.json.decode(loss, type=Loss)
+                self._measure()
             elif self.state.span.until:
                 raise DamagedArchive("it has become empty")
             else:
@@ -183,17 +197,43 @@ class ArchiveFile:
         """Deletes the file, and starts with an empty state."""
         self.close()
         self.state, self.size_bytes = self._empty, 0
+        self.loss = None
         self._gave_way_until = 0, 0
         sqlite.delete(self.path)
 
     @contextmanager
     def _changing(self) -> Iterator[None]:
-        """Runs the block in one transaction, which also saves ``state``."""
-        with self._sql as sql:
-            yield
-            sql.execute("DELETE FROM state")
-            sql.execute("INSERT INTO state VALUES (?)", (msgspec.json.encode(self.state),))
+        """Runs the block in one transaction, which also saves ``state`` and ``loss``."""
+        sql = self._sql
+        before = self.state, self.loss
+        try:
+            with sql:
+                yield
+                sql.execute("DELETE FROM state")
+                for row in filter(None, (self.state, self.loss)):
+                    sql.execute("INSERT INTO state VALUES (?)", (msgspec.json.encode(row),))
+        except BaseException:
+            self.state, self.loss = before
+            self._step_bytes = _FIRST_STEP_BYTES
+            raise
+        self._step_bytes = min(_STEP_BYTES, 2 * self._step_bytes)
+        self._measure()
+
+    def _measure(self) -> None:
         self.size_bytes = self._first_value("PRAGMA page_count") * sqlite.PAGE_BYTES
+
+    def _note_loss(self, cause: Cause, until_ms: int) -> None:
+        if self.loss is not None:
+            until_ms = max(until_ms, self.loss.until_ms)
+            # A snapshot doesn't hide why the file lacked changes before.
+            cause = self.loss.cause if cause is Cause.MISSED else cause
+        self.loss = Loss(cause, until_ms)
+        self.losses += 1
+
+    def _note_cut(self, last: _Step | ChangeRecord) -> None:
+        """Notes that there was no room for some changes, which end with ``last``."""
+        self.state = self.state._replace(cut_cluster_ms=max(last.cluster_ms, self.state.cut_cluster_ms or 0))
+        self._note_loss(Cause.SPACE, last.wall_ms)
 
     def _all_rows(self, query: str, *values: Any) -> list[tuple[Any, ...]]:
         return self._sql.execute(query, values).fetchall()
@@ -237,9 +277,13 @@ class ArchiveFile:
                 purged = max(purged, note.revision)
             elif isinstance(note, Skipped) and note.purged > purged:
                 purged, start = note.purged, at
-        if start is not None:
-            self.erase()
-        return notes[start:]
+        if start is None:
+            return notes
+        skipped = cast("Skipped", notes[start])
+        if self.state.span.until:
+            skipped = skipped._replace(cause=Cause.PURGE)
+        self.erase()
+        return [skipped, *notes[start + 1 :]]
 
     def _insert(self, rows: Iterable[tuple[Any, ...]]) -> None:
         """Inserts ``rows``, which are in order and have the fields of ``ChangeRecord``.
@@ -264,16 +308,18 @@ class ArchiveFile:
     def _take(self, note: Skipped | Founded | Purged) -> None:
         state = self.state
         match note:
-            case Skipped(revision, wall_ms, purged):
+            case Skipped(revision, wall_ms, purged, cause):
                 if revision > state.span.until:
                     self.state = state._replace(
                         spans=(*state.spans, Span(revision, wall_ms, revision, False))
                     )
+                    self._note_loss(cause, wall_ms)
                 self.state = self.state._replace(purged=max(purged, state.purged))
             case Founded(revision):
                 if revision > state.founded:
                     self._remove_until(revision, 0)
                     self.state = self.state._replace(founded=revision)
+                    self.losses += 1
             case Purged(key, revision, prefix):
                 lasts = "SELECT key, max(revision) FROM changes WHERE key >= ? AND key < ? AND revision <= ?"
                 found = {key: 0}
@@ -354,6 +400,9 @@ class ArchiveFile:
             if earlier and earlier[-1].until >= span.after:
                 span = earlier.pop()._replace(until=span.until)
             self.state = self.state._replace(spans=(*earlier, span))
+        self.gains += 1
+        if own or older.gaps or self.state.range_gaps:
+            self.losses += 1
 
     def end_backfill(self, until: int, unfetched: Sequence[ChangeRecord] = ()) -> None:
         """Ends the backfill, because the changes up to ``until`` can't be fetched.
@@ -364,9 +413,111 @@ class ArchiveFile:
         if self.state.span.after == until:
             with self._changing():
                 if unfetched:
-                    self.state = self.state.with_cut(unfetched[-1].cluster_ms)
+                    self._note_cut(unfetched[-1])
                 self._sql.execute("DELETE FROM changes WHERE revision <= ?", (until,))
                 self.state = self.state._replace(spans=(self.state.span._replace(is_final=True),))
+
+    def resume_backfill(self) -> None:
+        """Lets the backfill ask for the changes before the span again."""
+        if self.state.span.is_final:
+            with self._changing():
+                self.state = self.state.with_span(is_final=False, missing=0)
+
+    def last_gap(self, until: int, unfillable: Iterable[Gap] = ()) -> int:
+        """Returns the last revision within the span and up to ``until`` at which a gap ends, or 0.
+
+        Gaps of keys are left out if they are within one of ``unfillable``.
+        """
+        known = {gap.key: gap.revision for gap in unfillable}
+        after = self.state.span.after
+        ends = [at for key, at, _ in self._gaps("revision > ?", after) if at > known.get(key, 0)]
+        ends += [each.revision for each in self.state.range_gaps]
+        return max((at for at in ends if after < at <= until), default=0)
+
+    def fill_gaps(self, older: Older, until: int, room_bytes: float) -> bool:
+        """Shortens the gaps that end within another member's page of whole revisions up to ``until``.
+
+        Each gap then ends where the page begins, or where that member lacks one of the gap's keys, too.
+        Returns False, and changes nothing, if that needs more than ``room_bytes``.
+        """
+        own = {each[0]: Gap(*each) for each in self._gaps("revision > ?", self.state.span.after)}
+        after = max(older.after, self.state.span.after)
+        theirs = {gap.key: gap.revision for gap in older.gaps}
+        shorter: dict[bytes, Gap] = {}
+        for key, gap in own.items():
+            end = max(
+                after, theirs.get(key, 0), *(each.revision for each in older.range_gaps if each.has(key))
+            )
+            if end < gap.revision <= until:
+                shorter[key] = gap._replace(revision=end)
+        ranges = [_shortened(each, older, after, until) for each in self.state.range_gaps]
+        if not shorter and tuple(ranges) == self.state.range_gaps:
+            return True
+        left = own | shorter
+        records = [
+            each
+            for each in older.records
+            if each.revision > after
+            and (each.key in shorter or range_gaps.may_lack(self.state.range_gaps, each))
+            and not range_gaps.may_lack(ranges, each)
+        ]
+        if _size_of(records) + _ROW_BYTES * len(records) > room_bytes:
+            return False
+        with self._changing():
+            self._insert(records)
+            for key in shorter:
+                self._sql.execute("DELETE FROM gaps WHERE key = ?", (key,))
+            for key in sorted(left.keys() & {*shorter, *(each.key for each in records)}):
+                self._add_gap(left[key])
+            self.state = self.state._replace(range_gaps=tuple(ranges))
+            self._gave_way_until = 0, 0
+            if self.state.span.is_final:
+                self._forget_gaps(self.state.span.after)
+        self.gains += 1
+        return True
+
+    def date_span(self, reports: Iterable[Report]) -> None:
+        """Learns from other members how old the changes before the span are.
+
+        After a snapshot, a node only knows that they aren't later than it. They may long have expired.
+        """
+        span = self.state.span
+        # A span has no time if the history begins with it.
+        times = [each.after_wall_ms for each in reports if each.after >= span.after and each.after_wall_ms]
+        if times and min(times) < span.after_wall_ms:
+            with self._changing():
+                self.state = self.state.with_span(after_wall_ms=min(times))
+
+    def settle(self, losses: int, begins_after: int, expired_ms: float, *, has_asked_all: bool) -> None:
+        """Ends the loss if no changes are missing after ``begins_after`` and later than ``expired_ms``.
+
+        With ``has_asked_all``, those that are missing are lost on all members. Nothing happens if the
+        attribute ``losses`` has changed since the members were asked.
+        """
+        if losses != self.losses or not self.state.span.is_final:
+            return
+        if self.loss is None and self.state.cut_cluster_ms is None:
+            return
+        loss = None
+        if (until_ms := self._last_missing_ms(begins_after)) > max(0, expired_ms):
+            if not has_asked_all:
+                return
+            loss = Loss(Cause.SPACE if self.loss is None else self.loss.cause, until_ms, is_everywhere=True)
+        with self._changing():
+            self.loss = loss
+            self.state = self.state._replace(cut_cluster_ms=None)
+
+    def _last_missing_ms(self, begins_after: int) -> int:
+        """Returns the latest possible time of a missing change, or 0 if none is missing.
+
+        Changes that were purged or have given way don't count.
+        """
+        span = self.state.span
+        if gaps := self._gaps("NOT is_purged AND revision > ?", max(span.after, begins_after)):
+            following = "SELECT wall_ms FROM changes WHERE revision >= ? ORDER BY revision LIMIT 1"
+            found = self._first_value(following, max(at for _, at, _ in gaps))
+            return found or (self.loss.until_ms if self.loss else 0)
+        return span.after_wall_ms if span.after > begins_after else 0
 
     # -- removing: each call does a limited part -------------------------------------------------------------
 
@@ -382,7 +533,7 @@ class ArchiveFile:
             with self._changing():
                 self._remove_until(step.revision, step.wall_ms, step.position)
                 if step_bytes < float("inf"):
-                    self.state = self.state.with_cut(step.cluster_ms)
+                    self._note_cut(step)
         return step is not None
 
     def _step(
@@ -406,9 +557,8 @@ class ArchiveFile:
             f"SELECT revision, position, wall_ms, cluster_ms, max(number), total FROM ({totals}) "
             "WHERE total - size < ?"
         )
-        (found,) = self._all_rows(
-            query, *values, _STEP_ROWS if rows is None else rows, min(step_bytes, _STEP_BYTES)
-        )
+        step_bytes = min(step_bytes, self._step_bytes, _STEP_BYTES)
+        (found,) = self._all_rows(query, *values, _STEP_ROWS if rows is None else rows, step_bytes)
         return None if found[0] is None else _Step(*found)
 
     def _remove_until(self, revision: int, wall_ms: int, position: int = _LAST_POSITION) -> None:
@@ -417,15 +567,18 @@ class ArchiveFile:
         The rest of that revision is then before the spans, and so is never read.
         """
         self._sql.execute("DELETE FROM changes WHERE (revision, position) <= (?, ?)", (revision, position))
-        self._sql.execute(f"DELETE FROM gaps WHERE {_ANY_KEY} AND revision <= ?", (LAST_KEY, revision))
+        self._forget_gaps(revision)
         *earlier, last = self.state.spans
         self.state = self.state._replace(
             spans=tuple(
                 Span(revision, wall_ms, max(revision, each.until), True) if each.after <= revision else each
                 for each in (*(each for each in earlier if each.until > revision), last)
             ),
-            range_gaps=self.state.gaps_within(b"", None, revision),
         )
+
+    def _forget_gaps(self, until: int) -> None:
+        self._sql.execute(f"DELETE FROM gaps WHERE {_ANY_KEY} AND revision <= ?", (LAST_KEY, until))
+        self.state = self.state._replace(range_gaps=self.state.gaps_within(b"", None, until))
 
     def give_way(self, prefixes: Sequence[bytes], step_bytes: float) -> bool:
         """Remove the oldest changes of these prefixes, and of keys with a lease. Returns False if none were
@@ -437,10 +590,11 @@ class ArchiveFile:
         size = f"({gives_way}) * {_SIZE}"
         step = self._step(size, "(revision, position) > (?, ?)", (*bounds, *after), step_bytes)
         if step is not None:
-            self._gave_way_until = step.revision, step.position
             if step.size_bytes:
                 with self._changing():
-                    self._remove_giving_way(ranges, (*after, *self._gave_way_until))
+                    self._remove_giving_way(ranges, (*after, step.revision, step.position))
+                self.losses += 1
+            self._gave_way_until = step.revision, step.position
         return step is not None
 
     def _remove_giving_way(self, ranges: Sequence[tuple[bytes, bytes]], step: tuple[int, ...]) -> None:
@@ -480,14 +634,14 @@ class ArchiveFile:
         ``most`` has each key with the maximum number of changes to remove.
         """
         removed: dict[bytes, int] = {}
-        rows, step_bytes = _STEP_ROWS, min(step_bytes, _STEP_BYTES)
+        rows, step_bytes = _STEP_ROWS, min(step_bytes, self._step_bytes, _STEP_BYTES)
         with self._changing():
             for key, count in most:
                 if (step := self._step(_SIZE, "key = ?", [key], step_bytes, min(count, rows))) is None:
                     break
                 removed[key] = step.rows
                 rows, step_bytes = rows - step.rows, step_bytes - step.size_bytes
-                self.state = self.state.with_cut(step.cluster_ms)
+                self._note_cut(step)
                 self._add_gap(Gap(key, step.revision, is_purged=False))
         return removed
 
@@ -658,6 +812,15 @@ class ArchiveFile:
                 found.append((record if with_previous else record._replace(old=None), new))
                 size_bytes += _size_of([record]) + len(new or b"")
         return found, until
+
+
+def _shortened(gap: RangeGap, older: Older, after: int, until: int) -> RangeGap:
+    """Returns what is left of a gap with another member's changes after ``after`` and up to ``until``."""
+    if gap.revision > until:
+        return gap
+    ends = [each.revision for each in older.gaps if gap.has(each.key)]
+    ends += [each.revision for each in older.range_gaps if each.start < gap.end and gap.start < each.end]
+    return gap._replace(revision=min(gap.revision, max([after, *ends])))
 
 
 def _rows_of(notes: Iterable[Changed], after: int) -> Iterator[tuple[Any, ...]]:

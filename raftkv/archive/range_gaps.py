@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from os.path import commonprefix
 
-from raftkv.archive.records import RangeGap
+from raftkv.archive.records import ChangeRecord, RangeGap
 from raftkv.kv.store.store import prefix_end
 
 RECIPE_PREFIXES = (b"barriers/{", b"partitions/{", b"queues/{", b"rate-limiters/{", b"schedules/{")
@@ -37,6 +37,14 @@ def with_gaps(gaps: Sequence[RangeGap], more: Iterable[RangeGap]) -> tuple[Range
     prefixes = _disjoint([each for each in ordered if not each.is_leased])
     leased = _join_crowded(_disjoint([each for each in ordered if each.is_leased]))
     return tuple(sorted((*prefixes, *leased)))
+
+
+def may_lack(gaps: Iterable[RangeGap], record: ChangeRecord) -> bool:
+    """Whether one of the gaps stands for this change."""
+    return any(
+        gap.has(record.key) and record.revision <= gap.revision and (record.is_leased or not gap.is_leased)
+        for gap in gaps
+    )
 
 
 def _joined(first: RangeGap, second: RangeGap) -> RangeGap:

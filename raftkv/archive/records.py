@@ -4,6 +4,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import NamedTuple
 
 from raftkv.kv.store.history import Change
@@ -99,6 +100,36 @@ class Older(NamedTuple):
     missing: int
 
 
+class Report(NamedTuple):
+    """What a member regularly tells the others about its archive."""
+
+    # This number rises when the member has fetched changes, and so is worth asking again.
+    gains: int
+    # These are the fields of its ``Span``.
+    after: int
+    after_wall_ms: int
+
+
+class Cause(StrEnum):
+    """Why an archive lacks changes. The values are stored in its file."""
+
+    # The node is new, got a snapshot, or has no file.
+    MISSED = "missed"
+    DAMAGE = "damage"
+    PURGE = "purge"
+    SPACE = "space"
+    BLOCKED = "blocked"
+
+
+class Loss(NamedTuple):
+    """The archive lacks changes that it should have. None of them is later than ``until_ms``."""
+
+    cause: Cause
+    until_ms: int
+    # All other members have answered that they lack these changes, too.
+    is_everywhere: bool = False
+
+
 # -- what the node tells the archive, in the order in which it happened --------------------------------------
 
 
@@ -119,6 +150,7 @@ class Skipped(NamedTuple):
     revision: int
     wall_ms: int
     purged: int
+    cause: Cause = Cause.MISSED
 
 
 class Founded(NamedTuple):

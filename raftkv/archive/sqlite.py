@@ -7,6 +7,7 @@ checksums cover tables, indexes, sizes and the schema alike. This module checks 
 from __future__ import annotations
 
 import ctypes
+import errno
 from contextlib import closing
 from functools import cache
 from pathlib import Path
@@ -32,9 +33,45 @@ PRAGMA secure_delete = ON;
 PRAGMA cache_size = -8192;
 """
 
+NO_SPACE = "its disk is short of space"
+_NO_MEMORY = "it is short of memory"
+_LOCKED = "another program has locked the file"
+
+_REASONS: dict[type[Exception], str] = {
+    apsw.BusyError: _LOCKED,
+    apsw.LockedError: _LOCKED,
+    apsw.FullError: NO_SPACE,
+    apsw.NoMemError: _NO_MEMORY,
+    MemoryError: _NO_MEMORY,
+    apsw.CantOpenError: "it lacks file descriptors, or the permission to open the file",
+    apsw.PermissionsError: "it lacks the permission to open the file",
+    apsw.ReadOnlyError: "the file is read-only",
+}
+# These errors of I/O mean that a page has a wrong checksum, or can't be read.
+_UNREADABLE = (
+    apsw.SQLITE_IOERR_DATA,
+    apsw.SQLITE_IOERR_READ,
+    apsw.SQLITE_IOERR_SHORT_READ,
+    apsw.SQLITE_IOERR_CORRUPTFS,
+)
+
 
 class DamagedArchive(Exception):
     """The file can't be used, although SQLite has reported no error."""
+
+
+def passing_reason(error: Exception) -> str | None:
+    """Returns the cause of an error that may pass, as a clause, or None if the error means damage.
+
+    Damage can show as nearly any exception, for example of decoding. So only the other errors are listed.
+    """
+    if isinstance(error, apsw.IOError):
+        is_unreadable = getattr(error, "extendedresult", None) in _UNREADABLE
+        return None if is_unreadable else "its disk fails to write, or its disk quota is used up"
+    if isinstance(error, OSError):
+        is_full = error.errno in (errno.ENOSPC, errno.EDQUOT)
+        return NO_SPACE if is_full else f"the system reports an error ({error.strerror or error})"
+    return _REASONS.get(type(error))
 
 
 def connect(path: Path, *, syncs: bool = True) -> apsw.Connection:
@@ -53,6 +90,8 @@ def connect(path: Path, *, syncs: bool = True) -> apsw.Connection:
             reserved = ctypes.c_int(_CHECKSUM_BYTES)
             connection.file_control("main", apsw.SQLITE_FCNTL_RESERVE_BYTES, ctypes.addressof(reserved))
         connection.execute(f"PRAGMA synchronous = {'FULL' if syncs else 'OFF'}; {_SETTINGS}").fetchall()
+        # The lock is kept. Without it, a write would only fail at its commit, after all its work.
+        connection.execute("BEGIN EXCLUSIVE; COMMIT")
         # The extension doesn't verify a page that is cut short.
         if path.stat().st_size % PAGE_BYTES:
             raise DamagedArchive("it ends within a page")
@@ -79,5 +118,9 @@ def _load_extension() -> None:
     """Loads the extension, but keeps the default VFS, so that other databases aren't affected."""
     default = apsw.vfs_names()[0]
     with closing(apsw.Connection(":memory:")) as connection:
-        apsw.sqlite_extra.load(connection, "cksumvfs")
+        try:
+            apsw.sqlite_extra.load(connection, "cksumvfs")
+        except (LookupError, apsw.ExtensionLoadingError) as error:
+            # That says nothing about the file: the process may lack file descriptors.
+            raise OSError(f"can't load SQLite's extension for checksums: {error}") from error
     apsw.set_default_vfs(default)

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from operator import itemgetter
 
-from raftkv.archive.archive import Archive
+from raftkv.archive.archive import FILE_ERRORS, Archive
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.store.history import Change, Compacted
@@ -93,7 +93,7 @@ class Watch:
             self._loaded = await self._archive.changes(
                 self.start, self.end, self.position, with_previous=with_previous
             )
-        except RevisionCompacted as error:
+        except FILE_ERRORS as error:
             known = error.extra.get("oldest")
             oldest = known if isinstance(known, int) else self._archive.oldest_revision
             in_memory = self._hub.store.history.compacted

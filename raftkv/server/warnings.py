@@ -8,11 +8,21 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
+from raftkv.archive.records import Cause
 from raftkv.base.text import rough_age, size_text
 from raftkv.database.status import Conditions
 
 # The share of the quota above which a node warns. The alert uses the same value.
 _NEARLY_FULL = 0.9
+
+# These clauses say why a node's archive lacks changes.
+_CAUSES: dict[str, str] = {
+    Cause.MISSED: "missed changes, or its archive was deleted",
+    Cause.DAMAGE: "found its archive damaged",
+    Cause.PURGE: "missed a purge, and had to erase its archive",
+    Cause.SPACE: "was short of space",
+    Cause.BLOCKED: "couldn't write its archive for too long",
+}
 
 _Warnings = Iterator[tuple[str, str]]
 
@@ -95,11 +105,30 @@ def _quota(_: str, status: Conditions) -> _Warnings:
 
 def _history(node: str, status: Conditions) -> _Warnings:
     archive = status["archive"]
-    if archive is not None and (age_ms := archive["cut_short_ms"]) is not None:
+    if archive is None:
+        return
+    if reason := archive["blocked"]:
+        yield (
+            f"{node}/archive_blocked",
+            f"{node} can't use its archive, because {reason}. It serves no history until that has passed",
+        )
+    if cause := archive["lost"]:
+        yield (
+            "history_lost",
+            f"History is lost on all members: {node} {_CAUSES[cause]}, and no other member has those "
+            "changes. They can't be undone",
+        )
+    elif (age_ms := archive["cut_short_ms"]) is not None:
         yield (
             f"{node}/history_cut_short",
             f"{node} lacks space for its history, and has removed changes that are only {rough_age(age_ms)} "
             "old: raise --archive-bytes, free its disk, or name busy keys with --archive-busy-prefix",
+        )
+    elif cause := archive["missing"]:
+        yield (
+            f"{node}/history_missing",
+            f"{node} lacks history, because it {_CAUSES[cause]}. It fetches it when the other members "
+            "answer and it has room",
         )
 
 

@@ -26,7 +26,7 @@ from raftkv.sim.faults.swarm import (
     SLOW_MEMBER,
     TRIALS,
 )
-from raftkv.sim.history.plan import HISTORY_FAULTS
+from raftkv.sim.history.plan import HISTORY_FAULTS, PASSING_FAULTS
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FAULTS
@@ -49,7 +49,7 @@ LOGGED = frozenset(
 )
 
 HISTORY_PROBES = (
-    *(f"fault {kind}" for kind in HISTORY_FAULTS),
+    *(f"fault {kind}" for kind in (*HISTORY_FAULTS, *PASSING_FAULTS)),
     *(f"versions {how}" for how in ("whole", "cut off", "thinned", "purged")),
     *(f"rollback skipped a key: {reason}" for reason in ("changed", "gone")),
     *(f"data {fault} on a socket" for fault in ("lost", "late", "delayed")),
@@ -61,6 +61,7 @@ HISTORY_PROBES = (
     "diff with unknown keys",
     "group with history removed",
     "group with history restored",
+    "history lost on all members",
     "key purged",
     "member knows the past",
     "member with history replaced",

@@ -11,6 +11,7 @@ from raftkv.api.sharding import history as history_range
 from raftkv.archive import range_gaps, sqlite
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
+from raftkv.archive.guard import Flush, Guard
 from raftkv.database import terraform
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import pinned
@@ -39,6 +40,18 @@ def _checksums_ignored(connection: apsw.Connection) -> None:
 
 async def _nothing_gives_way(self: Archive, *_: object) -> int:
     return self.size_bytes
+
+
+async def _never(*_: object, **__: object) -> None:
+    pass
+
+
+async def _no_gap(*_: object) -> int:
+    return 0
+
+
+def _only_the_later(self: Flush, later: Flush) -> Flush:
+    return later
 
 
 ALL = (
@@ -106,5 +119,40 @@ ALL = (
         "keys give way without a gap",
         ((range_gaps, "with_gaps", lambda gaps, more: tuple(gaps)),),
         scenario=scenarios.many_jobs,
+    ),
+    Mutant(
+        "dropped history isn't fetched again",
+        ((Archive, "resume_backfill", _never),),
+        scenario=scenarios.short_of_space_in_turn,
+    ),
+    Mutant(
+        "the warning stays when history is back",
+        ((Archive, "settle", _never),),
+        scenario=scenarios.short_of_space_in_turn,
+    ),
+    Mutant(
+        "gaps in the history aren't filled",
+        ((Archive, "last_gap", _no_gap),),
+        scenario=scenarios.tight_disk,
+    ),
+    Mutant(
+        "history is lost without a warning",
+        ((ArchiveFile, "_last_missing_ms", lambda *_: 0),),
+        scenario=scenarios.only_member_short_of_space,
+    ),
+    Mutant(
+        "a locked archive is erased",
+        ((sqlite, "passing_reason", _nothing),),
+        scenario=scenarios.archive_locked,
+    ),
+    Mutant(
+        "a blocked archive forgets what it hasn't written",
+        ((Flush, "followed_by", _only_the_later),),
+        scenario=scenarios.archive_locked,
+    ),
+    Mutant(
+        "a blocked archive serves what was purged",
+        ((Guard, "check_written", _nothing),),
+        scenario=scenarios.archive_locked,
     ),
 )

@@ -6,18 +6,21 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
+import apsw
+
 from raftkv.base.moments import as_text
 from raftkv.database.terraform import StateKeys
-from raftkv.errors import RevisionCompacted
+from raftkv.errors import RaftkvError, RevisionCompacted
 from raftkv.kv.commands.operations import Delete, Put, Txn
 from raftkv.kv.store.ring import shard_of
 from raftkv.sim.history.clients import Age, Keys, Time
 from raftkv.sim.history.model import AskedMoment, Rollback
-from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, LARGE_BYTES, HistoryPlan
+from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, LARGE_BYTES, ROOMY_BYTES, HistoryPlan
 from raftkv.sim.history.run import HistoryRun
 from raftkv.sim.history.workload import JOBS, SETTING_KEYS, SETTINGS
-from raftkv.sim.node.server import EPOCH_MS
+from raftkv.sim.node.server import EPOCH_MS, SimServer
 from raftkv.sim.report import Report, report
+from raftkv.sim.world.files import TOTAL_BYTES
 
 BUSY, *_, RARE = SETTING_KEYS
 _PAGE_BYTES = 4096
@@ -145,6 +148,9 @@ async def purge_while_a_member_is_away(stage: Stage) -> None:
     stage.home.faults.stop()
     away.stop()
     await asyncio.sleep(2.0)
+    # A leader keeps its log for a member that seems to be connected.
+    for server in stage.servers[1:]:
+        stage.home.network.disconnect(away.name, server.name, [server.name])
     stage.workload.purged.add(BUSY)
     await stage.clients.purge(other, BUSY)
     for number in range(4):
@@ -199,6 +205,71 @@ async def many_jobs(stage: Stage) -> None:
     await asyncio.sleep(3.0)
     await stage.examine()
     await stage.clients.preview(stage.servers[0], JOBS, time)
+
+
+async def _shortage(stage: Stage, server: SimServer, free_bytes: int) -> None:
+    server.files.fill(free_bytes)
+    await asyncio.sleep(3.0)
+    server.files.empty()
+    await asyncio.sleep(2.0)
+
+
+@scenario(HistoryPlan(archives=(ROOMY_BYTES,), has_small_disks=True))
+async def short_of_space_in_turn(stage: Stage) -> None:
+    """Each member drops all its history, one after the other."""
+    await stage.put(RARE)
+    await stage.now()
+    await stage.put(RARE)
+    for server in stage.servers:
+        await _shortage(stage, server, 1_000_000)
+    await stage.examine()
+
+
+@scenario(HistoryPlan(archives=(ROOMY_BYTES,), value_bytes=8_000, has_small_disks=True))
+async def tight_disk(stage: Stage) -> None:
+    """A member only thins out a busy key."""
+    await stage.put(BUSY, 40, pause_s=0.05)
+    await asyncio.sleep(1.0)
+    archive = stage.servers[0].archive
+    # The node keeps a twentieth of its disk free, and room for a snapshot and some large values.
+    free_bytes = TOTAL_BYTES // 20 + 1_000_000
+    while (contents := archive.contents()) is None or not contents.thinned:
+        free_bytes -= 100_000
+        stage.servers[0].files.fill(free_bytes)
+        await asyncio.sleep(1.5)
+    assert contents.after == 0
+    stage.servers[0].files.empty()
+    await stage.examine()
+
+
+@scenario(HistoryPlan(size=1, archives=(ROOMY_BYTES,), has_small_disks=True))
+async def only_member_short_of_space(stage: Stage) -> None:
+    await stage.put(RARE, 2)
+    await _shortage(stage, stage.servers[0], 1_000_000)
+    await stage.examine()
+
+
+@scenario(HistoryPlan(size=1))
+async def archive_locked(stage: Stage) -> None:
+    """Meanwhile, keys change, one is purged, and the node drops its log."""
+    [server] = stage.servers
+    await stage.put(BUSY, 2)
+    await stage.put(RARE)
+    await stage.now()
+    await asyncio.sleep(1.0)
+    server.archive.error = apsw.BusyError
+    await stage.put(RARE, 2)
+    stage.workload.purged.add(BUSY)
+    with suppress(RaftkvError):
+        await stage.clients.purge(server, BUSY)
+    await stage.drop_log()
+    server.archive.error = None
+    # The file could be read again, but it hasn't applied the purge yet.
+    server.files.fill(10_000)
+    with suppress(RaftkvError):
+        await stage.clients.list_versions(server, BUSY)
+    server.files.empty()
+    await stage.examine()
 
 
 async def _write_two_states(stage: Stage) -> Time:

@@ -161,6 +161,12 @@ def _status_metrics(status: NodeStatus) -> Iterator[Metric]:
         yield _gauge("history_reach_seconds", "How far back undo reaches.", archive["reach_ms"] / 1000)
         meaning = "1 if lack of space has removed changes that are younger than --archive-retention."
         yield _gauge("history_cut_short", meaning, archive["cut_short_ms"] is not None)
+        meaning = "1 if an error that may pass keeps this node from using its archive."
+        yield _gauge("archive_blocked", meaning, archive["blocked"] is not None)
+        meaning = "1 if this node has lost history, and hasn't fetched it again yet."
+        yield _gauge("history_missing", meaning, archive["missing"] is not None)
+        meaning = "1 if all members lack changes that are younger than --archive-retention."
+        yield _gauge("history_lost", meaning, archive["lost"] is not None)
     waiting = {**status["waiting"], "disk": status["disk"]["waiting"]}
     yield _gauge("waiting", "Pending requests and changes, by kind.", waiting, by="kind")
     yield _gauge("log_entries", "Log entries in memory.", status["log"]["entries"])

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import os
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any
+
+import msgspec
 
 from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.clock import WallClock
+from raftkv.archive.records import Report
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import ClockStatus
@@ -19,6 +23,14 @@ from raftkv.server.environment import Environment, NodeCore, Worker
 logger = get_logger(__name__)
 
 ARCHIVE_NAME = "archive.sqlite"
+
+# This field of a node's status report has its ``Report``.
+_FIELD = "archive_report"
+
+# A full disk leaves the archive this share of its size limit, but at most ``_MAX_KEPT_BYTES``. Removing so
+# little would hardly help the log.
+_KEPT_SHARE = 1024
+_MAX_KEPT_BYTES = 1 << 20
 
 # A smaller difference between clocks may be just the delay of the reports.
 _SKEW_WARNING_MS = 10_000
@@ -32,6 +44,7 @@ class HistoryMonitor:
         self.archive: Archive | None = None
         self._clock: WallClock | None = None
         self._worker: Worker | None = None
+        self._last_reports: dict[NodeId, Report] = {}
         if environment.wall_clock is None:
             return
         config, machine = core.config, core.machine
@@ -56,6 +69,8 @@ class HistoryMonitor:
                 max_age_ms=config.archive_ms,
                 cluster_ms=self._cluster_ms,
                 busy_prefixes=[stored_key(os.fsencode(each)) for each in config.archive_busy_prefix],
+                min_bytes=min(_MAX_KEPT_BYTES, config.archive_bytes // _KEPT_SHARE),
+                is_log_waiting=lambda: core.disk.statistics().is_full,
             )
 
     def _cluster_ms(self) -> int:
@@ -68,7 +83,7 @@ class HistoryMonitor:
             "write_archive": partial(self.archive.write_for_ever, self._turn),
             "shrink_archive": self.archive.remove_for_ever,
             "fetch_archive": partial(
-                backfill.backfill, self.archive, self._others, self._core.network.ask_archive
+                backfill.backfill, self.archive, self._others, self._core.network.ask_archive, self._reports
             ),
         }
         if interval_s := self._core.config.scrub_interval_s:
@@ -91,6 +106,13 @@ class HistoryMonitor:
         others = [each for each in node.membership.members if each != node.node_id]
         return sorted(others, key=lambda each: (each not in connected, each != replaced))
 
+    def _reports(self) -> dict[NodeId, Report]:
+        """Return what each other member has last reported about its archive."""
+        for peer in self._core.network.views():
+            with suppress(msgspec.ValidationError):
+                self._last_reports[peer.node] = msgspec.convert((peer.status or {}).get(_FIELD), Report)
+        return self._last_reports
+
     def check_clock(self) -> None:
         if self._clock is not None:
             was_wrong = bool(self._clock.error_ms)
@@ -102,8 +124,11 @@ class HistoryMonitor:
                 )
 
     def report(self) -> dict[str, Any]:
-        """Return the part of the status report that tells other nodes about this node's clock."""
-        return {} if self._clock is None else self._clock.report()
+        """Return the part of the status report that tells other nodes about this node's clock and archive."""
+        report: dict[str, Any] = {} if self._clock is None else self._clock.report()
+        if self.archive is not None:
+            report[_FIELD] = list(self.archive.report())
+        return report
 
     def status(self) -> ClockStatus:
         """Return the part of the status that tells clients the time."""

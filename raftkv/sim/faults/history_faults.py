@@ -2,14 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
+import apsw
+
 from raftkv.sim.faults.injector import Injector, NoEffect
 from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.files import TOTAL_BYTES
 
 _JUMPS_MS = (3_000.0, 15_000.0, 30_000.0, 3_600_000.0)
 _PAGE_BYTES = 4096
+
+# A node keeps this much of its disk free. A tight disk has little more than that.
+_KEPT_FREE_BYTES = TOTAL_BYTES // 20
+_FREE_BYTES = (0, 1_000_000, _KEPT_FREE_BYTES + 60_000, _KEPT_FREE_BYTES + 200_000)
+
+# These stand for a locked file, and for a lack of file descriptors, of memory and of disk quota.
+_PASSING_ERRORS = (apsw.BusyError, apsw.CantOpenError, MemoryError, apsw.IOError)
 
 
 class ClockJump(NamedTuple):
@@ -27,6 +38,9 @@ class HistoryFaults:
 
         # The archives of these servers were damaged or lost.
         self.damaged: set[str] = set()
+
+        # These servers were short of space, or their archives were blocked. They may have dropped changes.
+        self.troubled: set[str] = set()
 
     def jump_clock(self) -> None:
         """Makes the wall clock of one server or of all servers jump ahead or back, or corrects it."""
@@ -67,6 +81,36 @@ class HistoryFaults:
         self._world.tell(server.name, "loses its archive")
         self.damaged.add(server.name)
         server.archive.delete()
+
+    def short_of_space(self) -> None:
+        """Lets another program fill a disk for some seconds, or nearly so."""
+        server = self._injector.choose(self._injector.servers)
+        free_bytes = self._injector.random.choice(_FREE_BYTES)
+        self._world.tell(server.name, f"has {free_bytes} bytes left on its disk")
+        self.troubled.add(server.name)
+        server.files.fill(free_bytes)
+        self._after_seconds(server.files.empty)
+
+    def block_archive(self) -> None:
+        """Makes each use of an archive fail for some seconds. The node may take a snapshot meanwhile."""
+        server = self._injector.choose(self._injector.servers)
+        error = server.archive.error = self._injector.random.choice(_PASSING_ERRORS)
+        self._world.tell(server.name, f"gets {error.__name__} from its archive")
+        self.troubled.add(server.name)
+        if self._injector.random.random() < 0.5:
+            self._injector.after(1_000, server.take_snapshot)
+        self._after_seconds(partial(setattr, server.archive, "error", None))
+
+    def slow_archive(self) -> None:
+        """Slows down a disk for some seconds: its log a little, and its archive a lot."""
+        server = self._injector.choose(self._injector.servers)
+        self._world.tell(server.name, "has a slow disk")
+        server.archive.slow_ms = self._injector.random.choice((200.0, 1_500.0))
+        self._injector.slow_down(server, 100.0)
+        self._after_seconds(partial(setattr, server.archive, "slow_ms", 0.0))
+
+    def _after_seconds(self, call: Callable[[], object]) -> None:
+        self._injector.after(self._injector.random.uniform(1_000, 6_000), call)
 
     def miss_changes(self) -> None:
         """Cuts off a follower until the other nodes have dropped the entries that it lacks."""

@@ -58,7 +58,7 @@ class HistoryClusters(Clusters):
             size=size,
             spares=spares,
             timing=_TIMING,
-            intervals=_INTERVALS,
+            intervals=replace(_INTERVALS, disk_space_s=0.5) if plan.has_small_disks else _INTERVALS,
             network=NetworkPlan(loss=random.choice((0.0, 0.01))),
             snapshots=SnapshotPlan(log_bytes=random.choice(plan.snapshot_bytes), timeout_ms=1_000.0),
             fsync_ms=random.choice((0.2, 2.0, 10.0)),
@@ -95,14 +95,24 @@ class HistoryGroup(SimGroup):
         self._proposed_ms: dict[bytes, float] = {}
         self._served: bytes | None = None
         self._term = 0
+
+        # These are the revisions and the keys of all changes of clients' keys.
+        self.changes: set[tuple[int, bytes]] = set()
         super().__init__(clusters, name, backup)
         self.machine.store.on_changes = self._note_changes
-        for server in self.servers.values():
-            server.files.total_bytes = 1 << 40
+        if not clusters.plan.has_small_disks:
+            for server in self.servers.values():
+                server.files.total_bytes = 1 << 40
 
     def start(self) -> None:
         self._note_restored_keys()
         super().start()
+
+    def end_faults(self) -> None:
+        super().end_faults()
+        for server in self.servers.values():
+            server.archive.error = None
+            server.archive.slow_ms = 0.0
 
     def new_machine(self) -> KvMachine:
         return CheckedMachine(self._note_batch)
@@ -126,6 +136,7 @@ class HistoryGroup(SimGroup):
     def _note_changes(self, changes: list[Change]) -> None:
         assert isinstance(self.machine, CheckedMachine)
         proposed_ms, user = self._proposed_ms[self.machine.current[1]], self.machine.user
+        self.changes.update((revision, key) for revision, key, _, _ in changes if key >= FIRST_KEY)
         for revision, key, _, row in changes:
             if key >= FIRST_KEY and self.serves(key):
                 version = replace(_version(revision, row), user=user, proposed_ms=proposed_ms)

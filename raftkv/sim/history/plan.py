@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from random import Random
 
 # An archive of this size never has to make room.
 LARGE_BYTES = 1 << 30
+# An archive of this size only has to make room if its disk is short of space, and then keeps next to nothing.
+ROOMY_BYTES = 4 << 20
 # An archive of this size has room for small settings, but not for jobs.
 FOR_SETTINGS_BYTES = 192 << 10
 
 # These faults are in ``history_faults.py``.
 HISTORY_FAULTS = ("jump_clock", "flip_archive_bits", "lose_archive", "miss_changes")
+PASSING_FAULTS = ("short_of_space", "block_archive", "slow_archive")
 _OTHER_FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
 
 
@@ -48,6 +51,9 @@ class HistoryPlan:
     # A member is replaced.
     replaces: bool = False
 
+    # The disks are small, and the nodes measure them often.
+    has_small_disks: bool = False
+
 
 def draw_plan(random: Random) -> HistoryPlan:
     def chance(share: float) -> bool:
@@ -77,4 +83,18 @@ def draw_plan(random: Random) -> HistoryPlan:
         removes=joins and chance(0.4),
         restores=chance(0.2),
         replaces=chance(0.25),
+    )
+
+
+def with_passing_faults(plan: HistoryPlan, random: Random) -> HistoryPlan:
+    """Gives half of the plans disks that become full, tight or slow, and archives that are blocked."""
+    if random.random() < 0.5:
+        return plan
+    kinds = random.sample(PASSING_FAULTS, random.randint(1, len(PASSING_FAULTS)))
+    faults = tuple((kind, random.uniform(1, 4) / plan.duration_ms * 1000) for kind in kinds)
+    return replace(
+        plan,
+        archives=tuple(min(each, ROOMY_BYTES) for each in plan.archives),
+        faults=plan.faults + faults,
+        has_small_disks=True,
     )

@@ -1,7 +1,8 @@
 """Runs one seed with archives: faults, users and operators at first, and then an examination without faults.
 
-While there are faults, members may always say that they don't know. In the examination, each must know
-all that nothing has given it a reason to forget, and no archive may contain a purged value.
+While there are faults, members may always say that they don't know. In the examination, each must have
+recovered (``recovery.py``) and know all that nothing has given it a reason to forget, and no archive may
+contain a purged value.
 """
 
 from __future__ import annotations
@@ -22,7 +23,8 @@ from raftkv.sim.history.clients import HistoryClients, Keys, Time
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.history.model import AskedMoment
 from raftkv.sim.history.operators import SECOND, Operators
-from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, HistoryPlan, draw_plan
+from raftkv.sim.history.plan import FOR_SETTINGS_BYTES, HistoryPlan, draw_plan, with_passing_faults
+from raftkv.sim.history.recovery import check_recovery
 from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, Workload
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import NotLive
@@ -56,7 +58,10 @@ class HistoryRun:
         plan: HistoryPlan | None = None,
     ) -> None:
         """``only`` selects faults, as in ``Simulation``."""
-        self.seed, self.plan = seed, plan or draw_plan(Random(f"history of {seed}"))
+        if plan is None:
+            plan = draw_plan(Random(f"history of {seed}"))
+            plan = with_passing_faults(plan, Random(f"passing faults of {seed}"))
+        self.seed, self.plan = seed, plan
         self.clusters = clusters = self.clusters_class(seed, only, consensus, self.plan)
         self.world, self.groups, self.model = clusters.world, clusters.all, clusters.model
         for name in (HOME, SECOND)[: 1 + self.plan.joins]:
@@ -112,6 +117,7 @@ class HistoryRun:
 
     async def examine(self) -> None:
         random, workload = self.world.random, self.workload
+        await check_recovery(self.clusters, workload)
         known_ms = self._known_since_ms()
         has_jumps, is_alone = bool(self.clusters.jumps), len(self.groups) == 1
         for server in self.clusters.members():
@@ -142,8 +148,9 @@ class HistoryRun:
         if min(plan.archives) < FOR_SETTINGS_BYTES or plan.archive_ms < self.world.now_ms:
             return inf
         for group in self.clusters.running:
-            # The only copy of a change may have been in a damaged archive.
-            servers, damaged = group.servers.values(), group.faults.history.damaged
+            # The only copy of a change may have been in a damaged archive, or may have been dropped.
+            servers = group.servers.values()
+            damaged = group.faults.history.damaged | group.faults.history.troubled
             has_skipped = group.plan.spares or any(server.installed for server in servers)
             if damaged and (len(damaged) == group.plan.size or len(damaged) > 1 or has_skipped):
                 return inf

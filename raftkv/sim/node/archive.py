@@ -6,22 +6,71 @@ exactly what was committed.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
+from typing import Any, NamedTuple
+
+import apsw
 
 from raftkv.archive.file import ArchiveFile
 from raftkv.server.monitors.history import ARCHIVE_NAME
+from raftkv.sim.world.files import SimFiles
+
+# A commit needs this much free space on the server's simulated disk, for its journal.
+_JOURNAL_BYTES = 20_000
+
+
+class Contents(NamedTuple):
+    """What clients can read from an archive."""
+
+    # The file has changes after this revision.
+    after: int
+    # These are the revisions and the keys of the changes that are in no gap.
+    changes: set[tuple[int, bytes]]
+    # This is the last revision of which a key was thinned out, or 0.
+    thinned: int
+
+    def is_whole_after(self, revision: int) -> bool:
+        return max(self.after, self.thinned) <= revision
+
+
+class _FailingFile(ArchiveFile):
+    """The real file, with the errors that its disk has at the moment."""
+
+    def __init__(self, path: Path, cluster_id: str, disk: ArchiveDisk) -> None:
+        super().__init__(path, cluster_id, syncs=False)
+        self._disk = disk
+
+    @property
+    def _sql(self) -> apsw.Connection:
+        if self._disk.error is not None:
+            raise self._disk.error()
+        return super()._sql
+
+    @contextmanager
+    def _changing(self) -> Iterator[None]:
+        with super()._changing():
+            yield
+            if self._disk.files.space_error(_JOURNAL_BYTES):
+                raise apsw.FullError
 
 
 class ArchiveDisk:
     """The directory of an archive, which is created when first needed. Call ``delete`` after the run."""
 
-    def __init__(self) -> None:
+    def __init__(self, files: SimFiles) -> None:
+        """``files`` is the server's disk. The archive takes none of its space, but fails if it is full."""
+        self.files = files
         self._directory: TemporaryDirectory[str] | None = None
         self._file: ArchiveFile | None = None
 
         # When the archive's thread is idle, it begins a call after this delay.
         self.slow_ms = 0.0
+
+        # Each use of the file raises this error.
+        self.error: type[Exception] | None = None
 
         # The file was damaged at some time since its creation.
         self.is_damaged = False
@@ -29,7 +78,7 @@ class ArchiveDisk:
     def open(self, cluster_id: str) -> ArchiveFile:
         """Opens the file for a new process."""
         self._directory = self._directory or TemporaryDirectory(prefix="raftkv-simulated-")
-        self._file = ArchiveFile(Path(self._directory.name, ARCHIVE_NAME), cluster_id, syncs=False)
+        self._file = _FailingFile(Path(self._directory.name, ARCHIVE_NAME), cluster_id, self)
         return self._file
 
     def release(self) -> None:
@@ -41,6 +90,28 @@ class ArchiveDisk:
         """Returns the bytes of the file, including what was in its journal, or b"" if there is no file."""
         self.release()
         return self._file.path.read_bytes() if self._file is not None and self._file.path.exists() else b""
+
+    def contents(self) -> Contents | None:
+        """Returns what the file has, or None if it can't be read."""
+        if self._file is None or not self.read():
+            return None
+        state = self._file.state
+        after = state.span.after
+        try:
+            with closing(apsw.Connection(str(self._file.path), flags=apsw.SQLITE_OPEN_READONLY)) as sql:
+                query = "SELECT revision, key FROM changes WHERE revision > ?"
+                rows: list[Any] = list(sql.execute(query, [after]))
+                gaps: list[Any] = list(sql.execute("SELECT key, revision, is_purged FROM gaps"))
+        except apsw.Error:
+            return None
+        ends = {key: at for key, at, _ in gaps}
+        changes = {
+            (at, key)
+            for at, key in rows
+            if at > ends.get(key, 0)
+            and not any(gap.has(key) and at <= gap.revision for gap in state.range_gaps)
+        }
+        return Contents(after, changes, max((at for _, at, is_purged in gaps if not is_purged), default=0))
 
     def damage(self, data: bytes) -> None:
         """Replaces the file by ``data``, a damaged copy of what ``read`` has just returned."""

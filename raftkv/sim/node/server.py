@@ -96,7 +96,7 @@ class SimServer:
         self.servers = servers
         self.durable = durable
         self.files = SimFiles(context.world.random, self._directory_synced)
-        self.archive = ArchiveDisk()
+        self.archive = ArchiveDisk(self.files)
 
         # The server's wall clock is ahead by this much.
         self.wall_error_ms = 0.0

@@ -27,7 +27,15 @@ FOLLOWER_STATUS = {
     "revision": 5,
 }
 LEADER_STATUS: dict[str, Any] = {
-    "archive": {"bytes": 4096, "failures": 0, "reach_ms": 90_500, "cut_short_ms": None},
+    "archive": {
+        "bytes": 4096,
+        "failures": 0,
+        "reach_ms": 90_500,
+        "cut_short_ms": None,
+        "blocked": None,
+        "missing": None,
+        "lost": None,
+    },
     "role": "leader",
     "leader": "n1",
     "term": 3,

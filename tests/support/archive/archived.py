@@ -10,6 +10,7 @@ from typing import Any
 from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
+from raftkv.archive.records import Report
 from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
@@ -90,4 +91,8 @@ def fetching(node: Archived, *others: Archived | None) -> asyncio.Task[None]:
         return answer
 
     names = [NodeId(str(each)) for each in range(len(others))]
-    return asyncio.create_task(backfill.backfill(node.archive, lambda: names, ask))
+
+    def reports() -> dict[NodeId, Report]:
+        return {name: each.archive.report() for name, each in zip(names, others, strict=True) if each}
+
+    return asyncio.create_task(backfill.backfill(node.archive, lambda: names, ask, reports))

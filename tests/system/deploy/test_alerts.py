@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import re
 import shutil
+import sqlite3
 import subprocess
 import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
@@ -334,4 +335,41 @@ async def test_a_disk_with_too_little_space(tmp_path: Path) -> None:
         await prometheus.scrape()
     prometheus.hold(minutes=2)
     prometheus.expect(critical={"RaftkvDiskFull": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_an_archive_that_is_locked_and_later_lost(tmp_path: Path) -> None:
+    async with running(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        path = node.data_dir / "archive.sqlite"
+        prometheus = Prometheus({node: "raftkv"}, credentials())
+
+        async def scrape_when(series: str, value: float) -> None:
+            await until_reported([node], series, value)
+            await until_reported([node], "raftkv_has_leader", 1)
+            await prometheus.scrape()
+            prometheus.hold(minutes=6)
+
+        await cluster.put(node, "k", "first")
+        revision = (await cluster.running_status(node))["revision"]
+        await node.terminate()
+        with closing(sqlite3.connect(path)) as tool:
+            tool.execute("BEGIN")
+            tool.execute("SELECT count(*) FROM changes").fetchall()
+            node.start()
+            await scrape_when("raftkv_archive_blocked", 1)
+            prometheus.expect(warning={"RaftkvArchiveBehind": 1})
+
+            # Neither writes nor snapshots wait for the archive.
+            assert (await cluster.put(node, "k", "second")).status < 300
+            assert (await cluster.request("POST", node, "/v1/snapshot")).status == 200
+        await scrape_when("raftkv_archive_blocked", 0)
+        prometheus.expect()
+        assert b"first" in (await cluster.request("GET", node, f"/v1/diff?key=k&from={revision}")).raw
+
+        await node.terminate()
+        path.unlink()
+        node.start()
+        await scrape_when("raftkv_history_lost", 1)
+        prometheus.expect(warning={"RaftkvHistoryLost": 1})
     prometheus.check(tmp_path)

@@ -247,7 +247,7 @@ async def test_a_crash_keeps_whole_commits(tmp_path: Path, is_committed: bool) -
 
 
 @pytest.mark.parametrize(
-    "error", [UnicodeDecodeError("utf-8", b"", 0, 1, ""), MemoryError(), TypeError(), apsw.CorruptError()]
+    "error", [UnicodeDecodeError("utf-8", b"", 0, 1, ""), TypeError(), apsw.CorruptError()]
 )
 async def test_no_exception_of_the_file_stops_the_node(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error: Exception

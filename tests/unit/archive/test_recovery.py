@@ -1,0 +1,339 @@
+"""An archive survives errors that pass, gets back what it had to drop, and says what it lacks until then."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import random
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
+from pathlib import Path
+from typing import Any
+
+import apsw
+import msgspec
+import pytest
+
+from raftkv.archive import backfill, file, guard
+from raftkv.archive.file import ArchiveFile, State
+from raftkv.consensus.types import NodeId
+from raftkv.errors import RevisionCompacted, TimedOut
+from raftkv.kv.commands.commands import Purge
+from raftkv.kv.commands.operations import Delete, Put, Txn
+from tests.support.api.statuses import warnings_with
+from tests.support.archive.archived import DAY_MS, NEVER, Archived, fetching
+from tests.support.kv.driven import restored
+from tests.support.scale import spread
+from tests.support.virtual_time import advance
+
+Member = Callable[..., Archived]
+
+
+@pytest.fixture
+def node(tmp_path: Path) -> Iterator[Archived]:
+    yield (node := Archived(tmp_path / "archive"))
+    node.file.close()
+
+
+@pytest.fixture
+def member(node: Archived, tmp_path: Path) -> Iterator[Member]:
+    """Makes a member that has applied the log of ``node`` so far."""
+    made: list[Archived] = []
+
+    def member(max_bytes: int = 1 << 30) -> Archived:
+        made.append(other := Archived(tmp_path / str(len(made)), max_bytes=max_bytes))
+        for time_ms, data in node.log:
+            other.machine.apply(time_ms, data)
+        other.wall_ms, other.time_ms, other.seq = node.wall_ms, node.time_ms, node.seq
+        return other
+
+    yield member
+    for each in made:
+        each.file.close()
+
+
+def warnings(node: Archived) -> dict[str, str]:
+    return warnings_with({"node": "n1", "archive": node.archive.status()})
+
+
+def contents(node: Archived) -> list[Any]:
+    changes = node.file._all_rows(f"SELECT {file._COLUMNS} FROM changes ORDER BY revision, position")
+    return [
+        node.file.state.span.after,
+        node.file.state.range_gaps,
+        node.file._gaps("revision > ?", 0),
+        changes,
+    ]
+
+
+@contextmanager
+def failing_commits(node: Archived, error: Exception) -> Iterator[None]:
+    """Lets each transaction fail at its end. The file can still be read."""
+
+    @contextmanager
+    def changing() -> Iterator[None]:
+        with ArchiveFile._changing(node.file):
+            yield
+            raise error
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(node.file, "_changing", changing)
+        yield
+
+
+async def shortage(node: Archived, share: float) -> None:
+    """Leaves the archive this share of its size, and then frees the disk."""
+    await node.archive.flush()
+    target_bytes = share * node.file.size_bytes
+    for _ in range(10):
+        node.archive.free_disk_bytes = max(0, 2 * target_bytes - node.file.size_bytes)
+        await node.archive.make_room()
+    node.archive.free_disk_bytes = NEVER
+
+
+@pytest.mark.parametrize(
+    ("error", "cause"),
+    [
+        (apsw.FullError(), "short of space"),
+        (OSError(errno.EDQUOT, "Disk quota exceeded"), "short of space"),
+        (MemoryError(), "short of memory"),
+        (apsw.CantOpenError(), "file descriptors"),
+        (OSError(errno.EMFILE, "Too many open files"), "Too many open files"),
+    ],
+)
+async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, cause: str) -> None:
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    await node.archive.flush()
+    with failing_commits(node, error):
+        for value in (b"3", b"4"):
+            node.run(Put(b"k", value))
+            await node.archive.flush()
+        node.trim()
+        assert cause in warnings(node)["n1/archive_blocked"]
+        assert node.archive.state.span.until == 2
+        with pytest.raises(TimedOut, match=cause):
+            await node.values(1)
+    await node.archive.flush()
+    assert [(await node.values(at))[b"k"] for at in (1, 2, 3)] == [b"1", b"2", b"3"]
+    assert (warnings(node), node.archive.failures) == ({}, 0)
+
+
+@pytest.mark.parametrize("begin", ["BEGIN", "BEGIN EXCLUSIVE"])
+async def test_a_node_starts_while_a_tool_has_the_file_open(node: Archived, begin: str) -> None:
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    await node.archive.close()
+    with closing(apsw.Connection(str(node.file.path))) as tool:
+        tool.execute(f"{begin}; SELECT count(*) FROM changes").fetchall()
+        again = Archived(node.file.path, node.machine)
+        again.seq = node.seq
+        again.run(Put(b"k", b"3"))
+        again.trim()
+        await again.archive.flush()
+        assert "locked" in warnings(again)["n1/archive_blocked"]
+        with pytest.raises(TimedOut, match="locked"):
+            await again.values(1)
+    await again.archive.flush()
+    assert [await again.values(at) for at in (1, 2)] == [{b"k": b"1"}, {b"k": b"2"}]
+    again.file.close()
+
+
+async def test_an_unwritten_purge_is_served_to_no_client_and_no_member(node: Archived) -> None:
+    node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
+    await node.archive.flush()
+    purged = node.run(Purge(b"k"))
+    question = msgspec.msgpack.encode(backfill._Question("cluster", 0, 2, 0, purged))
+    with failing_commits(node, apsw.FullError()):
+        with pytest.raises(TimedOut):
+            await node.archive.of_key(b"k", 9, 9, NEVER)
+        assert await backfill.answer(node.archive, question) is None
+    await node.archive.flush()
+    assert b"hunter2" not in node.file.path.read_bytes()
+    assert await backfill.answer(node.archive, question)
+
+
+async def test_a_blocked_archive_takes_limited_memory(node: Archived, member: Member) -> None:
+    node.run(Put(b"secret", b"hunter2"), Put(b"secret", b"new"))
+    await node.archive.flush()
+    node.archive._guard._max_waiting_bytes = 10_000
+    with failing_commits(node, apsw.BusyError()):
+        node.run(Purge(b"secret"))
+        for _ in range(50):
+            node.run(Put(b"k", bytes(1000)))
+            await node.archive.flush()
+        assert node.archive._guard._unwritten is not None
+        assert len(node.archive._guard._unwritten.notes) < 20
+    await node.archive.flush()
+    assert b"hunter2" not in node.file.path.read_bytes()
+    assert "couldn't write its archive" in warnings(node)["n1/history_missing"]
+    task = fetching(node, other := member())
+    await advance(1000)
+    assert (contents(node), warnings(node)) == (contents(other), {})
+    task.cancel()
+
+
+@pytest.mark.parametrize("is_freed", [True, False])
+async def test_changes_do_not_take_the_space_of_the_log(node: Archived, is_freed: bool) -> None:
+    node.run(Put(b"k", bytes(500_000)), Delete(b"k"))
+    node.archive.free_disk_bytes = 100_000
+    await node.archive.flush()
+    assert node.file.size_bytes < 100_000
+    assert "short of space" in warnings(node)["n1/archive_blocked"]
+    node.archive.free_disk_bytes = NEVER if is_freed else 100_000
+    await advance(1000 * guard._MAX_WAIT_FOR_SPACE_S + 1000)
+    for _ in range(2):
+        await node.archive.flush()
+    assert list(warnings(node)) == ([] if is_freed else ["n1/history_missing"])
+    assert node.archive.state.span.after == (0 if is_freed else 2)
+
+
+@pytest.mark.parametrize("is_log_waiting", [False, True])
+async def test_a_file_that_cannot_shrink_only_goes_if_the_log_waits(
+    node: Archived, member: Member, is_log_waiting: bool
+) -> None:
+    node.run(*[Put(b"k", bytes(1000))] * 5)
+    await node.archive.flush()
+    before = contents(node)
+    node.archive._is_log_waiting = lambda: is_log_waiting
+    node.archive.free_disk_bytes = 0
+    with failing_commits(node, apsw.FullError()):
+        task = asyncio.create_task(node.archive.remove_for_ever())
+        await advance(1500)
+        task.cancel()
+        assert node.file.path.exists() != is_log_waiting
+    node.archive.free_disk_bytes = NEVER
+    await node.archive.flush()
+    task = fetching(node, member())
+    await advance(1000)
+    assert (contents(node), warnings(node)) == (before, {})
+    task.cancel()
+
+
+async def test_a_small_history_is_kept_on_a_full_disk(node: Archived) -> None:
+    node.archive._min_bytes = 100_000
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    node.trim()
+    await shortage(node, 0)
+    assert await node.values(1) == {b"k": b"1"}
+
+
+def write_a_mix(node: Archived, rng: random.Random) -> None:
+    """Busy and quiet keys, keys that give way, purges, and revisions of several pages."""
+
+    def put() -> Put:
+        key = rng.choice((b"a", b"b", b"quiet/%d" % rng.randrange(30), b"busy/%d" % rng.randrange(9)))
+        return Put(key, rng.randbytes(2000))
+
+    for _ in range(80):
+        leased = Put(b"s/%d" % rng.randrange(5), rng.randbytes(2000), ttl_ms=DAY_MS)
+        several = Txn([], list({each.key: each for each in (put() for _ in range(9))}.values()), [])
+        node.run(Purge(put().key) if rng.random() < 0.03 else rng.choice((put(), leased, several)))
+
+
+@pytest.mark.parametrize("share", [0.0, 0.5, 0.65, 0.9])
+@pytest.mark.parametrize("seed", spread(range(2), 2))
+async def test_what_was_dropped_is_fetched_again(
+    node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch, seed: int, share: float
+) -> None:
+    """The first member that is asked has gaps itself."""
+    monkeypatch.setattr(file, "_PAGE_BYTES", 7_000)
+    write_a_mix(node, random.Random(seed))
+    short, thinned = member(), member()
+    await node.archive.flush()
+    await shortage(thinned, 0.6)
+    await shortage(short, share)
+    assert contents(short) != contents(node)
+    task = fetching(short, thinned, node)
+    await advance(3000)
+    task.cancel()
+    purged = {key for key, _, is_purged in contents(node)[2] if is_purged}
+    settings = [[each for each in contents(one)[3] if each[1] < b"busy/"] for one in (short, node)]
+    assert settings[0] == settings[1]
+    assert warnings(short) == {}
+    if not any(key.startswith(b"busy/") for key in purged):
+        assert contents(short) == contents(node)
+
+
+async def test_what_does_not_fit_is_not_fetched_again_and_again(node: Archived, member: Member) -> None:
+    write_a_mix(node, random.Random(0))
+    small, questions = member(max_bytes=150_000), []
+
+    async def ask(_: NodeId, question: bytes) -> bytes:
+        questions.append(question)
+        return await backfill.answer(node.archive, question) or b""
+
+    await small.archive.flush()
+    await small.archive.make_room()
+    task = asyncio.create_task(backfill.backfill(small.archive, lambda: [NodeId("0")], ask))
+    await advance(10_000)
+    assert (questions, list(warnings(small))) == ([], ["n1/history_cut_short"])
+    task.cancel()
+
+
+@pytest.mark.parametrize("share", [0.0, 0.6])
+async def test_history_is_lost_until_a_member_has_it_again(
+    node: Archived, member: Member, share: float
+) -> None:
+    node.run(*[Put(b"k", bytes(3000))] * 60)
+    one, other = member(), member()
+    for each in (one, other):
+        await shortage(each, share)
+    tasks = [fetching(one, other)]
+    await advance(1000)
+    assert list(warnings(one)) == ["history_lost"]
+    assert "n1 was short of space" in warnings(one)["history_lost"]
+    tasks.append(fetching(other, node))
+    await advance(1000)
+    assert (contents(one), warnings(one)) == (contents(node), {})
+    for task in tasks:
+        task.cancel()
+
+
+async def test_nothing_is_called_lost_while_a_member_is_down(node: Archived) -> None:
+    node.run(*[Put(b"k", bytes(3000))] * 60)
+    await shortage(node, 0.6)
+    task = fetching(node, None)
+    await advance(5000)
+    assert list(warnings(node)) == ["n1/history_cut_short"]
+    task.cancel()
+
+
+async def test_a_new_member_does_not_take_expired_history_for_lost(node: Archived, tmp_path: Path) -> None:
+    """All changes have expired, but the last batch is new."""
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    node.wall_ms += 8 * DAY_MS
+    node.time_ms += 8 * DAY_MS
+    node.trim()
+    await node.archive.flush()
+    await node.archive.make_room()
+    new = Archived(tmp_path / "new", restored(node.machine))
+    new.wall_ms, new.time_ms = node.wall_ms, node.time_ms
+    await new.archive.flush()
+    task = fetching(new, node)
+    await advance(1000)
+    assert (new.archive.status()["fetching"], warnings(new)) == (False, {})
+    task.cancel()
+    new.file.close()
+
+
+async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) -> None:
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    await node.archive.close()
+    node.file.path.write_bytes(b"no database" * 1000)
+    with pytest.raises(RevisionCompacted):
+        await node.archive.former(b"k", None, 1, 9)
+    await node.archive.flush()
+    assert "damaged" in warnings(node)["n1/history_missing"]
+    task = fetching(node)
+    await advance(1000)
+    task.cancel()
+    await node.archive.close()
+
+    again = Archived(node.file.path, restored(node.machine))
+    await again.archive.flush()
+    assert "damaged" in warnings(again)["history_lost"]
+    # Release 0.1.0 reads the first row, and accepts exactly these fields.
+    first = again.file._first_value("SELECT json FROM state")
+    assert (len(msgspec.json.decode(first, type=State)), again.file.state.version) == (8, 4)
+    again.wall_ms += 8 * DAY_MS
+    assert warnings(again) == {}
+    again.file.close()
