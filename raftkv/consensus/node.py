@@ -435,6 +435,14 @@ class ConsensusNode:
             core.log.compact(index)
             core.configurations.forget(index)
 
+    def send_snapshot(self, peer: NodeId) -> None:
+        """Send ``peer`` a snapshot, even if the log still has the entries that it needs. Does nothing without
+        leadership, or while a snapshot is being sent to it.
+        """
+        role = self._core.role
+        if isinstance(role, Leader) and peer in role.progress and not role.progress[peer].streaming:
+            self._replication.request_snapshot(peer, role.progress[peer])
+
     def snapshot_ended(self, peer: NodeId) -> None:
         """Record that sending a snapshot to ``peer`` has ended, successfully or not. If ``peer`` doesn't
         confirm the snapshot before the next heartbeat, another snapshot is sent.

@@ -228,12 +228,14 @@ class Replication:
 
     def _needs_snapshot(self, peer: NodeId, progress: Progress) -> bool:
         """Whether ``peer`` needs entries that our log no longer has; if so, request a snapshot (L10)."""
-        core = self._core
-        if progress.next_index > core.log.boundary.index:
+        if progress.next_index > self._core.log.boundary.index:
             return False
-        progress.become_snapshot()
-        core.snapshots_for.append(peer)
+        self.request_snapshot(peer, progress)
         return True
+
+    def request_snapshot(self, peer: NodeId, progress: Progress) -> None:
+        progress.become_snapshot()
+        self._core.snapshots_for.append(peer)
 
     def snapshot_ended(self, peer: NodeId) -> None:
         role = self._core.role

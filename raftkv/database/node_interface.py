@@ -111,6 +111,11 @@ class OpenNode(Protocol):
         """Whether the leader has had entries for seconds, and none was applied: writes time out."""
         ...
 
+    @property
+    def lack_of_space(self) -> str:
+        """A sentence that says whose full disk keeps this node's requests from finishing, or ""."""
+        ...
+
     def cluster_time(self) -> tuple[int, bool]:
         """Returns the cluster time in ms, and whether it is exact. A follower has the last
         heartbeat's time.

@@ -23,10 +23,13 @@ from raftkv.consensus.types import NodeId
 
 
 class SpaceReport(TypedDict, total=False):
-    """Both fields are missing if the free space isn't known, and ``disk_full`` also if it is false."""
+    """All fields are missing if the free space isn't known, and ``disk_full`` also if it is false."""
 
     disk_free_bytes: int
     disk_full: bool
+
+    # Only a node whose log waits for space has this field. A snapshot of this size would fit on its disk.
+    snapshot_room_bytes: int
 
 
 class ChecksumReport(TypedDict):

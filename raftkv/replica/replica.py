@@ -87,6 +87,9 @@ class Replica:
 
         self._leadership_confirmed_ms = -inf
         self._now_ms = -inf
+
+        # While a full disk keeps requests from finishing, this sentence says so. The caller sets it.
+        self.lack_of_space = ""
         self._answers: list[Answer] = []
         self.writes = PendingWrites(
             node,
@@ -375,11 +378,11 @@ class Replica:
             return waiter.deadline_ms <= now_ms
 
         for _, group in (*self._reads.granted, *self._lease_reads.granted):
-            self._fail_reads(group, is_late, too_far_behind(leader))
+            self._fail_reads(group, is_late, too_far_behind(leader, self.lack_of_space))
         self._fail_pending(
             is_late,
-            write_error=lambda outcome: too_late(leader, outcome, is_read=False),
-            read_error=lambda outcome: too_late(leader, outcome, is_read=True),
+            write_error=lambda outcome: too_late(leader, outcome, self.lack_of_space, is_read=False),
+            read_error=lambda outcome: too_late(leader, outcome, self.lack_of_space, is_read=True),
         )
 
     def _read_groups(self) -> list[list[Waiter]]:

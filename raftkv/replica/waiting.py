@@ -74,22 +74,31 @@ def too_many() -> RaftkvError:
     return TooManyRequests("Too many pending requests. Retry later, or use another node", retry_after_ms=100)
 
 
-def too_far_behind(leader: NodeId | None) -> RaftkvError:
-    """Return the error for a read that a quorum has confirmed, but whose entries weren't applied in time."""
-    detail = "This node is behind the others, and did not catch up in time: use another node"
+def too_far_behind(leader: NodeId | None, lack_of_space: str = "") -> RaftkvError:
+    """Return the error for a read that a quorum has confirmed, but whose entries weren't applied in time.
+    ``lack_of_space`` is the cause, or "".
+    """
+    detail = "This node is behind the others, and did not catch up in time"
+    detail += f". {lack_of_space}" if lack_of_space else ": use another node"
     return TimedOut(detail, outcome=Outcome.NOT_APPLIED, leader=leader, retry_after_ms=1000)
 
 
-def too_late(leader: NodeId | None, outcome: Outcome, *, is_read: bool) -> RaftkvError:
+def too_late(leader: NodeId | None, outcome: Outcome, lack_of_space: str, *, is_read: bool) -> RaftkvError:
     """Return the error for a request that missed its deadline. ``leader`` is the leader that this
-    node knows.
+    node knows, and ``lack_of_space`` is the cause, or "".
     """
+    # NB: clients don't try another node after ``DiskFull``, which is about the whole cluster.
+    if lack_of_space and not is_read:
+        detail = f"This node could not confirm the write in time. {lack_of_space}"
+        return TimedOut(detail, outcome=outcome, leader=leader)
     if leader is not None and not is_read:
         detail = "This node could not confirm the write in time, although the cluster has a leader"
         return TimedOut(detail, outcome=outcome, leader=leader)
     detail = "The leader could not confirm the read with a quorum in time"
     if leader is None:
         detail = "Cluster unavailable: no quorum"
+    if lack_of_space:
+        detail += f". {lack_of_space}"
     # NB: clients retry if this header is set, so it must not be set for a write that may have been applied.
     retry_after_ms = 1000 if outcome is Outcome.NOT_APPLIED else None
     return NoQuorum(detail, outcome=outcome, retry_after_ms=retry_after_ms)

@@ -187,6 +187,11 @@ class Driver:
         except Exception as error:
             self.fail(error)
 
+    def send_snapshot(self, peer: NodeId) -> None:
+        """Send ``peer`` the newest snapshot. See ``ConsensusNode.send_snapshot``."""
+        self._handle(lambda: self._replica.node.send_snapshot(peer))
+        self._wake()
+
     def snapshot_ended(self, peer: NodeId) -> None:
         """Record that sending a snapshot has ended. See ``ConsensusNode.snapshot_ended``."""
         if not self._stopped:

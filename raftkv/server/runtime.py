@@ -30,7 +30,13 @@ from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
 from raftkv.server.monitors.alarms import AlarmMonitor
 from raftkv.server.monitors.damage import DamageMonitor
-from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes, minority_shortage
+from raftkv.server.monitors.disk_space import (
+    DiskSpace,
+    OwnSpace,
+    lack_of_space,
+    majority_free_bytes,
+    minority_shortage,
+)
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.server.monitors.exposure import warn_if_exposed
 from raftkv.server.monitors.handover import Handover
@@ -460,6 +466,7 @@ class NodeRuntime:
         me, views = replica.node.node_id, self._network.views()
         free_bytes = min(majority_free_bytes(half, me, own, views) for half in replica.node.membership.halves)
         self.database.write_space.shortage = "" if free_bytes else minority_shortage(voters, me, own, views)
+        replica.lack_of_space = lack_of_space(voters, me, own, views)
         self._housekeeping.note_disk_space(is_short=not free_bytes)
         unwritten_bytes = replica.waiting["command_bytes"]
         self.database.write_space.renew(free_bytes, len(voters), unwritten_bytes, is_freeing=own.is_freeing)

@@ -117,6 +117,10 @@ class NodeService:
     def is_log_stuck(self) -> bool:
         return self._log_monitor.is_stuck
 
+    @property
+    def lack_of_space(self) -> str:
+        return self._replica.lack_of_space
+
     def cluster_time(self) -> tuple[int, bool]:
         node = self._replica.node
         now_ms = node.cluster_time_ms

@@ -3,6 +3,7 @@
 Safety is checked after every step, and liveness at the end. A random majority, the *core*, is repaired, while
 the other nodes stay down or disconnected. Within a limited virtual time, all pending requests must be
 answered, the core must agree on the state, and a write and a read through each of its nodes must succeed.
+At last, the other members are repaired, too, and all must return to full health (``node/health.py``).
 """
 
 from __future__ import annotations
@@ -29,6 +30,7 @@ from raftkv.sim.faults.trials import try_gray_failure
 from raftkv.sim.node.bootstrap import create
 from raftkv.sim.node.checked_node import CheckedNode
 from raftkv.sim.node.context import Context
+from raftkv.sim.node.health import ailments
 from raftkv.sim.node.server import SimFrontEnd, SimServer
 from raftkv.sim.workloads.clients import ClientRequest, SimClients, WatchClient
 from raftkv.sim.workloads.confirmations import ConfirmingClient
@@ -156,7 +158,8 @@ class Simulation:
         if self._are_members(core):
             try:
                 try_gray_failure(self, core)
-            # A late request may still change the members, and then the trial proves nothing.
+                self._check_recovery(core)
+            # A late request may still change the members, and then these checks prove nothing.
             except NotLive:
                 if self._are_members(core):
                     raise
@@ -287,6 +290,37 @@ class Simulation:
         self.converge(core)
         within_ms = self.recovery_ms + max(self.plan.features.ttl_ms)
         self.until(within_ms, lambda: self._leases_have_ended(core), core)
+
+    def _check_recovery(self, core: Sequence[SimServer]) -> None:
+        """Repairs the members outside ``core``, and checks that all return to full health.
+
+        Two kinds of members need an operator: those on a replaced disk, and those that refuse to start
+        because of damage.
+        """
+        others = [self.servers[name] for name in self.checks.membership.members]
+        others = [server for server in others if server not in core]
+        for server in self.servers.values():
+            if server not in core and (server.is_replaced or server not in others):
+                server.kill()
+        others = [server for server in others if not server.is_replaced]
+        self.world.note("all members are healed")
+        self.network.heal_all()
+        self.heal(others)
+        self.until_healthy(lambda: [*core, *(each for each in others if each.is_up or not each.is_damaged)])
+        self.world.probes["member outside the core recovered"] += any(each.is_up for each in others)
+
+    def until_healthy(self, members: Callable[[], Sequence[SimServer]]) -> None:
+        """Runs until the servers that ``members`` returns agree, and have no ailment. Raises ``NotLive``."""
+
+        def is_healthy() -> bool:
+            servers = members()
+            return self.has_converged(servers) and not any(map(ailments, servers))
+
+        try:
+            self.until(self.recovery_ms, is_healthy, members(), "not all members have recovered")
+        except NotLive as error:
+            found = [f"{server.name}: {each}" for server in members() for each in ailments(server)]
+            raise NotLive("; ".join([*found, str(error)])) from None
 
     def heal(self, servers: Iterable[SimServer]) -> None:
         for server in servers:

@@ -10,8 +10,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftkv.errors import StartError
-from raftkv.storage.files import FileLock, Files, LockHeldError
-from raftkv.storage.segment import EXIT_UNUSABLE
+from raftkv.storage.files import FileLock, Files, LockHeldError, is_out_of_space
+from raftkv.storage.segment import EXIT_UNUSABLE, disk_failed
 
 _NAME = re.compile(r"RESERVE\.\d+")
 # The reserve takes at most 1/32 of the disk.
@@ -25,8 +25,8 @@ _START_BYTES = 64 << 10
 
 
 class Reserve:
-    """Files that reserve disk space for when the disk is full: for starts, votes, deletes and the first small
-    snapshot after them. Usable from any thread, as it has no state in memory. Disk errors are ignored.
+    """Files that reserve disk space for when the disk is full: for starts, votes, deletes and the snapshot
+    after them. Usable from any thread, as it has no state in memory. Disk errors are ignored.
     """
 
     def __init__(self, files: Files, directory: Path) -> None:
@@ -34,7 +34,7 @@ class Reserve:
         self._directory = directory
 
     def hold(self) -> None:
-        """Create missing files, unless the disk is short of space."""
+        """Create missing or incomplete files, unless the disk is short of space."""
         with suppress(OSError):
             space = self._files.space(self._directory)
             wanted_bytes = min(_MAX_BYTES, space.total_bytes // _MAX_DISK_SHARE)
@@ -42,15 +42,26 @@ class Reserve:
             held = self._names()
             if space.free_bytes > 2 * wanted_bytes:
                 for number in range(wanted_bytes // piece_bytes):
-                    if f"RESERVE.{number}" not in held:
-                        self._files.allocate(self._directory / f"RESERVE.{number}", piece_bytes)
+                    path = self._directory / f"RESERVE.{number}"
+                    if path.name not in held or self._files.size_bytes(path) < piece_bytes:
+                        self._files.allocate(path, piece_bytes)
 
-    def release(self) -> bool:
-        """Remove one file of the reserve, and return whether there was one. Other programs may take its
-        space.
+    def sizes(self) -> list[int]:
+        """Return the size of each file in bytes, beginning with the file that is released last."""
+        sizes: list[int] = []
+
+        # Another thread may release files meanwhile, from the end of this list.
+        with suppress(OSError):
+            for name in self._names():
+                sizes.append(self._files.size_bytes(self._directory / name))
+        return sizes
+
+    def release(self, keep: int = 0) -> bool:
+        """Remove one file of the reserve if there are more than ``keep``, and return whether it did. Other
+        programs may take its space.
         """
         with suppress(OSError):
-            for name in self._names()[-1:]:
+            for name in self._names()[keep:][-1:]:
                 self._files.unlink(self._directory / name)
                 return True
         return False
@@ -91,6 +102,8 @@ def lock_data_dir(files: Files, path: Path) -> FileLock:
             EXIT_UNUSABLE,
         ) from error
     except OSError as error:
+        if is_out_of_space(error):
+            raise disk_failed(path, "creating the data directory", error, "the node doesn't start") from error
         raise StartError(
             f"{path}: can't be used as data directory: {error.strerror or error}", EXIT_UNUSABLE
         ) from error

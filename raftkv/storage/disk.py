@@ -7,6 +7,7 @@ log and syncs it (``Disk``).
   because waking the caller's event loop costs more than running them.
 - A full disk is not a failure: the thread waits for space, as if the disk hung. Meanwhile it removes segments
   that are no longer needed, even if their removal was queued after the waiting writes.
+- It waits in the same way while the log is at its limit (``limit_size``), which leaves room for a snapshot.
 - Any other failure is final: it is posted once, nothing completes after it, and nothing is retried.
 - The queue is unlimited, because ``write`` must not block. Consensus limits what isn't on disk yet.
 
@@ -60,6 +61,8 @@ class DiskStatistics:
     failed: bool = False
     # Whether the log is waiting for disk space.
     is_full: bool = False
+    # The size of the entries' data in the batch that waits at the limit, or 0.
+    limited_bytes: int = 0
 
 
 class Disk:
@@ -90,6 +93,7 @@ class Disk:
         self._release_reserve = release_reserve
         # Segments up to this index can be removed.
         self._removable = Index(0)
+        self._max_bytes = float("inf")
         self._closing = threading.Event()
         wal.wait_for_space = self._wait_for_space
         self._post = post
@@ -119,6 +123,13 @@ class Disk:
             self._removable = max(self._removable, index)
             self._queue.put((index, then))
 
+    def limit_size(self, max_bytes: float) -> None:
+        """Let writes wait while their entries' data would raise ``DiskStatistics.bytes`` above ``max_bytes``.
+
+        A vote has no such data, so it only waits behind other writes.
+        """
+        self._max_bytes = max_bytes
+
     def close(self) -> None:
         """Complete the queued writes and stop the log (``Wal.stop``). Can be called repeatedly.
 
@@ -139,10 +150,12 @@ class Disk:
     def _run(self) -> None:
         is_open = True
         while is_open:
-            writes, thens, drop, is_open = self._take()
+            writes, size_bytes, thens, drop, is_open = self._take()
             if not thens:
                 continue
             try:
+                if not self._wait_for_limit(size_bytes):
+                    break
                 self._append_and_sync(writes)
                 if drop is not None:
                     self._wal.drop_before(drop)
@@ -155,6 +168,17 @@ class Disk:
             self._try_post(_all_of(thens))
         self._wal.stop()
 
+    def _wait_for_limit(self, size_bytes: int) -> bool:
+        """Waits until the log may grow by ``size_bytes``. Returns False if the disk is closed before that."""
+        while size_bytes and self._statistics.bytes + size_bytes > self._max_bytes:
+            self._statistics.is_full = True
+            self._statistics.limited_bytes = size_bytes
+            self._wal.remove_before(self._removable)
+            if self._closing.wait(_FULL_RETRY_S):
+                return False
+        self._statistics.limited_bytes = 0
+        return True
+
     def _wait_for_space(self) -> bool:
         """Tries to free space on a full disk.
 
@@ -164,11 +188,11 @@ class Disk:
         has_room = self._release_reserve() or self._wal.remove_before(self._removable) > 0
         return has_room or not self._closing.wait(_FULL_RETRY_S)
 
-    def _take(self) -> tuple[list[Write], list[_Callback], Index | None, bool]:
+    def _take(self) -> tuple[list[Write], int, list[_Callback], Index | None, bool]:
         """Waits for the first item, and takes all queued writes up to the size limit or the first removal.
 
-        Returns the writes, the callbacks, the index of that removal or None, and whether the disk is still
-        open.
+        Returns the writes, the size of their entries' data, the callbacks, the index of that removal or None,
+        and whether the disk is still open.
         """
         writes: list[Write] = []
         thens: list[_Callback] = []
@@ -179,14 +203,14 @@ class Disk:
             write, then = item
             thens.append(then)
             if not isinstance(write, Write):
-                return writes, thens, write, True
+                return writes, size_bytes, thens, write, True
             writes.append(write)
             size_bytes += sum([len(entry.data) for entry in write.entries])
             if size_bytes >= self._max_group_bytes or queue.empty():
-                return writes, thens, None, True
+                return writes, size_bytes, thens, None, True
             # This doesn't block: there is no other reader, so the queue still isn't empty.
             item = queue.get()
-        return writes, thens, None, False
+        return writes, size_bytes, thens, None, False
 
     def _append_and_sync(self, writes: list[Write]) -> None:
         size_bytes = self._wal.append(writes)
@@ -402,6 +426,9 @@ class OsFiles:
     def space(self, path: Path) -> Space:
         found = os.statvfs(path)
         return Space(found.f_bavail * found.f_frsize, found.f_blocks * found.f_frsize)
+
+    def size_bytes(self, path: Path) -> int:
+        return path.stat().st_size
 
     def allocate(self, path: Path, size_bytes: int) -> None:
         fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)

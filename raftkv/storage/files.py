@@ -125,6 +125,10 @@ class Files(Protocol):
         """The space on the file system of ``path``."""
         ...
 
+    def size_bytes(self, path: Path) -> int:
+        """The size of a file."""
+        ...
+
     def allocate(self, path: Path, size_bytes: int) -> None:
         """Create a file at ``path`` that occupies ``size_bytes`` on the disk, with any content."""
         ...

@@ -22,7 +22,15 @@ from raftkv.consensus.types import NodeId, Run, SnapshotMeta
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, is_out_of_space
-from raftkv.storage.segment import EXIT_DAMAGED, EXIT_UNUSABLE, TEMPORARY_SUFFIX, FileOwner, damaged, newer
+from raftkv.storage.segment import (
+    EXIT_DAMAGED,
+    EXIT_UNUSABLE,
+    TEMPORARY_SUFFIX,
+    FileOwner,
+    damaged,
+    disk_failed,
+    newer,
+)
 
 IDENTITY_NAME = "IDENTITY"
 _VERSION = 1
@@ -153,9 +161,11 @@ def write_identity(files: Files, directory: Path, identity: NodeIdentity) -> Non
         files.rename(temporary, path)
         files.sync_directory(directory)
     except OSError as error:
-        # The disk may have become full since the start of the node.
-        if is_out_of_space(error) and Reserve(files, directory).release():
-            return write_identity(files, directory, identity)
+        if is_out_of_space(error):
+            # The disk may have become full since the start of the node.
+            if Reserve(files, directory).release():
+                return write_identity(files, directory, identity)
+            raise disk_failed(path, "writing", error, "the file is unchanged") from error
         raise StartError(f"{path}: can't be written: {error.strerror or error}", EXIT_UNUSABLE) from error
 
 

@@ -20,6 +20,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftkv.base.text import size_text
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import (
     MAX_NUMBER,
@@ -34,18 +35,22 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
+from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.manifest import Manifest, ShortenedLogError, check_end, find_manifest
 from raftkv.storage.recovery import Recovery
 from raftkv.storage.salvage import NotRepairable, Piece, read_pieces
-from raftkv.storage.segment import FileOwner, disk_errors, numbered_segments
+from raftkv.storage.segment import EXIT_UNUSABLE, NO_SPACE_ADVICE, FileOwner, disk_errors, numbered_segments
 from raftkv.storage.snapshot import DamagedSnapshotError
 from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX, SnapshotFiles
-from raftkv.storage.wal import SEGMENT_BYTES, Wal
+from raftkv.storage.wal import SEGMENT_BYTES, Wal, room_for
 
 _BATCH_BYTES = 1 << 20
+
+# Besides the entries, a repair needs space for the heads of its segments, and for the start after it.
+_SPARE_BYTES = 64 << 10
 
 
 @dataclass(frozen=True, slots=True)
@@ -156,7 +161,9 @@ def carry_out(
     files: Files, directory: Path, owner: FileOwner, repair: Repair, segment_bytes: int = SEGMENT_BYTES
 ) -> None:
     """Write the new log, and rename the old segments. Raises ``StartError`` (73, 74)."""
+    writes = [Write(None, entries) for entries in _in_batches(repair.entries)]
     with disk_errors(directory, "repairing the log"):
+        _check_space(files, directory, room_for(writes) + _SPARE_BYTES)
         old = numbered_segments(files.names(directory))
         # Resuming the log adds 1 to the incarnation, but a repair doesn't count as a start.
         recovery = Recovery(repair.incarnation - 1)
@@ -176,8 +183,8 @@ def carry_out(
         )
         wal.wait_for_space = Reserve(files, directory).release
         try:
-            for entries in _in_batches(repair.entries):
-                wal.commit([Write(None, entries)])
+            for write in writes:
+                wal.commit([write])
         finally:
             wal.close()
         # If a crash undoes any of these renames, a gap in the segment numbers follows, and is found as
@@ -185,6 +192,19 @@ def carry_out(
         for _, name in old:
             files.rename(directory / name, directory / (name + SET_ASIDE_SUFFIX))
         files.sync_directory(directory)
+
+
+def _check_space(files: Files, directory: Path, needed_bytes: int) -> None:
+    """Raises ``StartError`` (73) unless the new log fits. A part of it would only take the remaining space,
+    and each further attempt would add another part.
+    """
+    room_bytes = files.space(directory).free_bytes + sum(Reserve(files, directory).sizes())
+    if room_bytes < needed_bytes:
+        raise StartError(
+            f"{directory}: repairing the log needs {size_text(needed_bytes - room_bytes)} more disk space. "
+            f"Nothing was changed. {NO_SPACE_ADVICE}",
+            EXIT_UNUSABLE,
+        )
 
 
 def _in_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:

@@ -10,6 +10,7 @@
 
 from __future__ import annotations
 
+import errno
 import re
 import struct
 from collections.abc import Callable, Iterator, Sequence
@@ -21,6 +22,7 @@ import google_crc32c
 
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
+from raftkv.storage.files import is_out_of_space
 
 HEADER_BYTES = 512
 TEMPORARY_SUFFIX = ".tmp"
@@ -202,13 +204,19 @@ def newer(path: Path, offset: int, what: str) -> StartError:
 
 
 _STOPS = "the node stops, and no write that depends on it was acknowledged"
+NO_SPACE_ADVICE = "The disk or its quota is full: free some space, or enlarge it"
+
+# These errors say that the process or the system lacks memory or file descriptors.
+_SHORTAGES = frozenset({errno.ENOMEM, errno.EMFILE, errno.ENFILE})
 
 
 def disk_failed(path: Path, doing: str, error: OSError, then: str = _STOPS) -> StartError:
-    return StartError(
-        f"{path}: {doing} failed: {error.strerror or error}; {then}",
-        EXIT_UNUSABLE if isinstance(error, PermissionError) else EXIT_DISK,
-    )
+    """Returns the error for a failed call: 73 if another start can succeed with the same disk, else 74."""
+    message = f"{path}: {doing} failed: {error.strerror or error}; {then}"
+    if is_out_of_space(error):
+        return StartError(f"{message}. {NO_SPACE_ADVICE}", EXIT_UNUSABLE)
+    is_intact = isinstance(error, PermissionError) or error.errno in _SHORTAGES
+    return StartError(message, EXIT_UNUSABLE if is_intact else EXIT_DISK)
 
 
 @contextmanager

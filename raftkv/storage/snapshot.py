@@ -25,7 +25,8 @@ from pathlib import Path
 import google_crc32c
 
 from raftkv.consensus.types import Index, SnapshotMeta, Term
-from raftkv.storage.files import AppendFile, Files, ReadFile
+from raftkv.storage.datadir import Reserve
+from raftkv.storage.files import AppendFile, Files, ReadFile, is_out_of_space
 from raftkv.storage.segment import (
     CRC_AT,
     HEADER_BYTES,
@@ -118,6 +119,7 @@ class SnapshotWriter:
     ) -> None:
         """Creates the file at ``temporary``, until ``finish`` renames it. Raises ``StartError`` (73, 74)."""
         self._files = files
+        self._reserve = Reserve(files, temporary.parent)
         self._path = temporary.with_name(snapshot_name(meta))
         self._temporary = temporary
         self._encoder = SnapshotEncoder(owner, meta)
@@ -128,7 +130,7 @@ class SnapshotWriter:
             beginning = self._encoder.begin(extra)
             with self._disk_errors():
                 self._file = files.create(temporary)
-                self._file.append(beginning)
+                self._append(beginning)
         except Exception:
             self.abort()
             raise
@@ -142,7 +144,7 @@ class SnapshotWriter:
         """Add a chunk. Waits for the disk after every few MiB. Raises ``StartError`` (73, 74)."""
         file = self._open_file()
         with self._disk_errors():
-            file.append(self._encoder.chunk(chunk))
+            self._append(self._encoder.chunk(chunk))
             if self.size_bytes - self._synced_bytes >= SYNC_BYTES:
                 file.sync()
                 self._synced_bytes = self.size_bytes
@@ -151,7 +153,7 @@ class SnapshotWriter:
         """Make the file durable, and rename it. Raises ``StartError`` (73, 74) if the disk fails."""
         file = self._open_file()
         with self._disk_errors():
-            file.append(self._encoder.end())
+            self._append(self._encoder.end())
             file.sync()
             self._close()
             self._files.rename(self._temporary, self._path)
@@ -165,6 +167,19 @@ class SnapshotWriter:
         with suppress(OSError):
             if self._temporary.name in self._files.names(self._temporary.parent):
                 self._files.unlink(self._temporary)
+
+    def _append(self, data: bytes) -> None:
+        """Append the data that was encoded last. On a full disk, use the reserve, because only a snapshot
+        frees the log. Its last file stays, for a start.
+        """
+        file = self._open_file()
+        while True:
+            try:
+                return file.append(data)
+            except OSError as error:
+                if not (is_out_of_space(error) and self._reserve.release(keep=1)):
+                    raise
+                file.rewind(self.size_bytes - len(data))
 
     def _open_file(self) -> AppendFile:
         if self._file is None:

@@ -162,14 +162,14 @@ class Wal:
         """Write ``writes`` as one batch. Returns its size in bytes, or 0 if there was nothing to write.
 
         NB: nothing is durable before ``sync``. Raises ``StartError``: 70 for entries that leave a gap or
-        replace final ones (then nothing of the batch is written), 74 if the disk fails. Both are final.
+        replace final ones (then nothing of the batch is written), 73 or 74 if the disk fails. All are final.
         """
         self._open_file()
         try:
             if self._is_dirty:
                 # A torn batch before a complete batch would look like damage (scan.py, rule 1).
                 self.sync()
-            room_bytes = _room_for(writes)
+            room_bytes = room_for(writes)
             if self._needs_segment(room_bytes):
                 self._next_segment(room_bytes)
             batch = self._encode(self._checked(writes))
@@ -183,7 +183,7 @@ class Wal:
         return len(batch)
 
     def sync(self) -> None:
-        """Make everything that was appended durable. Raises ``StartError`` (74), which is final."""
+        """Make everything that was appended durable. Raises ``StartError`` (73, 74), which is final."""
         file = self._open_file()
         try:
             file.sync()
@@ -198,7 +198,7 @@ class Wal:
 
         Entries up to ``index`` are final from now on. NB: a snapshot that covers them must be durable, and so
         must an older one in case the newest is damaged. So pass the position of the *older* kept snapshot,
-        minus a margin for slow followers. Raises ``StartError`` (74), which is final.
+        minus a margin for slow followers. Raises ``StartError`` (73, 74), which is final.
         """
         self._open_file()
         if self._is_dirty:
@@ -478,7 +478,7 @@ class Wal:
         return self._path.with_name(self._path.name + TEMPORARY_SUFFIX)
 
 
-def _room_for(writes: Sequence[Write]) -> int:
+def room_for(writes: Sequence[Write]) -> int:
     """An upper limit of the bytes that ``writes`` need as a batch, with the zeros that must follow it."""
     sizes = [len(entry.data) for write in writes for entry in write.entries]
     return sum(sizes) + _ENTRY_BYTES * len(sizes) + _WRITE_BYTES * (len(writes) + 1)

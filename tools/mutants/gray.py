@@ -17,7 +17,7 @@ from raftkv.storage.datadir import Reserve
 Patch = tuple[Any, str, Any]
 
 
-def _never(*_: Any) -> bool:
+def _never(*_: Any, **__: Any) -> bool:
     return False
 
 

@@ -59,6 +59,7 @@ from tools.mutants import scripted as scripted_mutants
 from tools.mutants import self_add as self_add_mutants
 from tools.mutants import sharding as sharding_mutants
 from tools.mutants import snapshots as snapshots_mutants
+from tools.mutants import space as space_mutants
 from tools.mutants import time as time_mutants
 from tools.mutants import transfers as transfer_mutants
 from tools.mutants.mutant import Mutant, Patch
@@ -370,6 +371,7 @@ _MUTANTS: tuple[Mutant, ...] = (
     *confirmation_mutants.ALL,
     *damage_mutants.ALL,
     *full_log_mutants.ALL,
+    *space_mutants.ALL,
     *history_mutants.ALL,
     *joined_calls_mutants.ALL,
     *self_add_mutants.ALL,

@@ -53,6 +53,7 @@ class Readiness(Document):
             enum=[
                 "ready",
                 "stopping",
+                "disk full",
                 "no quorum",
                 "behind",
                 "log stuck",
@@ -106,6 +107,8 @@ async def get_readiness(request: Request) -> Response:
     A node isn't ready without a quorum, if its group was removed or replaced, while it is far behind the
     others, or while the log is stuck. The log is stuck if the leader has committed none of its new entries
     for five seconds. A restored group is ready, so that it can be confirmed through a load balancer.
+
+    The status is `disk full` if this node can't write its log for lack of space, or no majority can.
     """
     return await _readiness(request, set(_USUAL_CHECKS).difference(request[_EXCLUDE]))
 
@@ -143,6 +146,7 @@ async def _readiness(request: Request, checks: Collection[str]) -> Response:
     problems = {
         # A stopping node still serves, but should get no new requests.
         "stopping": service.stopping,
+        "disk full": has_quorum is not None and bool(service.lack_of_space),
         "no quorum": has_quorum is False,
         "behind": is_behind,
         "log stuck": has_quorum and service.is_log_stuck,

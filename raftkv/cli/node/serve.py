@@ -200,7 +200,7 @@ def serve(ctx: click.Context, /, **options: Any) -> None:
       65  data is damaged, lost or replaced
       66  the backup of --restore-from can't be restored
       70  internal error
-      73  the data directory or a port can't be used
+      73  the disk is full, or the data directory or a port can't be used
       74  the disk failed
       76  its data differs from the cluster's
       78  wrong configuration

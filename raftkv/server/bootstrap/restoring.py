@@ -40,7 +40,7 @@ from raftkv.server.bootstrap.rules import (
 from raftkv.storage.bootstrap import open_identity
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, random_id, read_identity
-from raftkv.storage.segment import disk_errors
+from raftkv.storage.segment import EXIT_UNUSABLE, NO_SPACE_ADVICE, disk_errors
 from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install, replaced_cluster_ids
 
 logger = get_logger(__name__)
@@ -156,7 +156,7 @@ async def _run(module: str, *arguments: str) -> bytes:
 def _refusal(reason: str) -> StartError:
     return StartError(
         f"the backup can't be restored, so this node doesn't start. Its data wasn't changed. {reason}",
-        EXIT_NO_BACKUP,
+        EXIT_UNUSABLE if NO_SPACE_ADVICE in reason else EXIT_NO_BACKUP,
     )
 
 

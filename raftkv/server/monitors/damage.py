@@ -48,6 +48,10 @@ class DamageMonitor:
         self._found = len(begin.findings)
         self._last_found = begin.findings[-1] if begin.findings else None
         self._passes = 0
+
+        # Whether the log from before a repair may still be on the disk.
+        self._has_replaced_log = True
+
         self._checked_bytes = 0
 
     @property
@@ -69,6 +73,8 @@ class DamageMonitor:
         await self._follow_repair()
         while interval_s := self._core.config.scrub_interval_s:
             await asyncio.sleep(min(interval_s, _RETRY_S) if self._damaged else interval_s)
+            if self._has_replaced_log:
+                await self._remove_replaced_log()
             try:
                 await self._scrub()
                 if self._damaged:
@@ -86,8 +92,13 @@ class DamageMonitor:
             while self._node.is_repairing:  # noqa: ASYNC110 - nothing tells it
                 await asyncio.sleep(_POLL_S)
             logger.info("Repair complete", last_index=self._node.log.last_index)
+        await self._remove_replaced_log()
+
+    async def _remove_replaced_log(self) -> None:
+        """Remove the log that a repair has replaced. After a failure, each pass of scrubbing tries again."""
         try:
             await self._worker.do(lambda: remove_replaced_segments(self._files, self._directory))
+            self._has_replaced_log = False
         except StartError as error:
             logger.error("Can't remove the damaged log", reason=str(error))
 

@@ -6,6 +6,10 @@
   (``database/database.py``). Everything else continues; it uses the rest, and the reserve.
 - Deletes free disk space with the next snapshot, so a snapshot is taken as soon as it is worthwhile. Without
   a majority that has space, the leader also drops the history (``housekeeping.py``).
+- Only a snapshot frees the log, so the log must leave room for one (decision 114). While the other members
+  can commit without this node, it leaves room for a snapshot of all data. Otherwise, it leaves room for a
+  start and a small snapshot.
+- A member whose log waits for space doesn't get the deletes. So the leader sends it a snapshot once one fits.
 """
 
 from __future__ import annotations
@@ -17,21 +21,34 @@ from typing import Final
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.types import Index, NodeId
 from raftkv.database.status import SpaceReport
 from raftkv.errors import SnapshotFailed, StartError
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore, Worker
 from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.storage.files import Space
+from raftkv.storage.snapshot import DamagedSnapshotError
 
 logger = get_logger(__name__)
 
 # These are fields of a node's status report.
 _FREE: Final = "disk_free_bytes"
+_FULL: Final = "disk_full"
+_ROOM: Final = "snapshot_room_bytes"
 
-# The reserve is large enough for a snapshot of this size.
+# The log always leaves this much space, but at most 1/128 of the disk, which is a quarter of the reserve.
 _SMALL_BYTES = 1 << 20
+_SMALL_SHARE = 128
+
+# A snapshot may have a new value twice: with its key, and in the history.
+_SNAPSHOT_COPIES = 2
+
+# A member counts as away if its report is older than this. After a start, it has this long for its first one.
+_RECENT_S = 2.0
+
+# After the cluster's log was stuck, this node counts as needed for this long.
+_NEEDED_S = 60.0
 
 # For this long after a node could free space, other nodes may still be freeing theirs.
 _FREEING_S = 5.0
@@ -63,6 +80,13 @@ class OwnSpace:
 
     is_freeing: bool = False
 
+    # The size of the largest snapshot that would fit, or None unless the log waits for space.
+    snapshot_room_bytes: int | None = None
+
+    @property
+    def is_log_waiting(self) -> bool:
+        return self.snapshot_room_bytes is not None
+
     @property
     def is_short(self) -> bool:
         return not self.free_bytes
@@ -73,7 +97,9 @@ class OwnSpace:
             return {}
         report: SpaceReport = {_FREE: int(self.free_bytes)}
         if self.is_short:
-            report["disk_full"] = True
+            report[_FULL] = True
+        if self.snapshot_room_bytes is not None:
+            report[_ROOM] = self.snapshot_room_bytes
         return report
 
 
@@ -122,6 +148,25 @@ def _free_bytes_of(
     return {node: free_bytes for node, free_bytes in frees.items() if node in voters}
 
 
+def lack_of_space(voters: Collection[NodeId], me: NodeId, own: OwnSpace, views: Sequence[PeerView]) -> str:
+    """Return a sentence that says whose full disk keeps requests to the node ``me`` from finishing, or ""."""
+    connected = [view for view in views if view.node in voters and view.connected]
+    full = [view.node for view in connected if _ROOM in (view.status or {})]
+    writing = len(connected) - len(full) + (me in voters)
+    if own.is_log_waiting:
+        return f"The disk of {me} is full, so it can't write its log: use another node, or free disk space"
+    if full and writing < majority(len(voters)) <= writing + len(full):
+        return f"No majority can write its log, because of the full disk of {' and '.join(full)}: free space"
+    return ""
+
+
+def _takes_entries(view: PeerView, *, is_starting: bool) -> bool:
+    """Whether a member is there, and has room for entries. While ``is_starting``, all count as there."""
+    status = view.status or {}
+    is_there = view.connected and (view.status_age_ms or 0) <= _RECENT_S * 1000
+    return (is_there or is_starting) and not status.get(_FULL) and not status.get("replication_paused")
+
+
 class DiskSpace:
     """Measures and frees this node's disk space. ``on_measured`` is called with the free space several times
     a second.
@@ -130,6 +175,8 @@ class DiskSpace:
     def __init__(
         self, core: NodeCore, snapshots: Snapshots, worker: Worker, on_measured: Callable[[OwnSpace], None]
     ) -> None:
+        self._core = core
+        self._node = core.replica.node
         self._disk = core.disk
         self._store = core.machine.store
 
@@ -148,6 +195,9 @@ class DiskSpace:
         self._retry_s = 0.0
         self._freeing_until_s = 0.0
         self._reserved_bytes = self._min_free_bytes
+        self._started_s = asyncio.get_running_loop().time()
+        self._needed_until_s = 0.0
+        self._next_sending_s = 0.0
 
     async def repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
         """Repeat ``measure`` or ``make_room``, until cancelled."""
@@ -160,16 +210,87 @@ class DiskSpace:
 
     async def measure(self) -> None:
         """Measure the free space. Raises ``StartError``."""
-        self._judge(await self._worker.do(self._files.space))
+        # What the log writes during the measurement counts twice, which is the safe side.
+        written_bytes = self._disk.statistics().bytes
+        reserve, space = await self._worker.do(lambda: (self._files.reserve.sizes(), self._files.space()))
+        self._disk.limit_size(written_bytes + self._log_room_bytes(space, sum(reserve)))
+
+        # A snapshot doesn't use the reserve's last file.
+        self._judge(space, space.free_bytes + sum(reserve[1:]))
 
     async def make_room(self) -> None:
-        """Free disk space if it is short, else create the reserve. Raises ``RaftkvError``."""
+        """Free disk space if it is short, else create the reserve. The leader also helps other members to
+        free theirs. Raises ``StartError`` or ``SnapshotFailed``.
+        """
         if self._snapshots.is_short_of_space:
-            await self._snapshots.keep_only_newest()
+            try:
+                await self._snapshots.keep_only_newest()
+            except DamagedSnapshotError as error:
+                # The next snapshot replaces the damaged one, so this must not prevent it.
+                logger.warning("Can't free disk space, retrying", reason=str(error))
         if self.is_short:
             await self._take_smaller()
         elif not self._snapshots.is_short_of_space:
             await self._worker.do(self._files.reserve.hold)
+        await self._relieve_members()
+
+    async def _relieve_members(self) -> None:
+        """On the leader, send a new snapshot to the members whose logs wait for space, if it fits there.
+        Raises ``SnapshotFailed``.
+        """
+        now_s = asyncio.get_running_loop().time()
+        if self._node.leader != self._node.node_id or now_s < self._next_sending_s:
+            return
+        if peers := [view.node for view in self._core.network.views() if self._is_relieved_by_snapshot(view)]:
+            self._next_sending_s = now_s + _RETRY_S
+            await self._snapshots.take()
+            for peer in peers:
+                self._core.driver.send_snapshot(peer)
+
+    def _is_relieved_by_snapshot(self, view: PeerView) -> bool:
+        """Whether a snapshot fits on a member's full disk, and the member lacks entries to take its own."""
+        status = view.status or {}
+        room_bytes = status.get(_ROOM)
+        last_index = status.get("last_index")
+        if not view.connected or type(room_bytes) is not int or type(last_index) is not int:
+            return False
+        return self._next_snapshot_bytes < room_bytes and last_index < self._node.commit_index
+
+    def _log_room_bytes(self, space: Space, reserve_bytes: int) -> int:
+        """Return by how much the log may grow."""
+        snapshots = self._snapshots
+        room_bytes = space.free_bytes + reserve_bytes - min(_SMALL_BYTES, space.total_bytes // _SMALL_SHARE)
+        if room_bytes <= 0 or self._is_needed():
+            return max(0, room_bytes)
+
+        # Entries that aren't applied yet may add to the snapshot. After a start, that is the whole log.
+        unapplied = self._node.log.slice(Index(self._core.replica.last_applied + 1), 1 << 62)
+        unapplied_bytes = sum([len(entry.data) for entry in unapplied])
+        snapshot_bytes = self._next_snapshot_bytes + _SNAPSHOT_COPIES * unapplied_bytes
+        spare_bytes = room_bytes + snapshots.older_bytes + snapshots.written_bytes - snapshot_bytes
+        if spare_bytes < 0:
+            return 0
+
+        # The batch that waits can't be divided, so it may exceed the log's share of the spare room.
+        share_bytes = spare_bytes // (1 + _SNAPSHOT_COPIES)
+        return min(room_bytes, max(share_bytes, self._disk.statistics().limited_bytes))
+
+    def _is_needed(self) -> bool:
+        """Whether the cluster may be unable to commit without this node's log."""
+        node, views = self._node, self._core.network.views()
+        now_s = asyncio.get_running_loop().time()
+
+        # Another member may have a problem that it doesn't report, such as a disk that hangs.
+        if any(view.connected and (view.status or {}).get("log_stuck") for view in views):
+            self._needed_until_s = now_s + _NEEDED_S
+        if node.leader == node.node_id or node.membership.is_joint or now_s < self._needed_until_s:
+            return True
+        is_starting = now_s < self._started_s + _RECENT_S
+        voters = node.membership.voters
+        able = [
+            view for view in views if view.node in voters and _takes_entries(view, is_starting=is_starting)
+        ]
+        return len(able) < majority(len(voters))
 
     @property
     def _next_snapshot_bytes(self) -> int:
@@ -177,8 +298,9 @@ class DiskSpace:
         history = self._store.history
         return self._store.size_bytes + history.size_bytes
 
-    def _judge(self, space: Space) -> None:
+    def _judge(self, space: Space, snapshot_room_bytes: int) -> None:
         snapshots = self._snapshots
+        is_log_waiting = self._disk.statistics().is_full
         least_bytes = min(_MAX_MIN_FREE_BYTES, space.total_bytes // _MIN_FREE_SHARE)
         large_bytes = min(
             _RESERVED_LARGE_VALUES * snapshots.largest_entry_bytes,
@@ -188,14 +310,12 @@ class DiskSpace:
         needed = min_free_bytes + max(0, self._next_snapshot_bytes - snapshots.written_bytes)
 
         # If space is short, the older snapshot is removed before the next snapshot is taken.
-        snapshots.is_short_of_space = space.free_bytes < needed
-        next_bytes, room_bytes = self._next_snapshot_bytes, space.free_bytes + snapshots.older_bytes
-        snapshots.has_room = next_bytes < max(_SMALL_BYTES, room_bytes)
+        snapshots.is_short_of_space = is_log_waiting or space.free_bytes < needed
+        room_bytes = max(_SMALL_BYTES, snapshot_room_bytes + snapshots.older_bytes)
+        snapshots.has_room = self._next_snapshot_bytes < room_bytes
         if not snapshots.is_taking:
             needed = max(min_free_bytes, needed - snapshots.older_bytes)
-        is_short = self._disk.statistics().is_full or space.free_bytes < needed * (
-            _RECOVERY_FACTOR if self.is_short else 1
-        )
+        is_short = is_log_waiting or space.free_bytes < needed * (_RECOVERY_FACTOR if self.is_short else 1)
         if is_short != self.is_short:
             self.is_short = is_short
             log = logger.warning if is_short else logger.info
@@ -209,7 +329,8 @@ class DiskSpace:
         if self._freed_bytes(self._store.size_bytes) >= self._min_gain_bytes:
             self._freeing_until_s = now_s + _FREEING_S
         free_bytes = 0 if is_short else max(1, space.free_bytes - needed)
-        self._on_measured(OwnSpace(free_bytes, is_freeing=now_s < self._freeing_until_s))
+        is_freeing = now_s < self._freeing_until_s
+        self._on_measured(OwnSpace(free_bytes, is_freeing, snapshot_room_bytes if is_log_waiting else None))
 
     def _freed_bytes(self, next_bytes: int) -> int:
         """Return the space that a snapshot of ``next_bytes`` frees."""
@@ -229,8 +350,6 @@ class DiskSpace:
         if is_worth_it and self._snapshots.has_room and (has_shrunk or now_s >= self._retry_s):
             self._too_large_bytes, self._retry_s = next_bytes, now_s + _RETRY_S
             self._freeing_until_s = now_s + _FREEING_S
-            if next_bytes < _SMALL_BYTES:
-                await self._worker.do(self._files.reserve.release)
             await self._snapshots.take()
 
             # The snapshot did fit.

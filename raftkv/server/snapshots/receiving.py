@@ -97,10 +97,14 @@ class SnapshotReceiver:
 
         # The disk does this after the write that records the snapshot.
         self._core.disk.drop_before(unused, durable.set)
+
+        # On a full disk, that write may need the space of the older snapshots (``monitors/disk_space.py``).
+        taken = Taken(meta, size_bytes)
+        self._snapshots.record(taken)
         await durable.wait()
         logger.info("Snapshot installed", sender=incoming.sender, index=meta.index, bytes=size_bytes)
         try:
-            await self._snapshots.keep(Taken(meta, size_bytes))
+            await self._snapshots.keep(taken)
         except StartError as error:
             logger.error("Can't remove an old snapshot", reason=str(error))
 

@@ -315,13 +315,17 @@ class Snapshots:
 
     # -- compaction ----------------------------------------------------------------------------------------
 
+    def record(self, taken: Taken) -> None:
+        """Record the durable snapshot ``taken``. Can be called repeatedly."""
+        if taken is not self.newest and taken.meta.index >= self.newest.meta.index:
+            self.older_bytes, self.newest = self.newest.size_bytes, taken
+            self._due_bytes = self._interval_bytes
+
     async def keep(self, taken: Taken) -> None:
         """Record the durable snapshot ``taken``, and remove what isn't needed any more. Raises ``StartError``
         if that fails, which does no harm.
         """
-        if taken.meta.index >= self.newest.meta.index:
-            self.older_bytes, self.newest = self.newest.size_bytes, taken
-            self._due_bytes = self._interval_bytes
+        self.record(taken)
         unused = await self._compact(taken.meta.index)
         await self._forget(1 if self.is_short_of_space else KEPT, unused)
 

@@ -18,6 +18,9 @@ from raftkv.storage.record import COMMIT_RECORD_BYTES
 # A full disk has one of these amounts of free space. NB: A leader needs more than any of them.
 FREE_BYTES = (0, 1_000, 100_000, 1_000_000)
 
+# A tight disk has one of these amounts of free space, which the log of a run can fill.
+TIGHT_BYTES = (3_000, 10_000, 50_000)
+
 
 class DiskFaults:
     def __init__(self, injector: Injector, lost_disks: Callable[[], int]) -> None:
@@ -54,6 +57,15 @@ class DiskFaults:
         self._world.note(f"{server.name} disk has {free_bytes} bytes left")
         server.files.fill(free_bytes)
         self._injector.after_outage(server.files.empty)
+
+    def tight_disk(self) -> None:
+        """Makes a disk so small that the node's own files fill it. It is enlarged after several outages."""
+        random = self._injector.random
+        server = random.choice(self._injector.servers)
+        free_bytes = random.choice(TIGHT_BYTES)
+        self._world.note(f"{server.name} disk shrinks, and has {free_bytes} bytes left")
+        server.files.shrink(free_bytes)
+        self._injector.after(random.uniform(1, 8) * self._plan.outage_ms, server.files.empty)
 
     def fsync_error(self) -> None:
         server = self._injector.random.choice(self._injector.servers)

@@ -27,6 +27,7 @@ DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
 LOST_LOG_ENDS = ("shortened_segment", "missing_segment", "zeros_after_stop")
 BOOTSTRAP_FAULT = "fail_initial_member"
 MEMBER_CHANGE = "change_members"
+DISK_SHORTAGES = ("tight_disk", "disk_full", "slow_disk")
 
 # A run may end with a trial of one of these faults (``trials.py``).
 TRIALS = (*GRAY_FAULTS, "disk_full")
@@ -67,6 +68,7 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms))
     plan = with_lost_log_ends(plan, Random(f"ends of logs of {seed}"))
     plan = with_features(plan, Random(f"machine of {seed}"))
+    plan = with_disk_shortages(plan, Random(f"shortages of {seed}"))
     if consensus != "raft":
         plan = with_forks(plan, Random(f"forks of {seed}"))
     return with_little_memory(plan, Random(f"memory of {seed}"))
@@ -235,6 +237,16 @@ def with_lost_log_ends(plan: Plan, random: Random) -> Plan:
     per_second = _rate(random, plan.timing, 0.05, 0.3)
     faults = (*plan.faults, *((kind, per_second) for kind in LOST_LOG_ENDS))
     return replace(plan, faults=faults, repairs=random.random() < 0.8)
+
+
+def with_disk_shortages(plan: Plan, random: Random) -> Plan:
+    """Adds disks that become tight, full and slow, and get well again (``disk_faults.py``)."""
+    if random.random() >= 0.1:
+        return plan
+    rates = dict(plan.faults)
+    for kind in DISK_SHORTAGES:
+        rates[kind] = _rate(random, plan.timing, 0.1, 0.4)
+    return replace(plan, faults=tuple(rates.items()), value_bytes=2000)
 
 
 def with_bootstrap(plan: Plan, random: Random) -> Plan:

@@ -53,6 +53,9 @@ class SimDisk:
         # ``is_stopped`` becomes true only if the log was closed in an orderly way, not by a crash or failure.
         self.is_stopped = False
         self._is_full = False
+        self._written_bytes = 0
+        self._limited_bytes = 0
+        self._max_bytes = float("inf")
 
         # The segments up to this index can be removed.
         self._removable = Index(0)
@@ -64,6 +67,9 @@ class SimDisk:
     def drop_before(self, index: Index, then: Callback) -> None:
         self._removable = max(self._removable, index)
         self._put(index, then)
+
+    def limit_size(self, max_bytes: float) -> None:
+        self._max_bytes = max_bytes
 
     def _put(self, item: Write | Index, then: Callback) -> None:
         if self._closed:
@@ -87,7 +93,13 @@ class SimDisk:
             self.is_stopped = self._wal.stop()
 
     def statistics(self) -> DiskStatistics:
-        return DiskStatistics(waiting=len(self._queue), failed=self._closed, is_full=self._is_full)
+        return DiskStatistics(
+            waiting=len(self._queue),
+            bytes=self._written_bytes,
+            limited_bytes=self._limited_bytes,
+            failed=self._closed,
+            is_full=self._is_full,
+        )
 
     def _begin(self, then_sync: bool = True) -> None:
         """Writes everything that waits, up to the next removal of segments. Runs in the disk's thread."""
@@ -95,7 +107,7 @@ class SimDisk:
             self.is_busy = False
             return
         try:
-            self._is_full = not self._wait_for_space()
+            self._is_full = not (self._wait_for_limit() and self._wait_for_space())
             if self._is_full:
                 # The real thread blocks until there is space. A simulated thread can't block, so it tries
                 # again later. While the disk is being closed, it gives up instead.
@@ -108,7 +120,7 @@ class SimDisk:
             if not all(map(self._durable.is_backed, writes)):
                 raise InvariantBroken("durability: the log begins after a snapshot that isn't durable yet")
             self._durable.unconfirmed = writes
-            self._wal.append(writes)
+            self._written_bytes += self._wal.append(writes)
         except StartError as error:
             self._fail(error)
             return
@@ -119,6 +131,27 @@ class SimDisk:
         if then_sync:
             self._host.in_thread(self._host.fsync_ms(), partial(self._host.fsyncs.then, self._finish))
 
+    def _wait_for_limit(self) -> bool:
+        """Whether the log may grow by the next batch. If not, removes what can be removed."""
+        size_bytes = 0
+        for item, _ in self._queue:
+            if not isinstance(item, Write):
+                break
+            size_bytes += sum([len(entry.data) for entry in item.entries])
+        if not size_bytes or self._written_bytes + size_bytes <= self._max_bytes:
+            self._limited_bytes = 0
+            return True
+        self._limited_bytes = size_bytes
+        self._probes["log left room for a snapshot"] += 1
+        self._remove_segments()
+        return False
+
+    def _remove_segments(self) -> bool:
+        """Removes the segments that aren't needed, ahead of the queue. Returns whether there were any."""
+        writes = [item for item, _ in self._queue if isinstance(item, Write)]
+        self._durable.remove_log_before(self._removable, waiting=writes)
+        return self._wal.remove_before(self._removable) > 0
+
     def _wait_for_space(self) -> bool:
         """Whether there is space for all waiting writes, after removing what can be removed."""
         files = self._host.files
@@ -128,10 +161,8 @@ class SimDisk:
         sizes = [len(entry.data) + ENTRY_BYTES for write in writes for entry in write.entries]
         needed_bytes = SEGMENT_HEAD_BYTES + sum(sizes)
         while files.free_bytes < needed_bytes:
-            if not self._reserve.release():
-                self._durable.remove_log_before(self._removable, waiting=writes)
-                if not self._wal.remove_before(self._removable):
-                    return False
+            if not (self._reserve.release() or self._remove_segments()):
+                return False
             self._probes["room made on a full disk"] += 1
         return True
 

@@ -239,6 +239,7 @@ class SimFiles:
         self._limit_bytes = TOTAL_BYTES
         self.total_bytes = TOTAL_BYTES
         self.was_filled = False
+        self._is_shrunk = False
 
         # ``lose_last_segment`` has removed this segment.
         self._missing: Path | None = None
@@ -379,8 +380,16 @@ class SimFiles:
         """Lets another program use all space except ``free_bytes``."""
         self._limit_bytes, self.was_filled = self._used_bytes + free_bytes, True
 
+    def shrink(self, free_bytes: int) -> None:
+        """Makes the disk so small that it has ``free_bytes`` beside the server's data. It has no reserve."""
+        for names in self._possible_names():
+            for path in [path for path, inode in names.items() if inode.empty_bytes]:
+                del names[path]
+        self.fill(free_bytes)
+        self._is_shrunk = True
+
     def empty(self) -> None:
-        self._limit_bytes = TOTAL_BYTES
+        self._limit_bytes, self._is_shrunk = TOTAL_BYTES, False
 
     @property
     def is_filled(self) -> bool:
@@ -457,7 +466,11 @@ class SimFiles:
         return SimFile(self, inode)
 
     def space(self, path: Path) -> Space:
-        return Space(self.free_bytes, self.total_bytes)
+        return Space(self.free_bytes, self._limit_bytes if self._is_shrunk else self.total_bytes)
+
+    def size_bytes(self, path: Path) -> int:
+        inode = self._inode(path)
+        return max(len(inode.cached), inode.extended_bytes, inode.empty_bytes)
 
     def allocate(self, path: Path, size_bytes: int) -> None:
         _raise(self.write_error() or self.space_error(size_bytes))

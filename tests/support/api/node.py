@@ -100,6 +100,7 @@ class FakeService:
     term: int = 2
     stopping: bool = False
     is_log_stuck: bool = False
+    lack_of_space: str = ""
     timeouts_ms: list[int] = field(default_factory=list)  # until each deadline that it was given
     commands: list[bytes] = field(default_factory=list)
     status_report: dict[str, Any] = field(default_factory=dict)

@@ -21,6 +21,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Membership, NodeId, Term
 from raftkv.kv.commands.results import PutResult
+from raftkv.replica.interfaces import PeerView
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap import start
 from raftkv.server.driver import Driver
@@ -112,6 +113,9 @@ class Lone:
 
     def send(self, envelopes: Sequence[Envelope]) -> None:
         self.sent += [envelope.message for envelope in envelopes]
+
+    def views(self) -> list[PeerView]:
+        return []
 
     def hear(self, sender: str, *messages: Message, term: int = 1) -> None:
         self.driver.on_envelopes(

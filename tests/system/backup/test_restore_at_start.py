@@ -12,6 +12,7 @@ import pytest
 from raftkv import Node
 from raftkv.errors import StartError
 from tests.support.backup.files import content, sample
+from tests.support.cluster.disks import FILLER, fill, small_filesystem
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
 from tests.support.waiting import until
@@ -28,6 +29,21 @@ async def test_a_node_starts_with_its_backup_or_not_at_all(tmp_path: Path) -> No
     async with Node(config) as node:
         await until(lambda: node.leader)
         assert node.status()["revision"] == 103
+
+
+async def test_a_restore_on_a_full_disk_names_the_lack_of_space_and_succeeds_later(tmp_path: Path) -> None:
+    file = tmp_path / "monday.snap"
+    file.write_bytes(content(sample(3)))
+    (config,) = configs(tmp_path, 1, restore_from=str(file))
+    with small_filesystem(config.data_dir, "8m"):
+        fill(config.data_dir)
+        with pytest.raises(StartError, match="free some space") as failed:
+            async with Node(config) as node:
+                await node.wait()
+        assert failed.value.exit_code == 73
+        (config.data_dir / FILLER).unlink()
+        async with Node(config) as node:
+            await until(lambda: node.leader)
 
 
 async def test_options_that_are_left_in_place_do_not_restore_after_all_disks_are_lost(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import signal
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -81,7 +82,7 @@ async def test_a_full_filesystem(tmp_path: Path) -> None:
 
 
 async def test_one_full_disk_of_three(tmp_path: Path) -> None:
-    """The node transfers its leadership, but keeps running. All nodes accept writes, and it catches up when
+    """The node transfers its leadership, but keeps running. The others accept writes, and it catches up when
     it has space.
     """
     with ExitStack() as volumes:
@@ -94,9 +95,44 @@ async def test_one_full_disk_of_three(tmp_path: Path) -> None:
             async with Load(cluster.nodes, "load/", writes=writes, value_bytes=1_000) as load:
                 await cluster.leader(cluster.others(full))
                 await load.until_acknowledged(len(writes.acknowledged) + 1_000)
-            assert full.alive
-            (full.data_dir / FILLER).unlink()
+                assert full.alive
+
+                # The load only ends with its last response, and writes through this node may wait for space.
+                (full.data_dir / FILLER).unlink()
             await check_writes(cluster, writes)
+
+
+async def test_a_member_whose_log_has_filled_its_disk_recovers_when_keys_are_deleted(tmp_path: Path) -> None:
+    """Until then it names the cause, and can be restarted."""
+    with small_filesystem(tmp_path / "n3", "16m"):
+        async with running(tmp_path) as cluster:
+            large, _, small = cluster.nodes
+            await cluster.leader()
+
+            async def succeeds(method: str, path: str, body: bytes = b"") -> bool:
+                return (await cluster.request(method, large, path, data=body)).status < 300
+
+            async def is_full() -> bool:
+                return bool((await cluster.request("GET", small, "/readyz")).body["status"] == "disk full")
+
+            for number in range(40):
+                await cluster.until(partial(succeeds, "PUT", f"/v1/kv/k{number}", bytes(500_000)), "a write")
+            await cluster.until(is_full, "the readiness names the full disk")
+            small.kill()
+            small.start()
+            await cluster.until_serving(small)
+            await cluster.until(is_full, "the log waits again")
+            reply = await cluster.request("PUT", small, "/v1/kv/more?timeout=500ms", data=b"v")
+            assert (reply.body["code"], "The disk of n3 is full" in reply.body["detail"]) == ("timeout", True)
+
+            await cluster.until(partial(succeeds, "DELETE", "/v1/kv?prefix=k"), "the deletion")
+            revision = (await cluster.request("GET", large, "/v1/status")).body["revision"]
+            await cluster.until(
+                partial(succeeds, "POST", "/v1/compact", b'{"revision": %d}' % revision), "compaction"
+            )
+            await cluster.until(
+                partial(succeeds, "PUT", "/v1/kv/a?replicated=all&timeout=1s"), "n3 stores it"
+            )
 
 
 async def test_a_write_with_a_failed_fsync_is_not_acknowledged(tmp_path: Path) -> None:

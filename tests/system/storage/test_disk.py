@@ -20,7 +20,7 @@ from raftkv.storage.recovery import RecoveredLog
 from raftkv.storage.segment import HEADER_BYTES
 from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
 from tests.support.storage.samples import DIRECTORY, apply, entry, indexes, open_wal, write
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, block_until
 
 
 class Gate(FaultyFiles):
@@ -341,3 +341,28 @@ def test_a_node_that_stops_does_not_wait_for_room() -> None:
     files.kill()
     _, recovered = open_wal(files)
     assert indexes(recovered) == [1]
+
+
+def test_a_log_at_its_limit_takes_a_vote_but_no_entry_until_the_limit_rises() -> None:
+    owner = Owner(FaultyFiles())
+    owner.disk.limit_size(100)
+    owner.disk.write(write(term=2, vote="n2"), lambda: owner.done.append(0))
+    owner.run_one()
+    owner.write(1, bytes(200))
+    block_until(lambda: owner.disk.statistics().is_full)
+    assert owner.posted.empty()
+    owner.disk.limit_size(1_000)
+    owner.run_one()
+    assert (owner.done, owner.disk.statistics().is_full) == ([0, 1], False)
+    owner.disk.close()
+
+
+def test_a_log_at_its_limit_stops_without_the_waiting_writes() -> None:
+    files = FaultyFiles()
+    owner = Owner(files)
+    owner.disk.limit_size(0)
+    owner.write(1)
+    owner.disk.close()
+    owner.run_rest()
+    assert (owner.done, owner.failures) == ([], [])
+    assert indexes(open_wal(files)[1]) == []

@@ -85,6 +85,14 @@ def test_a_node_that_is_behind_does_not_blame_the_quorum(node: RestNode, client:
     assert (stale.json["code"], "it is behind the others" in stale.json["detail"]) == ("too_stale", True)
 
 
+def test_a_node_that_cannot_write_its_log_names_the_full_disk(node: RestNode, client: Connection) -> None:
+    node.service.lack_of_space = "The disk of n1 is full"
+    node.service.barrier_error = NoQuorum("too late")
+    reply = client.request("GET", "/readyz")
+    assert (reply.status, reply.json["status"]) == (503, "disk full")
+    assert client.request("GET", "/readyz/serializable_read").status == 200
+
+
 def test_a_node_that_was_told_to_stop_is_not_ready_though_it_serves(
     node: RestNode, client: Connection
 ) -> None:

@@ -97,6 +97,7 @@ OPEN = {
     "staleness_ms",
     "stopping",
     "is_log_stuck",
+    "lack_of_space",
     "term",
     "unconfirmed_members",
 }

@@ -12,7 +12,13 @@ import pytest
 from raftkv.consensus.types import NodeId
 from raftkv.errors import SnapshotFailed
 from raftkv.replica.interfaces import PeerView
-from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, majority_free_bytes, minority_shortage
+from raftkv.server.monitors.disk_space import (
+    DiskSpace,
+    OwnSpace,
+    lack_of_space,
+    majority_free_bytes,
+    minority_shortage,
+)
 from raftkv.storage.files import Space
 from tests.support.kv.encoded import encode_compact, encode_delete
 from tests.support.server.lone import Lone, Reluctant, lone
@@ -63,6 +69,27 @@ def test_one_full_disk_is_not_called_a_majority() -> None:
 
     assert "on n2, which the majority needs while this node can't reach n3" in shortage("full", "away")
     assert shortage("full", "full") == shortage("fine", "away") == ""
+
+
+@pytest.mark.parametrize(
+    ("n1", "n2", "n3", "named"),
+    [
+        ("fine", "fine", "waits", ""),
+        ("waits", "fine", "fine", "disk of n1 is full"),
+        ("fine", "waits", "waits", "full disk of n2 and n3"),
+        ("fine", "away", "waits", "full disk of n3"),
+        ("fine", "away", "away", ""),
+    ],
+)
+def test_a_full_disk_is_named_if_it_holds_up_requests(n1: str, n2: str, n3: str, named: str) -> None:
+    spaces = {"fine": OwnSpace(100), "away": OwnSpace(100), "waits": OwnSpace(0, snapshot_room_bytes=10)}
+    views = [
+        PeerView(name, "", state != "away", None, spaces[state].report(), None)
+        for name, state in zip(VOTERS[1:], (n2, n3), strict=True)
+    ]
+    cause = lack_of_space(VOTERS, VOTERS[0], spaces[n1], views)
+    assert named in cause
+    assert bool(cause) == bool(named)
 
 
 class Volume(Reluctant):
@@ -144,3 +171,20 @@ async def test_a_snapshot_that_found_no_room_is_tried_again_when_it_would_be_sma
         await look(space)
         assert len(files.begun) == 2
         assert len(node.names()) == 1
+
+
+async def test_a_damaged_snapshot_does_not_keep_a_node_from_making_room(tmp_path: Path) -> None:
+    files = Volume()
+    async with lone(tmp_path, files) as node:
+        await node.fill(1, 10)
+        await node.snapshots.take()
+        [damaged] = node.names()
+        await node.worker.do(lambda: (tmp_path / damaged).write_bytes(b"not a snapshot"))
+        await node.fill(11, 200, value_bytes=1_000)
+        for number in range(11, 201):
+            await node.driver.propose(encode_delete(b"key%05d" % number), after(5_000))
+        await node.driver.propose(encode_compact(node.machine.store.revision), after(5_000))
+        files.free_bytes = 400_000
+        await look(watched(node, []))
+        assert node.snapshots.newest.meta.index == node.replica.last_applied
+        assert damaged not in node.names()

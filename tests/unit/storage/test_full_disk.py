@@ -5,18 +5,22 @@ from __future__ import annotations
 import errno
 import os
 from pathlib import Path
+from random import Random
 
 import pytest
 
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError
-from raftkv.sim.world.files import PowerCut
-from raftkv.storage.datadir import Reserve
+from raftkv.sim.world.files import PowerCut, SimFiles
+from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity, write_starting_data
+from raftkv.storage.datadir import Reserve, lock_data_dir
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
-from raftkv.storage.segment import HEADER_BYTES
+from raftkv.storage.segment import HEADER_BYTES, NO_SPACE_ADVICE, FileOwner, disk_failed
+from raftkv.storage.snapshot_files import SnapshotFiles
+from raftkv.storage.start import open_storage
 from tests.support.storage.faulty_files import FaultyFiles, Room, Tear
-from tests.support.storage.samples import DIRECTORY, entry, indexes, open_wal, write
+from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, indexes, open_wal, position, write
 
 
 @pytest.mark.parametrize("tear", list(Tear))
@@ -127,3 +131,70 @@ def test_a_lock_is_held_though_its_owner_finds_no_room(
 
     monkeypatch.setattr(os, "pwrite", full)
     OsFiles().lock(tmp_path / "LOCK").release()
+
+
+class RunningOut(SimFiles):
+    """A disk that has space for ``appends`` more writes, and then fails with ``code``."""
+
+    def __init__(self, code: int, appends: int) -> None:
+        super().__init__(Random(0))
+        self._code = code
+        self._appends = appends
+
+    def make_directory(self, path: Path) -> None:
+        if code := self.write_error():
+            raise OSError(code, os.strerror(code))
+
+    def write_error(self) -> int:
+        self._appends -= 1
+        return self._code if self._appends < 0 else 0
+
+
+def restore_and_start(files: SimFiles) -> None:
+    lock_data_dir(files, DIRECTORY)
+    write_starting_data(files, DIRECTORY, NODE, last=position(1), cluster_ids=(), chunks=[b"data"])
+    begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, NODE), NewCluster(CLUSTER, {}))
+    open_storage(files, DIRECTORY, CLUSTER, NODE)
+
+
+@pytest.mark.parametrize("code", [errno.ENOSPC, errno.EDQUOT], ids=errno.errorcode.get)
+def test_each_write_of_a_restore_and_a_first_start_names_a_lack_of_space(code: int) -> None:
+    failures: list[StartError] = []
+    while True:
+        try:
+            restore_and_start(RunningOut(code, appends=len(failures)))
+            break
+        except StartError as error:
+            failures.append(error)
+    assert {(error.exit_code, NO_SPACE_ADVICE in str(error)) for error in failures} == {(73, True)}
+    for name in ("IDENTITY", "MANIFEST", "snapshot-", "wal-"):
+        assert any(name in str(error) for error in failures), name
+
+
+@pytest.mark.parametrize(("code", "exit_code"), [(errno.EMFILE, 73), (errno.ENOMEM, 73), (errno.EIO, 74)])
+def test_only_a_failed_disk_has_the_exit_code_that_prevents_a_restart(code: int, exit_code: int) -> None:
+    assert disk_failed(DIRECTORY, "writing", OSError(code, os.strerror(code))).exit_code == exit_code
+
+
+def test_a_snapshot_uses_the_reserve_except_for_its_last_file() -> None:
+    files = SimFiles(Random(0))
+    snapshots = SnapshotFiles(files, DIRECTORY, FileOwner(CLUSTER, NODE))
+    snapshots.reserve.hold()
+    file_bytes = snapshots.reserve.sizes()[0]
+    files.fill(0)
+    writer = snapshots.begin(position(1), b"")
+    writer.append(bytes(2 * file_bytes))
+    writer.finish()
+    snapshots.check(position(1))
+    assert len(snapshots.reserve.sizes()) == 5
+    with pytest.raises(StartError, match=NO_SPACE_ADVICE):
+        snapshots.begin(position(2), b"").append(bytes(5 * file_bytes))
+    assert snapshots.reserve.sizes() == [file_bytes]
+
+
+def test_an_incomplete_file_of_the_reserve_is_completed() -> None:
+    files = SimFiles(Random(0))
+    files.allocate(DIRECTORY / "RESERVE.0", 1)
+    reserve = Reserve(files, DIRECTORY)
+    reserve.hold()
+    assert len(set(reserve.sizes())) == 1

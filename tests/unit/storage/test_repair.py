@@ -13,6 +13,7 @@ import pytest
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import NO_MEMBERS, Entry, HardState, Index, LogEnd, NodeId, Term
+from raftkv.errors import StartError
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.inspect import verify
@@ -268,3 +269,15 @@ def test_scrubbing_ignores_what_is_written_or_removed_meanwhile() -> None:
     opened.wal.append([write(made(11, 5))])
     assert opened.wal.drop_before(Index(10))
     assert found_in(steps) == []
+
+
+def test_a_repair_without_space_changes_nothing_and_succeeds_later() -> None:
+    files = damage(disk(intact()), b"<9@3>")
+    before = files.copy()
+    files.fill(700)
+    with pytest.raises(StartError, match="more disk space") as refusal:
+        start(files)
+    assert refusal.value.exit_code == 73
+    assert files.copy() == before
+    files.empty()
+    assert all_of(start(files)) == ENTRIES[:8]

@@ -1,0 +1,32 @@
+"""What full health means. Every member must return to it without an operator, once the faults have ended."""
+
+from __future__ import annotations
+
+from raftkv.sim.node.server import SimServer
+
+
+def ailments(server: SimServer) -> list[str]:
+    """Returns what keeps ``server`` from being a healthy member. The list is empty if nothing does."""
+    if server.node is None or not server.is_open:
+        return ["it doesn't serve"]
+    service, node = server.node.service, server.node.replica.node
+    warnings = dict(service.summary()["warnings"])
+
+    # Damage isn't a cause that passes: a node asks for a check of its disk until it is restarted.
+    warnings.pop(f"{server.name}/damage", None)
+    found = list(warnings.values())
+    if node.is_paused:
+        found.append("it takes no entries")
+    if node.unfit:
+        found.append(f"it can't lead, because {node.unfit}")
+    if node.node_id in node.membership.voters and not node.may_stand:
+        found.append("it is a voter, but may not stand for election")
+    if node.log.last_index > len(server.durable.entries):
+        found.append("its disk lacks entries")
+    if service.lack_of_space:
+        found.append(service.lack_of_space)
+    if service.is_log_stuck:
+        found.append("it says that the log is stuck")
+    if not server.node.database.write_space.may_grow:
+        found.append("it rejects writes for lack of space")
+    return found
