@@ -270,10 +270,7 @@ class NotInStore(RaftkvError):
 
 
 class TooStale(RaftkvError):
-    """The node can't confirm that its data is as recent as ``max_staleness`` requires.
-
-    It may also be too far behind the others to check the request's credentials.
-    """
+    """The node can't confirm that its data is as recent as ``max_staleness`` requires."""
 
     status, code, title = 503, "too_stale", "Data may be older than requested"
 
@@ -339,7 +336,10 @@ class UpgradeUnfinished(RaftkvError):
 
 
 class Overloaded(RaftkvError):
-    """There are too many connections, or there is too little memory for the requests in progress."""
+    """There are too many connections, or there is too little memory for the requests in progress.
+
+    The node may also be too far behind the others to check the request's credentials.
+    """
 
     status, code, title = 503, "overloaded", "Node is overloaded"
 

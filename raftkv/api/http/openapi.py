@@ -97,7 +97,6 @@ _LOGIN_ERRORS = {
     errors.TooManyLogins,
     errors.UserLimit,
     errors.NoQuorum,
-    errors.TooStale,
 }
 _BODY_ERRORS = {errors.TooLarge, errors.UnsupportedMediaType}
 _SCHEMES = {
