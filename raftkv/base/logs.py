@@ -2,11 +2,14 @@
 
 - Within another program (``server/embedding.py``), that program's ``logging`` decides what is shown and
   where. Nothing is printed by default.
-- The ``raftkv`` command calls ``configure``: JSON lines for machines, colour on a terminal.
+- The ``raftkv`` command calls ``configure``: JSON lines for machines, colour on a terminal. Logging then
+  never waits for the reader of stderr (``stderr.py``).
+- While a node runs, repeated warnings and errors are summed up (``repeats.py``).
 """
 
 from __future__ import annotations
 
+import asyncio
 import logging
 import sys
 from collections.abc import Iterator
@@ -17,6 +20,9 @@ import structlog
 from structlog.stdlib import BoundLogger, ProcessorFormatter, filter_by_level
 from structlog.typing import EventDict, ExceptionRenderer, Processor
 
+from raftkv.base.repeats import Message, Repeats
+from raftkv.base.stderr import never_block_on_stderr
+
 _ROOT = logging.getLogger("raftkv")
 # Without a handler, warnings would go to stderr in programs that configure no logging.
 _ROOT.addHandler(logging.NullHandler())
@@ -24,6 +30,55 @@ _ROOT.addHandler(logging.NullHandler())
 # aiohttp's servers get this logger, and raftkv logs the errors of its handlers itself. aiohttp would log a
 # traceback for each invalid request, so anyone could fill the log.
 SILENT_LOGGER = logging.Logger("raftkv.silent", logging.CRITICAL + 1)
+
+_SUMMARY_INTERVAL_S = 60.0
+
+# Each node that runs in this process adds an item. The first one counts for all of them.
+_repeats: list[Repeats] = []
+
+
+def _hold_back_repeats(logger: logging.Logger, method: str, event: EventDict) -> EventDict:
+    if method in ("debug", "info") or "repeats" in event:
+        return event
+    for repeats in _repeats[:1]:
+        fields = dict(event)
+        level = "warning" if method == "warning" else "error"
+        message = Message(logger.name, level, fields.pop("event"))
+
+        # Another exception is news, but its traceback would keep much memory in use.
+        if error := fields.pop("exc_info", None):
+            fields["exception_type"] = type(sys.exception() if error is True else error).__name__
+        if not repeats.admits(message, fields):
+            raise structlog.DropEvent
+    return event
+
+
+@contextmanager
+def repeats_summed_up() -> Iterator[None]:
+    """Within the block, repeated warnings and errors are only counted. Each minute, and at the end, the last
+    of each kind is logged, with their number as ``repeats``. Needs a running event loop.
+    """
+    loop, repeats = asyncio.get_running_loop(), Repeats()
+    timer: asyncio.TimerHandle
+
+    def sum_up() -> None:
+        for summary in repeats.end_interval():
+            name, level, text = summary.message
+            getattr(get_logger(name), level)(text, **summary.fields, repeats=summary.count)
+
+    def on_timer() -> None:
+        nonlocal timer
+        timer = loop.call_later(_SUMMARY_INTERVAL_S, on_timer)
+        sum_up()
+
+    timer = loop.call_later(_SUMMARY_INTERVAL_S, on_timer)
+    _repeats.append(repeats)
+    try:
+        yield
+    finally:
+        _repeats.remove(repeats)
+        timer.cancel()
+        sum_up()
 
 
 def _plain_text(_logger: Any, _method: str, event: EventDict) -> tuple[tuple[str, str], dict[str, Any]]:
@@ -35,7 +90,7 @@ def _plain_text(_logger: Any, _method: str, event: EventDict) -> tuple[tuple[str
 
 
 # NB: all loggers refer to this very list, so change it only in place.
-_processors: list[Processor] = [filter_by_level, _plain_text]
+_processors: list[Processor] = [filter_by_level, _hold_back_repeats, _plain_text]
 
 
 def get_logger(name: str) -> BoundLogger:
@@ -81,7 +136,15 @@ def configure(level: str, node_id: str, *, console: bool) -> None:
         structlog.processors.TimeStamper(fmt="%H:%M:%S.%f" if console else "iso", utc=not console),
     ]
     last: list[Processor] = [] if console else [structlog.processors.format_exc_info]
-    _processors[:] = [filter_by_level, *first, ProcessorFormatter.wrap_for_formatter]
+    _processors[:] = [filter_by_level, _hold_back_repeats, *first, ProcessorFormatter.wrap_for_formatter]
+
+    def describe_dropped(lines: int) -> str:
+        event: Any = {"event": "Log lines dropped: stderr wasn't read in time", "lines": lines}
+        for processor in (*first, renderer):
+            event = processor(None, "warning", event)
+        return str(event)
+
+    never_block_on_stderr(describe_dropped)
     handler = logging.StreamHandler(sys.stderr)
     handler.setFormatter(
         ProcessorFormatter(

@@ -16,7 +16,7 @@ from typing import Any
 import click
 
 from raftkv.cli.settings import CommandLineOption, config_option, option_word
-from raftkv.cli.signals import signals_end_it
+from raftkv.cli.signals import signals_end_it, survive_sighup
 from raftkv.errors import NotInstalled
 
 END_IF_TOLD = "raftkv.end_if_told"
@@ -69,6 +69,7 @@ class CommandGroup(click.Group):
         name = args[0]
         # A node must exit with 0 if it is told to stop, even while its command is still being imported.
         if name == "serve" and not ctx.resilient_parsing:
+            survive_sighup()
             ctx.meta[END_IF_TOLD] = ctx.with_resource(signals_end_it())
         # The suggestion is made here, because click only suggests commands that are imported already.
         if name not in self._commands_at and not (name.startswith("-") or ctx.resilient_parsing):

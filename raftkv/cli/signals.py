@@ -33,6 +33,15 @@ def end_on_sigterm() -> None:
     signal.signal(signal.SIGTERM, SigtermHandler(lambda: sys.exit(128 + signal.SIGTERM)))
 
 
+def survive_sighup() -> None:
+    """From now on, SIGHUP does nothing. Tools that rotate logs send it to services, and systemd doesn't
+    restart a service that it has killed.
+    """
+    # Windows has no such signal.
+    if hasattr(signal, "SIGHUP"):
+        signal.signal(signal.SIGHUP, lambda number, frame: None)
+
+
 @contextmanager
 def until_stopped(limit: int | None = None) -> Iterator[None]:
     """Let Ctrl-C and SIGTERM end the block without an error, in a command that follows changes.

@@ -13,6 +13,7 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from raftkv.base.logs import repeats_summed_up
 from raftkv.client.async_client import AsyncClient
 from raftkv.config import EXIT_CONFIG, Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
@@ -265,14 +266,17 @@ class Node:
         secrets = await Secrets.load(config)
         lock = lock_data_dir(files, config.data_dir)
         try:
-            while self._is_starting:
-                identity = await restoring.enter(config, files, http_discovery(config, secrets), on_waiting)
-                machine = KvMachine() if self._guest is None else HostMachine(self._guest)
-                begin = await joining.to_its_end(partial(start.read, config, files, identity, machine))
-                self._process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
-                self._is_starting = False
-                await self._process.run(on_open)
-                self._is_starting = self._process.must_rejoin
+            with repeats_summed_up():
+                while self._is_starting:
+                    identity = await restoring.enter(
+                        config, files, http_discovery(config, secrets), on_waiting
+                    )
+                    machine = KvMachine() if self._guest is None else HostMachine(self._guest)
+                    begin = await joining.to_its_end(partial(start.read, config, files, identity, machine))
+                    self._process = NodeRuntime(config, begin, RealEnvironment(config, secrets, lock))
+                    self._is_starting = False
+                    await self._process.run(on_open)
+                    self._is_starting = self._process.must_rejoin
         finally:
             lock.release()
 

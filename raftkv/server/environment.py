@@ -23,6 +23,7 @@ from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.server.secrets import Secrets
 from raftkv.storage.disk import DiskStatistics
+from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.wal import Wal
 from raftkv.transport.events import PeerEvents
@@ -118,6 +119,11 @@ class Environment(Protocol):
 
     @property
     def secrets(self) -> Secrets: ...
+
+    @property
+    def lock(self) -> FileLock:
+        """The lock on the data directory."""
+        ...
 
     @property
     def wall_clock(self) -> Callable[[], float] | None:

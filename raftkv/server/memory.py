@@ -25,7 +25,7 @@ _PROGRAM_BYTES = 96 * _MIB
 # address space a heap of 64 MiB each.
 _PROCESS_LIMITS = (
     ("ulimit -d", resource.RLIMIT_DATA, 64 * _MIB),
-    ("ulimit -v", resource.RLIMIT_AS, 768 * _MIB),
+    ("ulimit -v", resource.RLIMIT_AS, 896 * _MIB),
 )
 _PROC_FILES = ("cgroup", "mountinfo")
 _LIMIT_FILES = {"cgroup2": ("memory.max", "memory.high"), "cgroup": ("memory.limit_in_bytes",)}

@@ -24,6 +24,7 @@ from raftkv.server.sharding.other_groups import HttpGroups
 from raftkv.server.worker import ThreadWorker
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.disk import Disk, OsFiles
+from raftkv.storage.files import FileLock
 from raftkv.storage.segment import EXIT_UNUSABLE
 from raftkv.storage.wal import Wal
 from raftkv.transport.acceptor import TcpAcceptor
@@ -45,9 +46,10 @@ _MIN_BUFFERED_REQUESTS = 4
 class RealEnvironment:
     """Implements ``server.environment.Environment`` with the operating system."""
 
-    def __init__(self, config: Config, secrets: Secrets) -> None:
+    def __init__(self, config: Config, secrets: Secrets, lock: FileLock) -> None:
         self._config = config
         self.secrets = secrets
+        self.lock = lock
         self.random = Random()  # noqa: S311 - for timeouts; ids come from the operating system
         self.clock = time.monotonic
         self.wall_clock = time.time

@@ -12,7 +12,7 @@ from contextlib import contextmanager, suppress
 from time import perf_counter
 from typing import Any
 
-from raftkv.base.logs import get_logger
+from raftkv.base.logs import get_logger, repeats_summed_up
 from raftkv.base.metrics import Histogram
 from raftkv.config import Config
 from raftkv.server.bootstrap import restoring, start
@@ -22,6 +22,7 @@ from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import Secrets
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFiles
+from raftkv.storage.files import FileLock
 
 logger = get_logger(__name__)
 
@@ -53,7 +54,14 @@ def serve(config: Config) -> None:
         import uvloop  # noqa: PLC0415
 
         runner = uvloop.run
-    runner(_serve(config))
+
+    # While the node starts and exits, SIGHUP is ignored. Unlike a handler, that also holds for the process
+    # that restores a backup, and while the interpreter shuts down.
+    signal.signal(signal.SIGHUP, signal.SIG_IGN)
+    try:
+        runner(_serve(config, _reload_on_sighup))
+    finally:
+        signal.signal(signal.SIGHUP, signal.SIG_IGN)
 
 
 def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
@@ -74,22 +82,26 @@ def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) 
         loop.default_exception_handler(context)
 
 
-async def _serve(config: Config) -> None:
+async def _serve(config: Config, on_run: Callable[[Secrets], None] = lambda secrets: None) -> None:
+    """``on_run`` is called when the node has loaded its data."""
     asyncio.get_running_loop().set_exception_handler(report_loop_error)
-    files, secrets = OsFiles(), await Secrets.load(config)
-    if secrets.files:
-        asyncio.get_running_loop().add_signal_handler(signal.SIGHUP, secrets.reload)
-    lock = lock_data_dir(files, config.data_dir)
+    secrets = await Secrets.load(config)
+    lock = lock_data_dir(OsFiles(), config.data_dir)
     try:
         signals = StopSignals(lambda _: None)
-        while await _run_node(config, files, secrets, signals):
-            pass
+        with repeats_summed_up():
+            while await _run_node(config, lock, secrets, signals, on_run):
+                pass
+        logger.info("Stopped")
     finally:
         lock.release()
 
 
-async def _run_node(config: Config, files: OsFiles, secrets: Secrets, signals: StopSignals) -> bool:
+async def _run_node(
+    config: Config, lock: FileLock, secrets: Secrets, signals: StopSignals, on_run: Callable[[Secrets], None]
+) -> bool:
     """Find the cluster, load the data, and run the node. Returns whether that must be repeated."""
+    files = OsFiles()
     entering = asyncio.ensure_future(restoring.enter(config, files, http_discovery(config, secrets)))
     signals.stop = lambda _: entering.cancel()
     with suppress(asyncio.CancelledError):
@@ -102,17 +114,34 @@ async def _run_node(config: Config, files: OsFiles, secrets: Secrets, signals: S
     # The loaded data isn't garbage, and scanning it would double the time for loading.
     gc.disable()
     begin = start.read(config, files, identity)
-    process = NodeRuntime(config, begin, RealEnvironment(config, secrets))
+    process = NodeRuntime(config, begin, RealEnvironment(config, secrets, lock))
     signals.stop = process.stop
     # The loaded data lives as long as the process, so exclude it from garbage collection.
     gc.collect()
     gc.freeze()
     gc.set_threshold(*_GC_THRESHOLDS)
     gc.enable()
+    on_run(secrets)
     with _timed_collections(process.histograms.gc_pause):
         await process.run()
-    logger.info("Stopped")
     return process.must_rejoin
+
+
+def _reload_on_sighup(secrets: Secrets) -> None:
+    """NB: the event loop's own signal handlers wouldn't do. When it closes, it restores the default action,
+    which ends the process.
+    """
+    loop = asyncio.get_running_loop()
+
+    def reload() -> None:
+        logger.info("Received SIGHUP: reloading certificates and root tokens, if there are any")
+        secrets.reload()
+
+    def on_signal(number: int, frame: object) -> None:
+        if not loop.is_closed():
+            loop.call_soon_threadsafe(reload)
+
+    signal.signal(signal.SIGHUP, on_signal)
 
 
 class StopSignals:

@@ -30,6 +30,7 @@ from raftkv.server.driver import Driver
 from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore, Peers
 from raftkv.server.monitors.alarms import AlarmMonitor
 from raftkv.server.monitors.damage import DamageMonitor
+from raftkv.server.monitors.data_dir import DataDirMonitor
 from raftkv.server.monitors.disk_space import (
     DiskSpace,
     OwnSpace,
@@ -175,6 +176,8 @@ class NodeRuntime:
         self._space = DiskSpace(core, self._snapshots.own, self._space_worker, self._on_space)
         self._scrub_worker = self._environment.worker("raftkv-scrub")
         self._damage = DamageMonitor(core, begin, self._snapshots.own, self._scrub_worker)
+        self._data_dir_worker = self._environment.worker("raftkv-data-dir")
+        self._data_dir = DataDirMonitor(core, begin.wal, self._environment.lock, self._data_dir_worker)
         self._housekeeping = Housekeeping(core)
         self._memory = MemoryMonitor(core, self._snapshots.own, self._housekeeping)
         self._comparison = StateComparison(core, self._on_fatal)
@@ -253,6 +256,7 @@ class NodeRuntime:
             self._snapshots.close()
             self._space_worker.close()
             self._scrub_worker.close()
+            self._data_dir_worker.close()
         if self._failure is not None:
             raise self._failure
 
@@ -264,6 +268,7 @@ class NodeRuntime:
             "housekeeping": partial(self._housekeeping.run, intervals.housekeeping_s),
             "measure_disk_space": partial(space.repeat, space.measure, intervals.disk_space_s),
             "free_disk_space": partial(space.repeat, space.make_room, intervals.disk_space_s),
+            "check_data_dir": self._data_dir.run,
             "watch_progress": self._send_progress,
             "exposure_warning": self._warn_if_exposed,
             "mover": self._move_shards,

@@ -1,5 +1,5 @@
 """A node's data directory: creates and locks it before anything in it is read. Only one process can use it at
-a time. The ``flock`` on ``LOCK`` ends with the process, so a crash leaves nothing to clean up.
+a time. The locks on the directory and on ``LOCK`` end with the process, so a crash leaves nothing to remove.
 """
 
 from __future__ import annotations
@@ -89,12 +89,7 @@ def lock_data_dir(files: Files, path: Path) -> FileLock:
         Reserve(files, path).prepare_start()
         return lock
     except LockHeldError as held:
-        owner = f"process {held.owner}" if held.owner else "another process"
-        raise StartError(
-            f"{path}: this data directory is in use by {owner}; stop it first, or give this node its own "
-            "--data-dir",
-            EXIT_UNUSABLE,
-        ) from None
+        raise _in_use(path, held) from None
     except PermissionError as error:
         raise StartError(
             f"{error.filename or path}: permission denied for user {os.geteuid()}; the data directory "
@@ -107,3 +102,22 @@ def lock_data_dir(files: Files, path: Path) -> FileLock:
         raise StartError(
             f"{path}: can't be used as data directory: {error.strerror or error}", EXIT_UNUSABLE
         ) from error
+
+
+def keep_locked(lock: FileLock, path: Path) -> None:
+    """Renew the lock on the data directory ``path``, whose ``LOCK`` may have been deleted. Raises
+    ``StartError`` (73) if another process was faster, or ``OSError``.
+    """
+    try:
+        lock.renew()
+    except LockHeldError as held:
+        raise _in_use(path, held) from None
+
+
+def _in_use(path: Path, held: LockHeldError) -> StartError:
+    owner = f"process {held.owner}" if held.owner else "another process"
+    return StartError(
+        f"{path}: this data directory is in use by {owner}; stop it first, or give this node its own "
+        f"--data-dir. Deleting {LOCK_NAME} doesn't help: a lock ends with its process",
+        EXIT_UNUSABLE,
+    )

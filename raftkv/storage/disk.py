@@ -16,6 +16,7 @@ This module knows neither asyncio nor logging: commands that read and write back
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import threading
@@ -350,39 +351,107 @@ class OsAppendFile:
 
 
 class OsLock:
-    """A ``flock``, which the kernel releases when the process ends for any reason."""
+    """A ``flock`` on a file and on its directory, which the kernel releases when the process ends.
 
-    __slots__ = ("_fd",)
+    The lock on the directory holds even if the file is deleted. The file names the owner, and its lock
+    excludes processes of raftkv 0.1.0, and those on other machines that share the file system.
+    """
 
     def __init__(self, path: Path) -> None:
-        import fcntl  # noqa: PLC0415 - backups import this module also on Windows
-
-        self._fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        self._path = path
+        # The descriptor and the file id of each locked path.
+        self._held: dict[Path, tuple[int, object]] = {}
+        self._is_released = False
+        # ``renew`` runs in another thread than ``release``. No call that may hang is made under this mutex.
+        self._mutex = threading.Lock()
         try:
-            fcntl.flock(self._fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
-            self._write_pid()
-        except BlockingIOError:
-            owner = os.pread(self._fd, 32, 0).decode(errors="replace").strip()
-            self.release()
-            raise LockHeldError(owner) from None
-        except OSError:
+            self.renew()
+        except BaseException:
             self.release()
             raise
 
-    def _write_pid(self) -> None:
-        """Write the pid into the file. On a full disk, the lock is held without the pid."""
+    def renew(self) -> None:
         try:
-            os.ftruncate(self._fd, 0)
-            os.pwrite(self._fd, b"%d\n" % os.getpid(), 0)
-        except OSError as error:
-            if not is_out_of_space(error):
-                raise
+            # The directory comes first, so that a process that is refused creates no file.
+            self._hold(self._path.parent, _lock_directory)
+            self._hold(self._path, _lock_file)
+        except BlockingIOError:
+            raise LockHeldError(self._owner()) from None
 
     def release(self) -> None:
         # NB: the file stays. If it were removed, two processes could lock two files with the same name.
-        if self._fd >= 0:
-            fd, self._fd = self._fd, -1
+        with self._mutex:
+            self._is_released = True
+            held, self._held = self._held, {}
+        for fd, _ in held.values():
             os.close(fd)
+
+    def _hold(self, path: Path, lock: Callable[[int], None]) -> None:
+        """Open ``path`` and ``lock`` it, unless that is done already."""
+        held = self._held.get(path)
+        if self._is_released or (held is not None and held[1] == _file_id(path)):
+            return
+        flags = os.O_RDWR | os.O_CREAT if path == self._path else os.O_RDONLY | os.O_DIRECTORY
+        fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
+        try:
+            lock(fd)
+            file_id = _file_id(fd)
+        except OSError:
+            os.close(fd)
+            raise
+        with self._mutex:
+            if self._is_released:
+                unused_fd = fd
+            else:
+                unused_fd = None if held is None else held[0]
+                self._held[path] = fd, file_id
+        if unused_fd is not None:
+            os.close(unused_fd)
+
+    def _owner(self) -> str:
+        try:
+            with self._path.open("rb") as file:
+                return file.read(32).decode(errors="replace").strip()
+        except OSError:
+            return ""
+
+
+def _flock(fd: int) -> None:
+    import fcntl  # noqa: PLC0415 - backups import this module also on Windows
+
+    fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+
+
+def _lock_directory(fd: int) -> None:
+    try:
+        _flock(fd)
+    except BlockingIOError:
+        raise
+    except OSError:
+        # Some network file systems only lock files. There, the file's lock must suffice.
+        pass
+
+
+def _lock_file(fd: int) -> None:
+    """Lock the file, and write the pid into it. On a full disk, the lock is held without the pid."""
+    _flock(fd)
+    try:
+        os.ftruncate(fd, 0)
+        os.pwrite(fd, b"%d\n" % os.getpid(), 0)
+    except OSError as error:
+        if not is_out_of_space(error):
+            raise
+
+
+def _file_id(file: Path | int) -> tuple[int, int] | None:
+    try:
+        found = os.stat(file)  # noqa: PTH116 - it may be a descriptor
+    except OSError as error:
+        # NFS reports ESTALE for what another machine has deleted.
+        if error.errno in (errno.ENOENT, errno.ENOTDIR, errno.ESTALE):
+            return None
+        raise
+    return found.st_dev, found.st_ino
 
 
 class OsFiles:
@@ -398,6 +467,9 @@ class OsFiles:
 
     def names(self, directory: Path) -> list[str]:
         return sorted(os.listdir(directory))  # noqa: PTH208 - names are wanted, not paths
+
+    def file_id(self, path: Path) -> tuple[int, int] | None:
+        return _file_id(path)
 
     def read(self, path: Path) -> bytes:
         return path.read_bytes()

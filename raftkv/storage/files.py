@@ -73,6 +73,12 @@ class ReadFile(Protocol):
 class FileLock(Protocol):
     """A lock that is held until ``release`` or the end of the process."""
 
+    def renew(self) -> None:
+        """Lock the file and its directory again if they were deleted or replaced. A deleted file is created.
+        Any thread may call this. Raises ``LockHeldError`` or ``OSError``.
+        """
+        ...
+
     def release(self) -> None: ...
 
 
@@ -93,6 +99,12 @@ class Files(Protocol):
 
     def names(self, directory: Path) -> list[str]:
         """The names in ``directory``, sorted."""
+        ...
+
+    def file_id(self, path: Path) -> object | None:
+        """What identifies the file or directory at ``path``, or None if there is none. The id of an open file
+        differs from that of any file that replaces it.
+        """
         ...
 
     def read(self, path: Path) -> bytes:
@@ -144,7 +156,9 @@ class Files(Protocol):
         ...
 
     def lock(self, path: Path) -> FileLock:
-        """Take the exclusive lock on ``path`` without waiting. Raises ``LockHeldError``."""
+        """Take the exclusive lock on the file ``path`` and on its directory, without waiting. Raises
+        ``LockHeldError``.
+        """
         ...
 
     def random_bytes(self, size_bytes: int) -> bytes:

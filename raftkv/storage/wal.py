@@ -11,6 +11,7 @@
   (``repair.py``).
 - By the manifest, a start can tell whether the log has lost its end (``manifest.py``). For that, the last
   segment has its full size from the beginning, and a batch that doesn't fit goes to a new segment.
+- Appends to a file that was deleted or replaced succeed, and are lost. Only ``check_in_place`` notices that.
 
 It doesn't know threads or clocks: ``disk.Disk`` calls it from its thread, and the simulator directly.
 """
@@ -25,6 +26,7 @@ from pathlib import Path
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, Index, LogEnd, Term, Write
 from raftkv.errors import StartError
 from raftkv.storage.files import AppendFile, Files, is_out_of_space
+from raftkv.storage.identity import replacement
 from raftkv.storage.manifest import MANIFEST_NAME, Manifest, write_manifest
 from raftkv.storage.record import (
     ALIGNMENT_BYTES,
@@ -41,6 +43,7 @@ from raftkv.storage.record import (
 from raftkv.storage.recovery import NO_HARD_STATE, Recovery, SegmentInfo
 from raftkv.storage.scan import SegmentScan
 from raftkv.storage.segment import (
+    EXIT_DAMAGED,
     EXIT_INVARIANT,
     HEADER_BYTES,
     TEMPORARY_SUFFIX,
@@ -77,6 +80,7 @@ class Wal:
     ) -> None:
         self._files = files
         self._directory = directory
+        self._directory_id = files.file_id(directory)
         self._owner = owner
         self._segment_bytes = segment_bytes
         # The number of starts of this node, including this start.
@@ -98,6 +102,8 @@ class Wal:
         # This is None if the log is closed or has failed.
         self._file: AppendFile | None = None
         self._size_bytes = 0
+        # The last segment, and its file id. Any thread may read this.
+        self._opened = directory, self._directory_id
         # Whether data was appended, but not synced yet.
         self._is_dirty = False
         # Nothing more is appended to this segment.
@@ -153,6 +159,26 @@ class Wal:
         """
         self._retired = path
 
+    def check_in_place(self) -> None:
+        """Raises ``StartError`` (65) if the directory or the last segment was deleted, moved or replaced, and
+        ``OSError`` if that is unknown. Any thread may call this.
+        """
+        opened = self._opened
+        path, file_id = opened
+        if self._files.file_id(self._directory) != self._directory_id:
+            raise self._lost(self._directory, "the data directory")
+        # Meanwhile, the log's thread may have begun a new segment, and removed this one.
+        if self._files.file_id(path) != file_id and self._opened is opened:
+            raise self._lost(path, "the current log file")
+
+    def _lost(self, path: Path, what: str) -> StartError:
+        return StartError(
+            f"{path}: {what} was deleted, moved or replaced while the node ran. The node stops, and may "
+            "have lost writes that it has acknowledged. If it was moved, move it back. If this is the only "
+            f"member, restore a backup. Otherwise: {replacement(self._owner.node_id)}",
+            EXIT_DAMAGED,
+        )
+
     def commit(self, writes: Sequence[Write]) -> None:
         """Make ``writes`` durable in one batch, in order. Raises like ``append`` and ``sync``."""
         if self.append(writes):
@@ -162,7 +188,8 @@ class Wal:
         """Write ``writes`` as one batch. Returns its size in bytes, or 0 if there was nothing to write.
 
         NB: nothing is durable before ``sync``. Raises ``StartError``: 70 for entries that leave a gap or
-        replace final ones (then nothing of the batch is written), 73 or 74 if the disk fails. All are final.
+        replace final ones (then nothing of the batch is written), 73 or 74 if the disk fails, and 65 as
+        ``check_in_place``. All are final.
         """
         self._open_file()
         try:
@@ -234,12 +261,17 @@ class Wal:
 
     def stop(self) -> bool:
         """Close the log in an orderly way, so that the next start notices any change of its end. Returns
-        False if the log is closed already or the disk fails: then the stop counts as a crash.
+        False if the log is closed already or gone, or the disk fails: then the stop counts as a crash.
         """
         try:
             if self._is_dirty:
                 self.sync()
             file = self._open_file()
+            # Another directory isn't this node's, and an emptied one must stay empty. But if only the segment
+            # was replaced, the manifest tells the next start what that file lacks.
+            is_own_directory = self._files.file_id(self._directory) == self._directory_id
+            if not is_own_directory or self._files.file_id(self._path) is None:
+                return False
             self._write_manifest(is_open=False)
             file.resize(self._size_bytes)
         except (StartError, OSError):
@@ -386,6 +418,13 @@ class Wal:
 
     def _next_segment(self, room_bytes: int) -> None:
         assert self._header is not None
+        try:
+            # Once there is a new segment, no check would notice the loss of this one.
+            with suppress(OSError):
+                self.check_in_place()
+        except StartError:
+            self.stop()
+            raise
         # Free the unused space. Without any zeros at its end, the segment would look shortened.
         with suppress(OSError):
             self._open_file().resize(self._size_bytes + ALIGNMENT_BYTES)
@@ -439,6 +478,7 @@ class Wal:
             self._file.sync()
             # The previous process may have ended before the name of this segment was durable.
             self._files.sync_directory(self._directory)
+            self._opened = self._path, self._files.file_id(self._path)
         except OSError as error:
             self.close()
             raise disk_failed(self._path, "writing the last segment again", error) from error
@@ -462,6 +502,7 @@ class Wal:
         try:
             self._open_file().sync()
             self._files.rename(temporary, self._path)
+            self._opened = self._path, self._files.file_id(self._path)
             self._files.sync_directory(self._directory)
         except OSError as error:
             self.close()

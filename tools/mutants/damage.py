@@ -13,6 +13,7 @@ from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.operations import Put
 from raftkv.server.bootstrap import start
 from raftkv.server.monitors.damage import DamageMonitor
+from raftkv.server.monitors.data_dir import DataDirMonitor
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import SECTOR_BYTES, Tear
 from raftkv.storage import manifest, wal
@@ -26,6 +27,9 @@ from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
 
 ELECTIONS_MS = 4_000  # enough for several
+
+# A node must notice the loss of its log within this time.
+NOTICE_MS = 5_000
 
 
 def value(number: int) -> bytes:
@@ -253,7 +257,58 @@ def votes_are_lost(cluster: ScriptedCluster) -> None:
         expect_all_data(cluster, cluster.nodes, number)
 
 
+def expect_stop(cluster: ScriptedCluster, server: SimServer) -> None:
+    cluster.until(NOTICE_MS, lambda: not server.is_up, [server], f"{server.name} runs without its log")
+
+
+@checked_scenario(repairs=True)
+def log_deleted_while_running(cluster: ScriptedCluster) -> None:
+    write(cluster, range(3))
+    server = cluster.world.random.choice(cluster.nodes)
+    server.files.lose_open_segment()
+    expect_stop(cluster, server)
+
+
+@checked_scenario()
+def directory_replaced_while_running(cluster: ScriptedCluster) -> None:
+    write(cluster, range(3))
+    server = cluster.world.random.choice(cluster.nodes)
+    server.files.move_to_new_directory()
+    expect_stop(cluster, server)
+    assert server.disk is not None
+    assert not server.disk.is_stopped, "the node has written its manifest into another directory"
+    expect_all_data(cluster, cluster.nodes, 2)
+
+
+@checked_scenario(repairs=True)
+def log_replaced_while_running(cluster: ScriptedCluster) -> None:
+    """Two nodes commit entries. One gets an older copy of its log, and meets the third, which lags."""
+    intact, lagging, damaged = cluster.leader, *(each for each in cluster.nodes if not each.leads)
+    stop(cluster, lagging)
+    copy = damaged.files.copy()
+    write(cluster, range(4))
+    damaged.files.lose_open_segment(copy)
+    expect_stop(cluster, damaged)
+    stop(cluster, intact)
+    cluster.heal([lagging, damaged])
+    expect_no_leader(cluster)
+    expect_all_data(cluster, cluster.nodes, 3)
+
+
+@checked_scenario(repairs=True, segment_bytes=2_000)
+def log_deleted_before_a_new_segment(cluster: ScriptedCluster) -> None:
+    """The segment is full before the next periodic check."""
+    server = cluster.follower
+    server.files.lose_open_segment()
+    write(cluster, range(20))
+    expect_stop(cluster, server)
+
+
 SCENARIOS = {
+    "the log is deleted while the node runs": log_deleted_while_running,
+    "the log is deleted before a new segment": log_deleted_before_a_new_segment,
+    "the log is replaced while the node runs": log_replaced_while_running,
+    "the directory is replaced while the node runs": directory_replaced_while_running,
     "a log is shortened after a crash": shortened_after_a_crash,
     "a log ends with zeros after a stop": zeros_after_a_stop,
     "the newest segment is missing": newest_segment_is_missing,
@@ -314,11 +369,31 @@ def _new_segments_not_recorded() -> Patch:
     return wal.Wal, "_write_manifest", write_manifest
 
 
+def _next_segment_unchecked() -> Patch:
+    original = wal.Wal._next_segment
+
+    def next_segment(self: wal.Wal, room_bytes: int) -> None:
+        self._opened = self._path, self._files.file_id(self._path)
+        original(self, room_bytes)
+
+    return wal.Wal, "_next_segment", next_segment
+
+
 async def _nothing(self: DamageMonitor) -> None:
     pass
 
 
 ALL = (
+    Mutant(
+        "a node runs on without its log file",
+        ((DataDirMonitor, "_check", lambda self: None),),
+        scenario=log_deleted_while_running,
+    ),
+    Mutant(
+        "a new segment hides the loss of the last one",
+        (_next_segment_unchecked(),),
+        scenario=log_deleted_before_a_new_segment,
+    ),
     Mutant(
         "a shortened segment counts as an incomplete write",
         ((SegmentScan, "ends_in_data", property(lambda self: False)),),

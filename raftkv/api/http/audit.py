@@ -6,12 +6,15 @@ Rules:
 - Writing it delays no request. If the disk can't keep up, or too many requests have no valid credentials,
   records are dropped, and a line says how many.
 - The file is opened anew for each write, so that it can be renamed at any time.
+- The file may be a pipe. A reader that stalls or is missing holds up neither the node's start nor its stop.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
+import select
 import time
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -33,6 +36,9 @@ logger = get_logger(__name__)
 # Records are gathered for this long, and then written together.
 _DELAY_S = 0.1
 _MAX_WAITING_BYTES = 32 << 20
+
+# One attempt to write waits at most this long for the reader of a pipe.
+_PIPE_WAIT_S = 1.0
 
 # A record lists at most this many operations.
 _MAX_OPERATIONS = 1_000
@@ -139,11 +145,18 @@ class AuditLog:
             lost, self._lost = self._lost, 0
             end = msgspec.json.encode({"node": self._node, "lost_records": lost}) + b"\n" if lost else b""
             try:
-                await asyncio.to_thread(_append, self._path, b"".join(lines) + end)
+                await self._deliver(b"".join(lines) + end)
             except OSError as error:
                 logger.error("Audit records lost", path=str(self._path), reason=str(error))
                 self._lost += lost + len(lines)
         self._writing = None
+
+    async def _deliver(self, data: bytes) -> None:
+        """Append ``data``. For a pipe, keep trying until the log is closed. Raises ``OSError``."""
+        while data := await asyncio.to_thread(_append, self._path, data):
+            if self._closing.is_set():
+                raise TimeoutError("the pipe wasn't read in time")
+            await asyncio.sleep(_DELAY_S)
 
     async def close(self) -> None:
         """Write the remaining records."""
@@ -152,9 +165,34 @@ class AuditLog:
             await self._writing
 
 
-def _append(path: Path, data: bytes) -> None:
-    with os.fdopen(os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600), "ab") as file:
-        file.write(data)
+def _append(path: Path, data: bytes) -> bytes:
+    """Append ``data``, and return the rest that a pipe hasn't taken in time."""
+    try:
+        fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NONBLOCK, 0o600)
+    except OSError as error:
+        # The pipe has no reader at the moment.
+        if error.errno == errno.ENXIO and path.is_fifo():
+            return data
+        raise
+    rest = memoryview(data)
+    deadline_s = time.monotonic() + _PIPE_WAIT_S
+    try:
+        while rest:
+            try:
+                rest = rest[os.write(fd, rest) :]
+            except BlockingIOError:
+                if not _becomes_writable(fd, deadline_s):
+                    break
+    finally:
+        os.close(fd)
+    return bytes(rest)
+
+
+def _becomes_writable(fd: int, deadline_s: float) -> bool:
+    poll = select.poll()
+    poll.register(fd, select.POLLOUT)
+    left_s = deadline_s - time.monotonic()
+    return left_s > 0 and bool(poll.poll(left_s * 1000))
 
 
 def _text(need: Need) -> str:

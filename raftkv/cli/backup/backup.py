@@ -13,11 +13,12 @@ from raftkv.backup.errors import BackupError
 from raftkv.backup.locations import Location, location_of
 from raftkv.base.addresses import Address
 from raftkv.base.platforms import require_unix
+from raftkv.base.stderr import never_block_on_stderr
 from raftkv.base.text import counted, size_text
 from raftkv.cli.backup.reporting import backup_errors_reported, bars, group_lines, inform, warn
 from raftkv.cli.options import read_options
 from raftkv.cli.output import Failure, reported, show, start_errors_reported
-from raftkv.cli.signals import signals_counted, signals_end_it
+from raftkv.cli.signals import signals_counted, signals_end_it, survive_sighup
 from raftkv.cli.units import parse_duration
 from raftkv.client.requests import Consistency
 
@@ -183,6 +184,7 @@ def _repeat(
         except Failure as failure:
             raise BackupError(failure.message) from failure
 
+    _become_service()
     with signals_end_it() as end_if_told:
         repeat(save, directory, every_s, keep, end_if_told=end_if_told, inform=inform, warn=warn)
 
@@ -197,6 +199,7 @@ def _follow(
     metrics_listen: str | None,
 ) -> None:
     require_unix("--follow")
+    _become_service()
     with signals_counted() as signals, start_errors_reported():
         from raftkv.backup.continuous.bucket import Bucket  # noqa: PLC0415 - needs an extra
         from raftkv.backup.continuous.follower import Follower  # noqa: PLC0415
@@ -206,6 +209,12 @@ def _follow(
         if metrics_listen is not None:
             follower.metrics.serve(Address.parse(metrics_listen, "--metrics-listen"))
         follower.run(signals, stop_timeout_s)
+
+
+def _become_service() -> None:
+    """Keep backups going, whatever happens to their log."""
+    survive_sighup()
+    never_block_on_stderr()
 
 
 def _check_free(path: Location, *, force: bool) -> None:

@@ -5,7 +5,7 @@ and the name of a field say how its option is parsed. ``_SPECIAL`` has the excep
 
 A field in milliseconds has two options: ``--heartbeat 50ms``, and the hidden ``--heartbeat-ms 50``.
 
-The command group handles SIGTERM and SIGINT before it imports this module. The server is imported only to run
+The command group handles signals before it imports this module. The server is imported only to run
 it, so that the help is quick, and works without the extra "server".
 """
 
@@ -192,7 +192,7 @@ def serve(ctx: click.Context, /, **options: Any) -> None:
     from the data directory. Without --id, --cluster and --join, it runs a cluster of one node, n1.
 
     When it is stopped, it transfers leadership and finishes pending requests. A second signal ends it
-    immediately.
+    immediately. SIGHUP only reloads its certificates and root tokens.
 
     \b
     Exit codes:

@@ -98,7 +98,8 @@ class CheckedNode(NodeRuntime):
         code = error.exit_code if isinstance(error, StartError) else None
         # A new leader doesn't know what a removed node had acknowledged.
         may_be_removed = self._server.is_replaced and self._context.plan.replaces_members
-        if code not in BAD_DISK and not may_be_removed and not (code == EXIT_DAMAGED and self._is_rejected()):
+        is_bad_disk = code in BAD_DISK or (code == EXIT_DAMAGED and self._server.files.has_lost_open_file)
+        if not is_bad_disk and not may_be_removed and not (code == EXIT_DAMAGED and self._is_rejected()):
             self._context.world.fail(error)
         super()._on_fatal(error)
 

@@ -47,6 +47,8 @@ from raftkv.sim.world.durable import DiskCopy, DurableState
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback
+from raftkv.storage.datadir import LOCK_NAME
+from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.segment import EXIT_DAMAGED
 from raftkv.storage.snapshot import SnapshotReader
@@ -175,10 +177,11 @@ class SimServer:
         host = self.context.client_host(self.name)
         consensus = self.setup.draw_consensus()
         config = config_of(plan, self.name, host, consensus, joins=self.joins, add_at=self.adds_itself_at)
-        while await self._run_node(config):
+        lock = self.files.lock(DIRECTORY / LOCK_NAME)
+        while await self._run_node(config, lock):
             self.node = self.consensus = self.peers = None
 
-    async def _run_node(self, config: Config) -> bool:
+    async def _run_node(self, config: Config, lock: FileLock) -> bool:
         """Runs the node, and returns whether it must find its cluster again."""
         plan = self.context.plan
         try:
@@ -193,7 +196,7 @@ class SimServer:
         self.node = self.setup.node_class(
             config,
             begin,
-            SimEnvironment(self, config),
+            SimEnvironment(self, config, lock),
             limits=plan.limits,
             replica_limits=plan.replica_limits,
             intervals=plan.intervals,
@@ -522,10 +525,11 @@ class SimFrontEnd:
 class SimEnvironment:
     """The environment of the current process of ``server``."""
 
-    def __init__(self, server: SimServer, config: Config) -> None:
+    def __init__(self, server: SimServer, config: Config, lock: FileLock) -> None:
         self._server = server
         self._config = config
         self.secrets = Secrets(config)
+        self.lock = lock
         self.random = server.context.world.random
         self.clock = server.loop.time
         self.wall_clock = server.wall_clock if server.context.plan.archives else None

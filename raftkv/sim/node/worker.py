@@ -27,6 +27,7 @@ class SimWorker:
         self._loop = host.loop
         self._reads_snapshots = "reader" in name
         self._writes_snapshots = name == "raftkv-snapshots"
+        self._handles_snapshots = "data-dir" not in name
         self._uses_archive = "archive" in name
         self._queue: deque[tuple[Callable[[], Any], asyncio.Future[Any] | None]] = deque()
         self._busy = False
@@ -65,7 +66,8 @@ class SimWorker:
         if self._writes_snapshots:
             done = partial(host.snapshot_calls.then, done)
         host.in_thread(THREAD_MS + took_ms, done)
-        host.context.on_snapshot_step(host.name, self._reads_snapshots)
+        if self._handles_snapshots:
+            host.context.on_snapshot_step(host.name, self._reads_snapshots)
 
     def _done(self, future: asyncio.Future[Any] | None, result: Any, error: Exception | None) -> None:
         if future is not None:

@@ -211,6 +211,9 @@ class SimLock:
         self._locked = locked
         self._path = path
 
+    def renew(self) -> None:
+        pass
+
     def release(self) -> None:
         self._locked.discard(self._path)
 
@@ -244,6 +247,12 @@ class SimFiles:
         # ``lose_last_segment`` has removed this segment.
         self._missing: Path | None = None
 
+        # The directory has this file id.
+        self._directory_id = object()
+
+        # The current process has lost its directory or the segment that it has open.
+        self.has_lost_open_file = False
+
         # This file was created again while it was open. A real file would mix the data of both writers.
         self.written_twice: Path | None = None
         self._locked: set[Path] = set()
@@ -260,6 +269,7 @@ class SimFiles:
         self.process += 1
         self.calls_until_power_cut = -1
         self._locked.clear()
+        self.has_lost_open_file = False
         for inode in {inode for names in self._possible_names() for inode in names.values()}:
             inode.cached.extend(bytes(inode.ahead_bytes))
             inode.ahead_bytes = 0
@@ -332,10 +342,25 @@ class SimFiles:
         self._inode(path).is_damaged = True
 
     def lose_last_segment(self) -> None:
-        """Removes the newest segment. No process may be running."""
+        """Removes the newest segment."""
         self._missing, _ = self.last_segment
         for names in self._possible_names():
             names.pop(self._missing, None)
+
+    def lose_open_segment(self, copy: Mapping[Path, bytes] | None = None) -> None:
+        """Removes the newest segment while a process writes it, or replaces it by the one in ``copy``."""
+        self.has_lost_open_file = True
+        path, _ = self.last_segment
+        if copy is None:
+            self.lose_last_segment()
+        else:
+            self.put(path, copy[path])
+            self._inode(path).is_damaged = True
+
+    def move_to_new_directory(self) -> None:
+        """Replaces the directory of a running process by another one, which has the same files."""
+        self.has_lost_open_file = True
+        self._directory_id = object()
 
     @property
     def has_damage(self) -> bool:
@@ -427,6 +452,13 @@ class SimFiles:
         # Parts are faster to compare than paths.
         parts = directory.parts
         return sorted(path.name for path in self._names if path.parts[:-1] == parts)
+
+    def file_id(self, path: Path) -> object | None:
+        if path in self._names:
+            return self._names[path]
+
+        # Directories aren't stored. Of the names that are asked for, only theirs have no suffix.
+        return None if path.suffix else self._directory_id
 
     def read(self, path: Path) -> bytes:
         self.check_read()

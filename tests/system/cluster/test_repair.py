@@ -93,11 +93,9 @@ async def test_a_single_node_replaces_damaged_files_only_while_it_runs(tmp_path:
             return bool(found["found"] == count and not found["files"])
 
         await cluster.until(is_replaced, "a new log")
-        manifest, last = node.data_dir / "MANIFEST", max(node.data_dir.glob("wal-*.log"))
-        last.unlink()
-        await cluster.until(lambda: is_replaced(2), "a new log")
+        manifest = node.data_dir / "MANIFEST"
         manifest.unlink()
-        await cluster.until(lambda: is_replaced(3), "a new manifest")
+        await cluster.until(lambda: is_replaced(2), "a new manifest")
         assert manifest.exists()
         node.kill()
         node.start()

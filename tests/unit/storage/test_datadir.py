@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import errno
+import fcntl
 import os
+import stat
 from pathlib import Path
+from typing import BinaryIO
 
 import pytest
 
 from raftkv.errors import StartError
 from raftkv.sim.world.files import SimLock
-from raftkv.storage.datadir import lock_data_dir
+from raftkv.storage.datadir import keep_locked, lock_data_dir
 from raftkv.storage.disk import OsFiles
 from tests.support.storage.faulty_files import FaultyFiles
 
@@ -34,6 +38,67 @@ def test_a_second_lock_is_refused_until_the_first_is_released(tmp_path: Path) ->
     assert f"in use by process {os.getpid()};" in str(refusal(tmp_path))
     first.release()
     lock_data_dir(OsFiles(), tmp_path).release()
+
+
+def test_a_second_lock_is_refused_without_the_file_and_creates_nothing(tmp_path: Path) -> None:
+    first = lock_data_dir(OsFiles(), tmp_path)
+    (tmp_path / "LOCK").unlink()
+    assert "in use by another process;" in str(refusal(tmp_path))
+    assert list(tmp_path.iterdir()) == []
+    first.release()
+
+
+def lock_as_the_first_release(path: Path) -> BinaryIO:
+    """raftkv 0.1.0 only locks the file."""
+    file = (path / "LOCK").open("ab")
+    try:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    except OSError:
+        file.close()
+        raise
+    return file
+
+
+def test_the_first_release_is_excluded_in_both_directions(tmp_path: Path) -> None:
+    with lock_as_the_first_release(tmp_path):
+        assert "in use" in str(refusal(tmp_path))
+    lock = lock_data_dir(OsFiles(), tmp_path)
+    with pytest.raises(BlockingIOError):
+        lock_as_the_first_release(tmp_path)
+    (tmp_path / "LOCK").unlink()
+    keep_locked(lock, tmp_path)
+    with pytest.raises(BlockingIOError):
+        lock_as_the_first_release(tmp_path)
+    lock.release()
+
+
+def test_a_lock_that_another_process_has_taken_is_not_renewed(tmp_path: Path) -> None:
+    lock = lock_data_dir(OsFiles(), tmp_path)
+    (tmp_path / "LOCK").unlink()
+    with lock_as_the_first_release(tmp_path), pytest.raises(StartError, match="in use"):
+        keep_locked(lock, tmp_path)
+    lock.release()
+
+
+def test_a_released_lock_is_not_renewed(tmp_path: Path) -> None:
+    lock = lock_data_dir(OsFiles(), tmp_path)
+    lock.release()
+    keep_locked(lock, tmp_path)
+    lock_data_dir(OsFiles(), tmp_path).release()
+
+
+def test_a_file_system_that_only_locks_files(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    flock = fcntl.flock
+
+    def only_files(fd: int, operation: int) -> None:
+        if stat.S_ISDIR(os.fstat(fd).st_mode):
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+        flock(fd, operation)
+
+    monkeypatch.setattr(fcntl, "flock", only_files)
+    lock = lock_data_dir(OsFiles(), tmp_path)
+    assert "in use" in str(refusal(tmp_path))
+    lock.release()
 
 
 def test_a_file_in_its_place_is_refused(tmp_path: Path) -> None:

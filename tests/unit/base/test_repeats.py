@@ -1,0 +1,67 @@
+"""Repeated warnings are summed up."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv.base.logs import get_logger, repeats_summed_up
+
+logger = get_logger("raftkv.test")
+
+
+async def test_a_lasting_warning_takes_a_line_each_minute(caplog: pytest.LogCaptureFixture) -> None:
+    with repeats_summed_up():
+        await asyncio.sleep(0.5)
+        for second in range(150):
+            logger.warning("Slow", ms=second)
+            await asyncio.sleep(1)
+    first = ["Slow ms=0", "Slow ms=1", "Slow ms=2"]
+    assert caplog.messages == [
+        *first,
+        "Slow ms=59 repeats=57",
+        "Slow ms=119 repeats=60",
+        "Slow ms=149 repeats=30",
+    ]
+    assert {(each.name, each.levelname) for each in caplog.records} == {("raftkv.test", "WARNING")}
+
+
+async def test_a_warning_is_news_again_after_a_quiet_minute(caplog: pytest.LogCaptureFixture) -> None:
+    with repeats_summed_up():
+        for _ in range(5):
+            logger.error("Lost")
+        await asyncio.sleep(121)
+        logger.error("Lost")
+        assert caplog.messages == ["Lost", "Lost", "Lost", "Lost repeats=2", "Lost"]
+
+
+async def test_other_details_and_exceptions_are_news(caplog: pytest.LogCaptureFixture) -> None:
+    with repeats_summed_up():
+        for peer in ["n2"] * 10 + ["n3"]:
+            logger.warning("Unreachable", peer=peer)
+        for error in [KeyError] * 10 + [OSError]:
+            try:
+                raise error
+            except (KeyError, OSError):
+                logger.exception("Failed")
+        assert caplog.messages == [*["Unreachable peer=n2"] * 3, "Unreachable peer=n3", *["Failed"] * 4]
+    assert caplog.messages[8:] == [
+        "Unreachable peer=n2 repeats=7",
+        "Failed exception_type=KeyError repeats=7",
+    ]
+
+
+async def test_details_that_always_differ_do_not_fill_the_log(caplog: pytest.LogCaptureFixture) -> None:
+    with repeats_summed_up():
+        for port in range(1_000):
+            logger.warning("Rejected", remote=f"127.0.0.1:{port}")
+    assert len(caplog.messages) == 24
+    assert caplog.messages[-1] == "Rejected remote=127.0.0.1:999 repeats=977"
+
+
+async def test_information_is_never_held_back(caplog: pytest.LogCaptureFixture) -> None:
+    with caplog.at_level("INFO", "raftkv"), repeats_summed_up():
+        for _ in range(10):
+            logger.info("Snapshot taken")
+    assert caplog.messages == ["Snapshot taken"] * 10

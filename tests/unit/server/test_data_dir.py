@@ -1,0 +1,65 @@
+"""A running node whose files are deleted or replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import shutil
+from collections.abc import Callable
+from pathlib import Path
+
+import pytest
+
+from raftkv import Node
+from raftkv.errors import ShuttingDown, StartError
+from tests.support.server.embedded import configs, running
+from tests.support.virtual_time import after
+
+NOTICE_S = 5
+
+
+def delete_log(directory: Path) -> None:
+    max(directory.glob("wal-*.log")).unlink()
+
+
+def replace_log(directory: Path) -> None:
+    log = max(directory.glob("wal-*.log"))
+    shutil.copy(log, directory / "copy")
+    (directory / "copy").replace(log)
+
+
+def empty_directory(directory: Path) -> None:
+    for path in directory.iterdir():
+        path.unlink()
+
+
+def replace_directory(directory: Path) -> None:
+    moved = directory.rename(directory.with_name("moved"))
+    shutil.copytree(moved, directory)
+
+
+@pytest.mark.parametrize("lose", [delete_log, replace_log, empty_directory, shutil.rmtree, replace_directory])
+async def test_a_node_without_its_log_stops(tmp_path: Path, lose: Callable[[Path], None]) -> None:
+    (config,) = configs(tmp_path, 1)
+    node = Node(config)
+    await node.start()
+    await node.barrier()
+    await node.database.put(b"k", b"1", deadline=after(1_000))
+    lose(config.data_dir)
+    with pytest.raises(StartError, match="deleted, moved or replaced while the node ran") as stopped:
+        await asyncio.wait_for(node.wait(), NOTICE_S)
+    assert stopped.value.exit_code == 65
+    with pytest.raises(ShuttingDown):
+        await node.database.put(b"k", b"2", deadline=after(1_000))
+
+
+async def test_files_that_a_node_can_rebuild_do_not_stop_it(tmp_path: Path) -> None:
+    (config,) = configs(tmp_path, 1)
+    async with running(config) as node:
+        await node._started.service.take_snapshot(after(5_000))
+        for path in config.data_dir.iterdir():
+            if path.suffix != ".log":
+                path.unlink()
+        await asyncio.sleep(NOTICE_S)
+        await node.database.put(b"k", b"2", deadline=after(1_000))
+        assert (config.data_dir / "LOCK").read_text() == f"{os.getpid()}\n"
