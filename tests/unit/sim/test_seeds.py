@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from itertools import islice
+from statistics import mean
 
 import pytest
 from click.testing import CliRunner
@@ -19,13 +20,21 @@ TESTS = min(8, scaled(24))  # that share the seeds, so that workers can share th
 @pytest.mark.parametrize("first", spread(range(TESTS), 8))
 def test_no_seed_fails(first: int) -> None:
     """``raftkv simulate --seeds 1000 --probes`` does so, too, and finds every rare path taken."""
-    successes = []  # by seed: in some, a full queue rejects more requests than all others send
     for seed in range(first, scaled(24), TESTS):
         report = play(seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
         assert set(report.probes) <= set(PROBES), "one is counted under a name that nothing looks for"
-        successes.append(report.outcomes["ok"] / sum(report.outcomes.values()))
-    assert sum(successes) / len(successes) > 1 / 4, "a cluster that does nothing is safe, too"
+
+
+@pytest.mark.deep
+def test_many_requests_succeed() -> None:
+    """A cluster that does nothing is safe, too.
+
+    Each seed counts the same, because in some, a full queue rejects more requests than all others send. Any
+    two or three seeds may be such runs.
+    """
+    outcomes = [play(seed).outcomes for seed in range(16)]
+    assert mean(each["ok"] / sum(each.values()) for each in outcomes) > 1 / 4
 
 
 @pytest.mark.parametrize("consensus", ["raft", "paxos"])
