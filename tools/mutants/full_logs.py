@@ -7,7 +7,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.types import Membership, NodeId
+from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database import NodeDatabase
 from raftkv.database.status import NodeStatus
 from raftkv.errors import NoSuccessor, Outcome, Overloaded, RaftkvError
@@ -153,6 +153,26 @@ def full_logs_on_a_majority(cluster: ScriptedCluster) -> None:
 
 
 @checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
+def full_log_while_a_follower_catches_up(cluster: ScriptedCluster) -> None:
+    """The first follower isn't paused while it receives a snapshot, but it can't store new entries yet. So
+    writes must wait for the second one, before that pauses, too.
+    """
+    leader, first = cluster.leader, _pause_a_follower(cluster)
+    [second] = [each for each in cluster.nodes if each not in (leader, first)]
+    _write_logs(cluster, leader, 3)
+    first.snapshot_calls.resume()
+    cluster.wait_until(
+        lambda: first.consensus is not None and not first.consensus.is_paused, "it never resumes"
+    )
+    first.snapshot_calls.hang()
+    second.snapshot_calls.hang()
+    _fill_until_rejected(cluster, leader, [second])
+    first.snapshot_calls.resume()
+    _write_logs(cluster, leader, 1)
+    _recovers(cluster)
+
+
+@checked_scenario(memory_bytes=LITTLE_MEMORY_BYTES)
 def stalled_snapshot_of_the_leader(cluster: ScriptedCluster) -> None:
     """Writes must wait, so that the leader's log stays bounded, but only until another member leads."""
     leader, follower = cluster.leader, cluster.follower
@@ -166,13 +186,23 @@ def stalled_snapshot_of_the_leader(cluster: ScriptedCluster) -> None:
     _recovers(cluster)
 
 
-def _awaits_any(membership: Membership, leader: NodeId | None, reports: Reports) -> dict[NodeId, str]:
+def _awaits_any(
+    membership: Membership, leader: NodeId | None, reports: Reports, due: Index
+) -> dict[NodeId, str]:
     return {node: "any member" for node, report in reports.items() if report.get("log_at_limit")}
 
 
+def _counts_on_all(
+    membership: Membership, leader: NodeId | None, reports: Reports, due: Index
+) -> dict[NodeId, str]:
+    return awaited_members(membership, leader, reports, Index(0))
+
+
 def _ignores(reason: str) -> Patch:
-    def awaited(membership: Membership, leader: NodeId | None, reports: Reports) -> dict[NodeId, str]:
-        found = awaited_members(membership, leader, reports)
+    def awaited(
+        membership: Membership, leader: NodeId | None, reports: Reports, due: Index
+    ) -> dict[NodeId, str]:
+        found = awaited_members(membership, leader, reports, due)
         return {node: why for node, why in found.items() if why != reason}
 
     return memory_module, "awaited_members", awaited
@@ -209,6 +239,11 @@ ALL = (
         "writes don't wait for a majority with full logs",
         (_ignores("needed for a majority"),),
         scenario=full_logs_on_a_majority,
+    ),
+    Mutant(
+        "writes count on a member that is catching up",
+        ((memory_module, "awaited_members", _counts_on_all),),
+        scenario=full_log_while_a_follower_catches_up,
     ),
     Mutant(
         "a follower pauses as soon as its log is full",

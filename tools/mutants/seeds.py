@@ -206,6 +206,7 @@ SEEDS = {
     "what costs too much is done in part": 3,
     "what is undone stays": 7,
     "who hears its leader votes for others": 2,
+    "writes count on a member that is catching up": 0,
     "writes don't wait for a majority with full logs": 0,
     "writes don't wait for the leader's full log": 0,
 }

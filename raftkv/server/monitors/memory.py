@@ -5,21 +5,23 @@
 - Without ``--quota-bytes``, the quota is the store's part of that memory.
 - The log can only be removed from memory after a snapshot. If it fills its part before the snapshot is
   finished, it is *full*, and the node reports that (decision 115).
-- Writes that add data wait while the log of the leader is full, or no majority has room. They also wait on a
-  node whose own log is full. Other writes continue, such as deletes and renewals of leases.
+- Writes that add data wait while the log of the leader is full, or no majority has room. A member that is
+  catching up has none. They also wait on a node whose own log is full. Other writes continue, such as deletes
+  and renewals of leases.
 - A follower whose full log keeps growing pauses replication until its snapshot is finished. That depends
   only on its own disk, so members never wait for each other.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Mapping, Sequence
 from math import inf
 from typing import Any, Final
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import joint_value
-from raftkv.consensus.types import Membership, NodeId
+from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database.status import MemoryReport, MemoryStatus
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES, Quota
 from raftkv.replica.interfaces import PeerView
@@ -38,6 +40,9 @@ _HOLDS_WRITES: Final = "log_full"
 # A report that is older than this is from a member that hangs.
 _RECENT_MS = 2_000.0
 
+# A member is catching up if it lacks entries that were committed so many checks ago, which is two seconds.
+_BEHIND_CHECKS = 8
+
 
 class MemoryMonitor:
     def __init__(self, core: NodeCore, snapshots: Snapshots, housekeeping: Housekeeping) -> None:
@@ -53,6 +58,9 @@ class MemoryMonitor:
         # Whether the writes on all nodes wait for this node.
         self._holds_writes = False
 
+        # This has the commit index at each of the last checks.
+        self._commit_indexes = deque([Index(0)], _BEHIND_CHECKS + 1)
+
     def check(self) -> None:
         """Update the limits from the members' memory and reports. Called several times a second."""
         core = self._core
@@ -60,6 +68,7 @@ class MemoryMonitor:
         if smallest != self._smallest and smallest is not None:
             self._smallest = smallest
             self._divide(*smallest)
+        self._commit_indexes.append(core.replica.node.commit_index)
         self._judge_logs()
         self.after_turn()
 
@@ -85,7 +94,7 @@ class MemoryMonitor:
         me = node.node_id
         self._is_full = snapshots.is_log_full
         reports = {**_recent_reports(self._core.network.views()), me: {_AT_LIMIT: self._is_full}}
-        awaited = awaited_members(node.membership, node.leader, reports)
+        awaited = awaited_members(node.membership, node.leader, reports, self._commit_indexes[0])
         self._holds_writes = me in awaited
         if awaited:
             self.quota.waits_for = " and ".join(f"{member} ({why})" for member, why in awaited.items())
@@ -131,10 +140,10 @@ class MemoryMonitor:
 
 
 def awaited_members(
-    membership: Membership, leader: NodeId | None, reports: Mapping[NodeId, Mapping[str, Any]]
+    membership: Membership, leader: NodeId | None, reports: Mapping[NodeId, Mapping[str, Any]], due: Index
 ) -> dict[NodeId, str]:
     """Return the members whose full logs all writes wait for, each with the reason. ``reports`` has the
-    ``MemoryReport`` of each member that responds.
+    status report of each member that responds. A member whose log ends before ``due`` is catching up.
     """
     full = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT)]
 
@@ -145,8 +154,12 @@ def awaited_members(
         if node not in full and reports.get(node, {}).get(_HOLDS_WRITES)
     }
 
+    # NB: a member that is catching up can't take the place of a full one. If that one paused, nothing could
+    # be committed.
+    is_current = {node: report.get("last_index", due) >= due for node, report in reports.items()}
+    with_room = [node for node in reports if node not in full and is_current[node]]
+
     # If no majority responds at all, the logs aren't the problem.
-    with_room = [node for node in reports if node not in full]
     if full and _is_quorum(membership, list(reports)) and not _is_quorum(membership, with_room):
         awaited |= {node: "needed for a majority" for node in full if node in membership.electorate}
     if leader is not None and reports.get(leader, {}).get(_AT_LIMIT):

@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from raftkv.config import parse_cluster
-from raftkv.consensus.types import Learner, Membership, NodeId
+from raftkv.consensus.types import Index, Learner, Membership, NodeId
 from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
 from raftkv.kv.commands.operations import Delete, Put
@@ -160,8 +160,9 @@ async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: f
 
 
 # "old" is what release 0.1 reports. "asks" is a member that believes that the majority needs it.
-REPORTS: dict[str, dict[str, bool]] = {
-    "room": {},
+REPORTS: dict[str, dict[str, int]] = {
+    "room": {"last_index": 7},
+    "behind": {"last_index": 6},
     "full": {"log_at_limit": True},
     "asks": {"log_at_limit": True, "log_full": True},
     "old": {"log_full": True},
@@ -182,6 +183,8 @@ NEEDED = "needed for a majority"
         (THREE, "room full full", {"n2": NEEDED, "n3": NEEDED}),
         (THREE, "room away full", {"n3": NEEDED}),
         (THREE, "away away full", {}),
+        (THREE, "room behind full", {"n3": NEEDED}),
+        (THREE, "room behind behind", {}),
         (THREE, "room room old", {"n3": "of an older release"}),
         (THREE, "room room room old", {}),
         (WITH_LEARNER, "room room full full", {}),
@@ -197,7 +200,7 @@ def test_which_members_the_writes_wait_for(
 ) -> None:
     numbered = enumerate(states.split(), start=1)
     reports = {NodeId(f"n{number}"): REPORTS[state] for number, state in numbered if state != "away"}
-    assert awaited_members(membership, NodeId("n1"), reports) == awaited
+    assert awaited_members(membership, NodeId("n1"), reports, Index(7)) == awaited
 
 
 async def test_writes_wait_while_a_log_is_full() -> None:
