@@ -64,7 +64,10 @@ class Directory:
             # A rename would replace a file, so writers take turns. Closing the descriptor ends the lock.
             with file_locks_required(self._path):
                 fcntl.flock(directory, fcntl.LOCK_EX)
-            if os.access(name, os.F_OK, dir_fd=directory):
+
+            # NB: os.access would take any error of the disk to mean that the name is free.
+            with suppress(FileNotFoundError):
+                os.stat(name, dir_fd=directory)
                 raise FileExistsError(name) from None
             os.rename(temporary, name, src_dir_fd=directory, dst_dir_fd=directory)
 

@@ -45,6 +45,20 @@ def test_without_hard_links_other_writers_wait_for_the_rename(
     os.close(other)
 
 
+def test_without_hard_links_a_failed_lookup_replaces_nothing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    bucket = Bucket.at(str(tmp_path))
+    bucket.create("one", b"first")
+    with monkeypatch.context() as failing:
+        failing.setattr(os, "link", failing_with(errno.EPERM))
+        failing.setattr(os, "stat", failing_with(errno.EIO))
+        failing.setattr(os, "access", lambda *_, **__: False)
+        with pytest.raises(BackupError, match=os.strerror(errno.EIO)):
+            bucket.create("one", b"second")
+    assert bucket.read("one") == b"first"
+
+
 def test_a_lack_of_locks_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(fcntl, "flock", failing_with(errno.ENOTSUP))
     unused: Any = pytest.fail
