@@ -8,7 +8,7 @@ groups:
           group by (job, cluster_id) (
             (
               # No target that has been in this cluster has a leader. A restore gives the same targets a new id.
-              last_over_time(raftkv_node_info[1d]) and on (job, instance) up
+              last_over_time(raftkv_node_info{cluster_id!=""}[1d]) and on (job, instance) up
               unless on (cluster_id) (last_over_time(raftkv_node_info[1d]) and on (job, instance) raftkv_has_leader == 1)
             ) or on (cluster_id) (
               # A sharded store has this group, but none of its nodes reports a leader.
@@ -20,7 +20,11 @@ groups:
           unless on () (raftkv_node_info{cluster_id=""} and on (job, instance) raftkv_has_leader == 1)
           # A whole job needs a leader, too, even if its nodes have never responded or are no longer discovered.
           or on (job) (
-            group by (job) (last_over_time(up{job="raftkv"}[1d]) or raftkv_has_leader)
+            group by (job) (
+              last_over_time(up{job="raftkv"}[1d])
+              or raftkv_has_leader
+              or (last_over_time(raftkv_node_info{cluster_id=""}[1d]) and on (job, instance) up)
+            )
             unless on (job) raftkv_has_leader == 1
           )
         for: 15s
@@ -45,6 +49,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $labels.instance }} has no connection to a leader."
+      - alert: RaftkvNodeBehind
+        expr: raftkv_staleness_seconds > 5 and on (job, instance) raftkv_has_leader == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} is {{ $value | humanizeDuration }} behind its leader. If another node fails, writes may wait for it."
       - alert: RaftkvPeerDisconnected
         expr: raftkv_peer_connected == 0
         for: 5m

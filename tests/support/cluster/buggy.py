@@ -15,6 +15,7 @@ from raftkv.cli import main
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.server.driver import Driver
 from raftkv.storage import disk
+from raftkv.storage.snapshot import SnapshotWriter
 
 
 def plant(owner: object, name: str, switch: Path, fault: Callable[[Path], None]) -> None:
@@ -42,4 +43,5 @@ if __name__ == "__main__":
     plant(Driver, "barrier", switches / "reads-fail", fail)
     plant(ShardAdmin, "report", switches / "task-fails", fail)
     plant(disk, "_sync", switches / "disk-hangs", hang)
+    plant(SnapshotWriter, "append", switches / "snapshots-hang", hang)
     main()

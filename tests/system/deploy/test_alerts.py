@@ -184,6 +184,35 @@ async def test_the_critical_alert_lasts_from_the_loss_of_the_quorum_to_its_retur
     prometheus.check(tmp_path)
 
 
+async def test_the_last_node_of_an_older_release_is_no_cluster_of_its_own(tmp_path: Path) -> None:
+    """Release 0.1.0 doesn't name its cluster. The others were upgraded long ago, or have new addresses."""
+    async with running(tmp_path, options=CALM) as cluster:
+        old = cluster.nodes[0]
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "another-name"), credentials())
+        await until_connected(cluster)
+        await until_reported(cluster.nodes, "raftkv_has_leader", 1)
+        await prometheus.scrape()
+        samples = prometheus.scrapes[0]
+        [info] = [each for each in samples if each.startswith("raftkv_node_info") and f'"{old.name}"' in each]
+        samples[re.sub(r'cluster_id="[^"]*",', "", info)] = samples.pop(info)
+        own = {each: value for each, value in samples.items() if f'instance="{old.port}"' in each}
+        only_old = Prometheus({old: "another-name"}, scrapes=[own])
+
+        await old.terminate()
+        await until_reported(cluster.others(old), f'raftkv_peer_connected{{peer="{old.name}"}}', 0)
+        await until_reported(cluster.others(old), "raftkv_has_leader", 1)
+        await prometheus.scrape()
+        prometheus.hold(minutes=2)
+        prometheus.expect(warning={"RaftkvNodeDown": 1})
+
+        # But a job that only has such nodes needs a leader.
+        await only_old.scrape()
+        only_old.hold(minutes=2)
+        only_old.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 1})
+    prometheus.check(tmp_path)
+    only_old.check(tmp_path)
+
+
 async def test_nodes_that_never_respond_or_are_no_longer_discovered(tmp_path: Path) -> None:
     async with running(tmp_path, start=False) as cluster:
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
@@ -310,6 +339,42 @@ async def test_a_leader_stays_while_all_disks_hang(tmp_path: Path) -> None:
         await prometheus.scrape()
     prometheus.hold(minutes=1)
     prometheus.expect(critical={"RaftkvLogStuck": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_a_paused_follower(tmp_path: Path) -> None:
+    """It has a leader, and writes nothing to its disk, so no other alert notices it."""
+    switch = tmp_path / "snapshots-hang"
+    async with running(tmp_path, options=[*CALM, "--memory-bytes", str(24 << 20)], start=False) as cluster:
+        slow, leader, _ = cluster.nodes
+        slow.program = (sys.executable, "-m", "tests.support.cluster.buggy", str(tmp_path))
+        for node in cluster.nodes:
+            node.start()
+        await until_connected(cluster)
+        await transfer_leadership(cluster, leader)
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
+        switch.touch()
+
+        async def is_behind() -> bool:
+            status = await cluster.running_status(slow)
+            if not status["replication_paused"]:
+                await cluster.put(leader, "k", "v" * 50_000)
+            elif status["staleness_ms"] <= 5_000:
+                await cluster.put(leader, "k", "v")
+            return bool(status["replication_paused"] and status["staleness_ms"] > 5_000)
+
+        await cluster.until(is_behind, "the follower is behind")
+        await prometheus.scrape()
+        prometheus.hold(minutes=6)
+        prometheus.expect(warning={"RaftkvNodeBehind": 1})
+
+        async def has_caught_up() -> bool:
+            return bool((await cluster.running_status(slow))["staleness_ms"] < 1_000)
+
+        switch.unlink()
+        await cluster.until(has_caught_up, "the follower has caught up")
+        await prometheus.scrape()
+        prometheus.expect()
     prometheus.check(tmp_path)
 
 
