@@ -26,6 +26,7 @@ from raftkv.errors import (
     NotInStore,
     NotReplicated,
     Outcome,
+    Overloaded,
     RaftkvError,
     StartError,
     Unauthenticated,
@@ -109,8 +110,8 @@ def _failure_of(error: RaftkvError, endpoints: Sequence[str], unknown: str) -> F
     if isinstance(error, NotReplicated):
         return Failure(f"{error.detail}. {status_advice(endpoints)}", ExitCode.NOT_REPLICATED)
     if error.status == NoQuorum.status and not isinstance(error, NoSuccessor):
-        # No node is missing in this case, so the advice to check the status wouldn't help.
-        if isinstance(error, NotInStore):
+        # No node is missing in these cases, so the advice to look for one would mislead.
+        if isinstance(error, NotInStore | Overloaded):
             return Failure(error.detail, ExitCode.NO_QUORUM)
 
         # If another group doesn't answer, the error has the URLs of that group.

@@ -198,6 +198,7 @@ class Node:
 
         Raises:
             NoQuorum: No leader with a majority confirmed the node's state in time.
+            TimedOut: This node is behind the others, and did not catch up in time.
         """
         deadline = self._deadline(timeout)
         database = await self._served(deadline)

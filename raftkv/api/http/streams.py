@@ -227,9 +227,12 @@ class _Sender:
         freshness = self._request.freshness
         if freshness is None or freshness.staleness_ms is None:
             # The client hasn't asked for stale events, so the node must be in contact with a leader.
-            staleness_ms = self._request.database.service.staleness_ms()
+            service = self._request.database.service
+            staleness_ms = service.staleness_ms()
             if staleness_ms is None or staleness_ms > self._request.limits.max_watch_staleness_ms:
-                return "this node has no connection to a leader"
+                if service.leader is None:
+                    return "this node has no connection to a leader"
+                return "this node is behind the others"
         return None
 
     async def _write_all(self, events: Iterable[StreamEvent]) -> bool:

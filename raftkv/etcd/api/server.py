@@ -225,7 +225,11 @@ class EtcdServer:
             return Status(Code.CANCELED, "context canceled", outcome)
 
         # An error that both APIs have is counted under the same code, so that the alerts see it in both.
-        self._service.histograms.errors[NoQuorum.code if cause.detail == NO_LEADER else cause.code] += 1
+        # A node that is only behind also says "no leader", because that makes etcd's clients leave it.
+        code = cause.code
+        if cause.detail == NO_LEADER:
+            code = NoQuorum.code if self._service.leader is None else TimedOut.code
+        self._service.histograms.errors[code] += 1
         if isinstance(error, NoQuorum | TimedOut) and not call.method.is_read:
             self._service.histograms.etcd_failed_writes += 1
         return status_of(cause)

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv.api.http.documents import Envelope
+from raftkv.consensus.types import NodeId
 from raftkv.kv.store.history import History
 from raftkv.kv.store.row import Item
 from tests.support.api.client import Connection, Headers
@@ -238,11 +239,17 @@ def test_a_beat_says_how_far_it_is(
     assert stream.event() == {"event": "progress", "id": "1", "revision": 1}
 
 
-def test_without_a_leader_it_ends(node: RestNode, loop: MemoryLoop, watch: Watch) -> None:
-    """A node that is cut off has nothing to tell; who takes what is stale stays."""
+@pytest.mark.parametrize(
+    ("leader", "reason"), [(None, "has no connection to a leader"), ("n2", "is behind the others")]
+)
+def test_on_a_stale_node_it_ends(
+    node: RestNode, loop: MemoryLoop, watch: Watch, leader: NodeId | None, reason: str
+) -> None:
+    """A node that is cut off or paused has nothing to tell; who takes what is stale stays."""
     stream, stale = watch("?key=a"), watch("?key=a&consistency=stale")
     stream.event(), stale.event()
     node.service.staleness = 10_001.0
+    node.service.leader = leader
 
     async def beat() -> None:
         node.service.hub.beat()
@@ -252,7 +259,7 @@ def test_without_a_leader_it_ends(node: RestNode, loop: MemoryLoop, watch: Watch
         "event": "progress",
         "id": "0",
         "revision": 0,
-        "end": "this node has no connection to a leader",
+        "end": f"this node {reason}",
     }
     assert stream.chunk() == b""
     assert stale.event() == {"event": "progress", "id": "0", "revision": 0}

@@ -14,6 +14,7 @@ import ngh2
 import pytest
 
 from raftkv.api.http.allowance import Allowance
+from raftkv.consensus.types import NodeId
 from raftkv.database.auth import passwords
 from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
 from raftkv.database.watching import Watch
@@ -149,6 +150,16 @@ def test_a_node_that_never_had_a_leader_says_so(loop: MemoryLoop, node: RestNode
         loop.skip(5)
         assert not len(node.service.hub)
     assert stream.next() is None
+
+
+@pytest.mark.parametrize(("leader", "code"), [(None, "no_quorum"), ("n2", "timeout")])
+def test_a_node_that_is_only_behind_counts_no_lack_of_a_quorum(
+    node: RestNode, call: Call, leader: NodeId | None, code: str
+) -> None:
+    node.service.leader = leader
+    with outage(node):
+        assert call("Watch", WATCH, hasleader="true").next() is None
+    assert node.service.histograms.errors == {code: 1}
 
 
 def test_a_lock_call_outlasts_an_outage(
