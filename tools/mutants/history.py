@@ -54,6 +54,14 @@ def _only_the_later(self: Flush, later: Flush) -> Flush:
     return later
 
 
+_PIN_OF_TIME = reading.HistoryReader._pin_of_time
+
+
+def _unpinned_after_a_return(self: reading.HistoryReader, moment: Moment, wall_ms: int, now_ms: int) -> Pin:
+    has_returned = not (self._machine.timeline.is_whole or self._sharding.identity.incarnation in moment.pins)
+    return _PIN_OF_TIME(self, replace(moment, pins={}) if has_returned else moment, wall_ms, now_ms)
+
+
 ALL = (
     Mutant(
         "an age goes by a clock that was set back",
@@ -74,6 +82,11 @@ ALL = (
         "a cluster that joins brings its past",
         ((Timeline, "join", _nothing),),
         scenario=scenarios.cluster_with_a_past_joins,
+    ),
+    Mutant(
+        "a group that joins again goes by its clock",
+        ((reading.HistoryReader, "_pin_of_time", _unpinned_after_a_return),),
+        scenario=scenarios.group_joins_again,
     ),
     Mutant(
         "an earlier deletion counts as the last",

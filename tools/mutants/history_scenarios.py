@@ -111,6 +111,22 @@ async def cluster_with_a_past_joins(stage: Stage) -> None:
 
 
 @scenario(HistoryPlan(size=1, joins=True))
+async def group_joins_again(stage: Stage) -> None:
+    """A moment is pinned while a group is away. By that group's clock, the moment is in the future."""
+    await stage.put(RARE)
+    await stage.operators.join()
+    await stage.operators.remove()
+    stage.home.faults.history.set_clocks(stage.servers, 60_000.0)
+    await asyncio.sleep(1.0)
+    await stage.put(RARE, 2, pause_s=1.0)
+    pinned = (await stage.clients.preview(stage.servers[0], SETTINGS, Age(500))).until
+    await stage.operators.join()
+    await stage.operators.move_shard(shard_of(RARE))
+    await stage.put(RARE)
+    await stage.clients.preview(stage.servers[0], SETTINGS, pinned)
+
+
+@scenario(HistoryPlan(size=1, joins=True))
 async def deleted_again_in_a_removed_group(stage: Stage) -> None:
     """Only the group that is removed knows of the key's last deletion."""
 

@@ -25,6 +25,7 @@ SEEDS = {
     "a forwarded write without a response counts as not sent": 4,
     "a full disk is a full cluster": 146,
     "a full leader drops forwarded batches": 0,
+    "a group that joins again goes by its clock": 0,
     "a hung disk isn't noticed": 20,
     "a key's lease is visible without it": 1,
     "a leader appends copies of what it has": 14,

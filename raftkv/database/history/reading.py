@@ -211,8 +211,9 @@ class HistoryReader:
         if moment.pins and (self._sharding.shards is None or self._sharding.is_home):
             raise of_another_history()
 
-        # This group has joined since the moment was pinned.
-        if moment.pins and timeline.is_whole:
+        # This group has joined since the moment was pinned, perhaps for the second time. If it has left or
+        # was restored since then, the home cluster refuses the moment (``_pin``).
+        if moment.pins:
             return Pin(timeline.begins_after)
         earliest_ms, latest_ms = self._archive.period_of(wall_ms, now_ms, is_age=moment.age_ms is not None)
         if earliest_ms >= timeline.now_ms and timeline.has(earliest_ms):
