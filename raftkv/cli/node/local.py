@@ -9,7 +9,7 @@ import subprocess
 import sys
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from types import FrameType
@@ -26,6 +26,7 @@ from raftkv.cli.options import connect
 from raftkv.cli.output import Failure, endpoints_argument, plain_columns
 from raftkv.cli.settings import CONFIG_META
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS
+from raftkv.errors import StartError
 from raftkv.launcher import PEER_PORT_OFFSET, NodeProcess, is_free, stop_all
 
 START_S = 30.0
@@ -104,6 +105,7 @@ def local(
     import raftkv.server  # noqa: F401, PLC0415 - raises if the nodes couldn't start
 
     directories = directories_of(data_dir, group_count, nodes)
+    _require_unused(directories.values())
     secure = secure or client_cert_auth
     if not secure and (data_dir / TLS_DIRECTORY).exists():
         raise Failure(f"{data_dir} has a secured cluster: add --secure, or use another --data-dir")
@@ -144,6 +146,19 @@ def local(
                 names = ", ".join(child.title for child in killed)
                 click.echo(f"killed, because they did not stop in time: {names}", err=True)
     click.echo(f"stopped; the data is in {data_dir}", err=True)
+
+
+def _require_unused(directories: Iterable[Path]) -> None:
+    """Raises ``Failure`` if a node is running in one of these groups' directories."""
+    from raftkv.storage.datadir import lock_data_dir  # noqa: PLC0415 - only for nodes
+    from raftkv.storage.disk import OsFiles  # noqa: PLC0415
+
+    for directory in directories:
+        for path in sorted(directory.glob("n[1-9]/")):
+            try:
+                lock_data_dir(OsFiles(), path).release()
+            except StartError as error:
+                raise Failure(f"cannot start the nodes: {error}") from error
 
 
 def require_free(needed: Sequence[int]) -> None:

@@ -171,6 +171,18 @@ def test_logs_on_stderr_have_the_nodes_name(tmp_path: Path) -> None:
         assert not list(tmp_path.glob("d/*.log"))
 
 
+def test_a_second_start_on_a_directory_in_use_changes_nothing(tmp_path: Path) -> None:
+    pid_file = tmp_path / "d" / "n1.pid"
+    with running(tmp_path, "--nodes", "1", "--data-dir", "d") as local:
+        pid = local.pids(local.introduction())["n1"]
+        block_until(pid_file.exists)
+        before = sorted(pid_file.parent.iterdir())
+        second = ["local", "--nodes", "1", "--secure", "--port", str(free_ports(1)[0])]
+        result = CliRunner().invoke(main, [*second, "--data-dir", str(pid_file.parent)])
+        assert sorted(pid_file.parent.iterdir()) == before
+        assert (result.exit_code, f"in use by process {pid};" in result.stderr) == (1, True)
+
+
 def test_a_port_in_use_is_named(tmp_path: Path) -> None:
     first = free_ports(3)[0]
     with socket.create_server(("127.0.0.1", first + 1)), socket.create_server(("127.0.0.1", first + 2)):
