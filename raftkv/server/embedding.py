@@ -55,7 +55,8 @@ def node_config(
     """
     return Config(
         node_id=NodeId(node_id),
-        data_dir=Path(data_dir),
+        # The program may change its working directory while the node runs.
+        data_dir=Path(data_dir).absolute(),
         listen=Address.parse(listen, "listen"),
         peer_listen=Address.parse(peer_listen, "peer_listen"),
         cluster=parse_cluster(cluster),

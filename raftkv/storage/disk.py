@@ -394,14 +394,17 @@ class OsLock:
         flags = os.O_RDWR | os.O_CREAT if path == self._path else os.O_RDONLY | os.O_DIRECTORY
         fd = os.open(path, flags | os.O_CLOEXEC, 0o600)
         try:
-            lock(fd)
             file_id = _file_id(fd)
+            # A file that was only missing for a moment is still locked, so a second lock would be refused.
+            is_held = held is not None and held[1] == file_id
+            if not is_held:
+                lock(fd)
         except OSError:
             os.close(fd)
             raise
         with self._mutex:
-            if self._is_released:
-                unused_fd = fd
+            if self._is_released or is_held:
+                unused_fd: int | None = fd
             else:
                 unused_fd = None if held is None else held[0]
                 self._held[path] = fd, file_id

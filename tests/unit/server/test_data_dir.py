@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv import Node
+from raftkv import Node, node_config
 from raftkv.errors import ShuttingDown, StartError
 from tests.support.server.embedded import configs, running
 from tests.support.virtual_time import after
@@ -63,3 +63,17 @@ async def test_files_that_a_node_can_rebuild_do_not_stop_it(tmp_path: Path) -> N
         await asyncio.sleep(NOTICE_S)
         await node.database.put(b"k", b"2", deadline=after(1_000))
         assert (config.data_dir / "LOCK").read_text() == f"{os.getpid()}\n"
+
+
+async def test_a_program_may_change_its_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (planned,) = configs(tmp_path, 1)
+    listen, peer = str(planned.listen), str(planned.peer_listen)
+    monkeypatch.chdir(tmp_path)
+    async with running(
+        node_config("n1", "data", listen=listen, peer_listen=peer, cluster=f"n1={peer}")
+    ) as node:
+        monkeypatch.chdir(tmp_path.parent)
+        await asyncio.sleep(NOTICE_S)
+        await node.database.put(b"k", b"1", deadline=after(1_000))

@@ -80,6 +80,25 @@ def test_a_lock_that_another_process_has_taken_is_not_renewed(tmp_path: Path) ->
     lock.release()
 
 
+def test_a_lock_file_that_seems_missing_once_is_still_held(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    lock = lock_data_dir(OsFiles(), tmp_path)
+    real_stat = os.stat
+
+    def stale(file: Path | int) -> os.stat_result:
+        if file == tmp_path / "LOCK":
+            raise OSError(errno.ESTALE, os.strerror(errno.ESTALE))
+        return real_stat(file)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "stat", stale)
+        keep_locked(lock, tmp_path)
+    with pytest.raises(BlockingIOError), (tmp_path / "LOCK").open("rb") as file:
+        fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)
+    lock.release()
+
+
 def test_a_released_lock_is_not_renewed(tmp_path: Path) -> None:
     lock = lock_data_dir(OsFiles(), tmp_path)
     lock.release()
