@@ -16,7 +16,7 @@ from typing import Protocol, TypedDict, TypeVar
 
 from raftkv.archive import sqlite
 from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
-from raftkv.archive.guard import Flush, Guard
+from raftkv.archive.guard import Flush, Guard, blocked_error
 from raftkv.archive.range_gaps import RECIPE_PREFIXES
 from raftkv.archive.records import (
     Cause,
@@ -55,7 +55,11 @@ _EARLY_WRITE_BYTES = 4 << 20
 _BACKPRESSURE_BYTES = 8 << 20
 # Writes only wait if this node has accepted 1/64 of that memory: a change is far larger than a short key.
 _OWN_SHARE = 64
+# Writes and snapshots wait at most this long for the archive.
 _STALLED_S = 10.0
+# A write that takes this long blocks the archive, until it ends.
+_HUNG_S = 30.0
+_HUNG = "its disk doesn't respond"
 # Beyond this much added memory, the disk is too slow. The changes are dropped, and left to the backfill.
 _MAX_WAITING_BYTES = 64 << 20
 # A change takes this much memory, besides its rows.
@@ -153,6 +157,7 @@ class Archive:
         # Changes up to this revision were skipped, as by a snapshot. The file may not know that yet.
         self._skipped = 0
         self._is_due = asyncio.Event()
+        self._is_hung = False
         # Reads take turns, so that a write waits for at most one read.
         self._reading = asyncio.Lock()
         self._removing = asyncio.Lock()
@@ -246,6 +251,14 @@ class Archive:
         # Even with nothing to write, a call in the thread waits for the earlier writes.
         await self._thread.do(write)
 
+    async def flush_unless_stalled(self) -> None:
+        """Like ``flush``, but only waits for a limited time. A write that has begun still goes on."""
+        # Changes that are handed to a thread that hangs would escape the limit of their memory.
+        if not self._is_hung:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(_STALLED_S):
+                    await self.flush()
+
     async def _do(self, call: Callable[[], T]) -> T:
         """Runs a call of the file in the thread. Raises ``FILE_ERRORS``."""
         return await self._thread.do(partial(self._guard.call, call, self._skipped_to(self._written)))
@@ -258,7 +271,16 @@ class Archive:
     @property
     def is_blocked(self) -> bool:
         """Whether the file can't be used, for a reason that may pass."""
-        return self._guard.blocked is not None
+        return self._blocked is not None
+
+    @property
+    def _blocked(self) -> str | None:
+        return _HUNG if self._is_hung else self._guard.blocked
+
+    def check_unblocked(self) -> None:
+        """Raises ``TimedOut`` if the archive is blocked."""
+        if (reason := self._blocked) is not None:
+            raise blocked_error(reason)
 
     async def write_for_ever(self, turn: Callable[[], float] = lambda: 0) -> None:
         """Writes the waiting changes regularly, until cancelled. ``turn`` returns when this node writes, as a
@@ -269,12 +291,21 @@ class Archive:
         """
         while True:
             self._is_due.clear()
-            await self.flush()
+            timer = asyncio.get_running_loop().call_later(_HUNG_S, self._note_hang)
+            try:
+                await self.flush()
+            finally:
+                timer.cancel()
+                self._is_hung = False
             earliest_s = self._machine.wall_clock() / 1000 + _MIN_WAIT_S
             wait_s = _MIN_WAIT_S + (turn() * WRITE_EVERY_S - earliest_s) % WRITE_EVERY_S
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._is_due.wait()
+
+    def _note_hang(self) -> None:
+        logger.warning("The archive is blocked, waiting", file=str(self._file.path), reason=_HUNG)
+        self._is_hung = True
 
     async def remove_for_ever(self) -> None:
         while True:
@@ -374,8 +405,13 @@ class Archive:
 
     @property
     def reach(self) -> tuple[int, bool]:
-        """The revision after which the archive has all changes except gaps, and whether it may fetch more."""
+        """The revision after which the archive has all changes except gaps, and whether it may fetch more.
+
+        A blocked archive may have less. If its file has never been read, it may have the whole history.
+        """
         span = self.state.span
+        if self.is_blocked and not self._file.is_known:
+            return self.timeline.begins_after, True
         if self._guard.has_failed or self._skipped > span.until:
             return self._store.revision, True
         return span.after, not span.is_final
@@ -493,7 +529,7 @@ class Archive:
             return call()
 
         # Only the regular writes try whether a blocked archive works again.
-        self._guard.check_written()
+        self.check_unblocked()
         async with self._reading:
             await self.flush()
             return await self._do(checked)
@@ -514,7 +550,8 @@ class Archive:
     def is_fetching(self, revision: int) -> bool:
         """Whether the archive lacks the changes after ``revision``, but may still get them from others."""
         is_missing = self._oldest_anywhere <= revision < self.state.span.after
-        return is_missing and not (self.state.span.is_final or self._is_stalled or self._guard.has_failed)
+        is_stuck = self._is_stalled or self._guard.has_failed or self.is_blocked
+        return is_missing and not (self.state.span.is_final or is_stuck)
 
     async def can_read(self, revision: int) -> bool:
         """Whether ``revision`` is at least ``oldest_revision``. Waits briefly if it is being fetched.
@@ -525,7 +562,7 @@ class Archive:
             deadline = asyncio.get_running_loop().time() + _FETCH_WAIT_S
             with suppress(TimedOut, RevisionCompacted):
                 await self._read_when_fetched(lambda: self.state.span.after <= revision or None, deadline)
-            self._guard.check_written()
+            self.check_unblocked()
         return revision >= self.oldest_revision
 
     @property
@@ -678,7 +715,7 @@ class Archive:
             "cut_short_ms": self._cut_short_ms,
             "fetching": not span.is_final or self._skipped > span.until,
             "failures": self.failures,
-            "blocked": self._guard.blocked,
+            "blocked": self._blocked,
             "missing": missing,
             "lost": lost,
         }

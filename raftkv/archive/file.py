@@ -156,6 +156,8 @@ class ArchiveFile:
         self.state = self._empty = State(_VERSION, cluster_id)
         self.loss: Loss | None = None
         self.size_bytes = 0
+        # Until the file has been opened or erased, ``state`` says nothing about it.
+        self.is_known = False
         # This number rises whenever the file may lack other changes than before.
         self.losses = 0
         # This number rises whenever the file has got changes from another member.
@@ -168,6 +170,8 @@ class ArchiveFile:
     @property
     def _sql(self) -> apsw.Connection:
         if self._connection is None:
+            if not self.is_known and self.path.exists():
+                self.size_bytes = self.path.stat().st_size
             self._connection = sqlite.connect(self.path, syncs=self._syncs)
             if self._first_value("SELECT count(*) FROM sqlite_schema"):
                 self.state = self._stored_state()
@@ -179,6 +183,7 @@ class ArchiveFile:
             else:
                 with self._changing():
                     self._connection.execute(_SCHEMA)
+            self.is_known = True
         return self._connection
 
     def _stored_state(self) -> State:
@@ -197,6 +202,7 @@ class ArchiveFile:
         """Deletes the file, and starts with an empty state."""
         self.close()
         self.state, self.size_bytes = self._empty, 0
+        self.is_known = True
         self.loss = None
         self._gave_way_until = 0, 0
         sqlite.delete(self.path)
@@ -464,9 +470,11 @@ class ArchiveFile:
         if _size_of(records) + _ROW_BYTES * len(records) > room_bytes:
             return False
         with self._changing():
-            self._insert(records)
             for key in shorter:
                 self._sql.execute("DELETE FROM gaps WHERE key = ?", (key,))
+                # If the key was once purged, the last change in its gap may be here, but without its old row.
+                self._sql.execute("DELETE FROM changes WHERE key = ? AND revision = ?", own[key][:2])
+            self._insert(records)
             for key in sorted(left.keys() & {*shorter, *(each.key for each in records)}):
                 self._add_gap(left[key])
             self.state = self.state._replace(range_gaps=tuple(ranges))
@@ -497,6 +505,9 @@ class ArchiveFile:
         if losses != self.losses or not self.state.span.is_final:
             return
         if self.loss is None and self.state.cut_cluster_ms is None:
+            return
+        # The gap of a purged key also covers what was removed later, which only other members can tell.
+        if not has_asked_all and self._gaps("revision > ?", max(self.state.span.after, begins_after)):
             return
         loss = None
         if (until_ms := self._last_missing_ms(begins_after)) > max(0, expired_ms):

@@ -95,7 +95,7 @@ class Guard:
     def check_written(self) -> None:
         """Raises ``TimedOut`` if the archive is blocked."""
         if (reason := self.blocked) is not None:
-            raise _blocked(reason)
+            raise blocked_error(reason)
 
     def call(self, call: Callable[[], T], skipped: Skipped) -> T:
         """Returns the result of ``call``. After damage, the new file begins with ``skipped``.
@@ -116,7 +116,7 @@ class Guard:
                 # The next call opens the file again, and reads its state.
                 self._file.close()
                 self._block(reason)
-                raise _blocked(reason) from None
+                raise blocked_error(reason) from None
             if not self.has_failed:
                 logger.warning(
                     "Can't use the archive: erasing it, and fetching it from the other members",
@@ -148,6 +148,7 @@ class Guard:
         self.blocked = None
 
 
-def _blocked(reason: str) -> TimedOut:
+def blocked_error(reason: str) -> TimedOut:
+    """Returns the error for a read of an archive that is blocked. ``reason`` is a clause."""
     detail = f"this node can't use its archive at the moment, because {reason}: ask another, or wait"
     return TimedOut(detail, retry_after_ms=1000)

@@ -342,11 +342,15 @@ class NodeDatabase:
         self._hub.close()
 
     async def require_history(self, after: int, deadline: float) -> None:
-        """Return if the changes after the revision ``after`` are kept. Raises ``RevisionCompacted``."""
+        """Return if the changes after the revision ``after`` are kept. Raises ``RevisionCompacted``, or
+        ``TimedOut`` if they are in an archive that is blocked.
+        """
         if after < self.oldest_revision and self.archive is not None:
             await self.archive.can_read(after)
         if after < (oldest := self.oldest_revision):
             raise compacted(self._store, after + 1, oldest + 1)
+        if after < self._store.history.compacted and self.archive is not None:
+            self.archive.check_unblocked()
 
     async def wait_for_change(self, key: bytes, since: int, *, until: float) -> bool:
         """Waits until ``key`` is put or deleted after the revision ``since``, and returns whether it was.

@@ -7,7 +7,7 @@ from bisect import bisect_right
 from collections.abc import Callable
 from operator import itemgetter
 
-from raftkv.archive.archive import FILE_ERRORS, Archive
+from raftkv.archive.archive import Archive
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES
 from raftkv.errors import RevisionCompacted
 from raftkv.kv.store.history import Change, Compacted
@@ -80,6 +80,8 @@ class Watch:
 
         Call it before ``pull``. From then on, ``pull`` says that there are more changes, instead of raising
         ``Compacted``. Without ``with_previous``, the loaded changes lack their old rows.
+
+        Raises ``TimedOut`` while the archive is blocked. Then try again later, or call ``give_up``.
         """
         self._uses_archive = self._archive is not None
         if self._archive is None or self._loaded is not None or not self._watcher.is_behind:
@@ -93,11 +95,15 @@ class Watch:
             self._loaded = await self._archive.changes(
                 self.start, self.end, self.position, with_previous=with_previous
             )
-        except FILE_ERRORS as error:
+        except RevisionCompacted as error:
             known = error.extra.get("oldest")
             oldest = known if isinstance(known, int) else self._archive.oldest_revision
             in_memory = self._hub.store.history.compacted
             self._loaded = Compacted(min(oldest, in_memory) if oldest > self.position else in_memory)
+
+    def give_up(self) -> None:
+        """Lets ``pull`` raise ``Compacted``, after ``load`` has failed."""
+        self._loaded = Compacted(self._hub.store.history.compacted)
 
     def can_load(self, revision: int) -> bool:
         """Returns whether the archive has the changes of ``revision``, and that is later than the watch's

@@ -27,7 +27,7 @@ from raftkv.api.http.routes import STORE_HEADERS, Returns
 from raftkv.base.cluster_id import MEMBERS
 from raftkv.database.large_requests import LARGE_BYTES, next_slice
 from raftkv.database.watching import Compacted, Watch
-from raftkv.errors import CrossShard, PermissionDenied, ShardMoved, Unauthenticated
+from raftkv.errors import CrossShard, PermissionDenied, ShardMoved, TimedOut, Unauthenticated
 
 _EVENTS_AT_ONCE = 200
 _MOVED = "these keys have moved to another group of nodes: watch again"
@@ -173,8 +173,8 @@ class _Sender:
     async def run(self, source: StreamSource, with_previous: bool) -> None:
         try:
             await self._run(source, with_previous)
-        except (PermissionDenied, Unauthenticated, ShardMoved, CrossShard) as error:
-            # The user's permissions or the shards' owners have changed since the stream began.
+        except (PermissionDenied, Unauthenticated, ShardMoved, CrossShard, TimedOut) as error:
+            # Since the stream began, permissions or shards' owners have changed, or the archive got blocked.
             why = _MOVED if isinstance(error, ShardMoved) else error.detail
             await self._write([StreamEvent("progress", source.id, Progress(source.revision, why))])
 

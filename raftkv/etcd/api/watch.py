@@ -20,7 +20,7 @@ from functools import partial
 from raftkv.api.http.allowance import PAGE_BYTES, SMALL_BYTES
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice, next_slice
 from raftkv.database.watching import Change, Compacted, Watch
-from raftkv.errors import PermissionDenied, RaftkvError, TooManyRequests, Unauthenticated, UserLimit
+from raftkv.errors import PermissionDenied, RaftkvError, TimedOut, TooManyRequests, Unauthenticated, UserLimit
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Status, status_of
@@ -53,6 +53,10 @@ _MAX_PULLS = 16
 _SMALL_BYTES = 16 << 10
 _MAX_COMPACTED = 100
 _PAUSE_S = 0.05
+
+# A watch waits this long for a blocked archive. Then it ends as compacted, so that its client reads the
+# current state: many clients would never ask another node.
+_BLOCKED_S = 30.0
 
 
 @method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
@@ -95,6 +99,23 @@ class _Watched:
     earliest: Sequence[Change]
     # Whether the watch had no event since the last heartbeat.
     is_quiet: bool = True
+    # The watch has waited for a blocked archive since this time.
+    blocked_s: float | None = None
+
+
+async def _load(watched: _Watched) -> bool:
+    """Prepares the next pull. Returns False if that must wait for a blocked archive."""
+    try:
+        await watched.watch.load(with_previous=watched.with_previous)
+    except TimedOut:
+        now_s = asyncio.get_running_loop().time()
+        if watched.blocked_s is None:
+            watched.blocked_s = now_s
+        if now_s < watched.blocked_s + _BLOCKED_S:
+            return False
+        watched.watch.give_up()
+    watched.blocked_s = None
+    return True
 
 
 class _WatchStream:
@@ -224,7 +245,10 @@ class _WatchStream:
             return self._wake(watched.id)
         if size_bytes := opened.load_bytes:
             await call.allowance.wait_and_reserve(size_bytes)
-        await opened.load(with_previous=watched.with_previous)
+        if not await _load(watched):
+            call.allowance.release_reservation()
+            await asyncio.sleep(_PAUSE_S)
+            return self._wake(watched.id)
         try:
             changes, more = opened.pull(until)
 

@@ -15,11 +15,13 @@ from raftkv.archive.archive import KEPT_SHARE, Archive
 from raftkv.base.text import size_text
 from raftkv.consensus.membership import with_promoted
 from raftkv.consensus.types import Membership, NodeId, Obstacle
+from raftkv.kv.store.row import MAX_REVISION
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
 
-# This is a field of a node's status report.
+# These are fields of a node's status report. The second is only there while its archive is blocked.
 _FIELD = "history"
+_BLOCKED_FIELD = "history_blocked"
 
 # A member that sends no report for this long counts as dead, and isn't waited for.
 _SILENT_MS = 5_000.0
@@ -36,6 +38,10 @@ class Holding(NamedTuple):
     size_bytes: int = 0
 
     limit_bytes: int = 0
+
+    def in_doubt(self) -> Holding:
+        """Return what can be relied on while the archive is blocked: it may have dropped changes."""
+        return self._replace(after=MAX_REVISION, is_fetching=True)
 
 
 def obstacle(leaving: NodeId, held: Holding, staying: Mapping[NodeId, Holding | None]) -> Obstacle | None:
@@ -69,7 +75,10 @@ class Handover:
 
     def report(self) -> dict[str, Any]:
         """Return the part of the status report that tells other nodes what this archive has."""
-        return {_FIELD: list(self._own())}
+        report: dict[str, Any] = {_FIELD: list(self._own())}
+        if self._archive is not None and self._archive.is_blocked:
+            report[_BLOCKED_FIELD] = True
+        return report
 
     def of_learner(self, node: NodeId) -> dict[str, str]:
         """Return the fields for the list of members that say why ``node`` doesn't replace its predecessor
@@ -90,13 +99,14 @@ class Handover:
         if not leaving:
             return None
         successors = {each.node for each in current.learners if each.replaces in leaving}
-        held: dict[NodeId, Holding | None] = {self._node.node_id: self._own()}
-        staying = {node: each for node, each in held.items() if node in target.members}
+        own = self._node.node_id
+        held: dict[NodeId, Holding | None] = {own: self._own()}
+        staying = {own: _reliable(self.report())} if own in target.members else {}
         for peer in self._core.network.views():
             if peer.node in leaving and _is_alive(peer):
-                held[peer.node] = _reported(peer)
+                held[peer.node] = _reported(peer.status or {})
             elif peer.node in target.members and (_is_alive(peer) or peer.node in successors):
-                staying[peer.node] = _reported(peer) if self._is_current(peer) else None
+                staying[peer.node] = _reliable(peer.status or {}) if self._is_current(peer) else None
         found = (obstacle(node, each, staying) for node in leaving if (each := held.get(node)) is not None)
         return next(filter(None, found), None)
 
@@ -119,7 +129,12 @@ def _is_alive(peer: PeerView) -> bool:
     return peer.connected if peer.status_age_ms is None else peer.status_age_ms <= _SILENT_MS
 
 
-def _reported(peer: PeerView) -> Holding | None:
+def _reported(report: Mapping[str, Any]) -> Holding | None:
     with suppress(msgspec.ValidationError):
-        return msgspec.convert((peer.status or {}).get(_FIELD), Holding)
+        return msgspec.convert(report.get(_FIELD), Holding)
     return None
+
+
+def _reliable(report: Mapping[str, Any]) -> Holding | None:
+    held = _reported(report)
+    return held.in_doubt() if held is not None and report.get(_BLOCKED_FIELD) else held

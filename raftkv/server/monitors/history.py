@@ -136,7 +136,7 @@ class HistoryMonitor:
 
     async def flush(self) -> None:
         if self.archive is not None:
-            await self.archive.flush()
+            await self.archive.flush_unless_stalled()
 
     async def close(self) -> None:
         if self.archive is not None and self._worker is not None:

@@ -16,6 +16,7 @@ import pytest
 
 from raftkv.archive import backfill, file, guard
 from raftkv.archive.file import ArchiveFile, State
+from raftkv.archive.records import Cause
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RevisionCompacted, TimedOut
 from raftkv.kv.commands.commands import Purge
@@ -337,3 +338,79 @@ async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) 
     again.wall_ms += 8 * DAY_MS
     assert warnings(again) == {}
     again.file.close()
+
+
+def purge_and_overwrite(node: Archived) -> int:
+    """Returns the revision of the purge. Thinning the key out then joins both gaps into one."""
+    purged = node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), Purge(b"k"))
+    node.run(*[Put(b"k", b"%3000d" % number) for number in range(60)])
+    return purged
+
+
+@pytest.mark.parametrize("has_room_at_once", [True, False])
+async def test_a_key_that_was_once_purged_is_fetched_again(
+    node: Archived, member: Member, has_room_at_once: bool
+) -> None:
+    purge_and_overwrite(node)
+    short = member()
+    await shortage(short, 0.6)
+    short.archive.free_disk_bytes = NEVER if has_room_at_once else short.file.size_bytes
+    task = fetching(short, node)
+    await advance(1000)
+    assert list(warnings(short)) == ([] if has_room_at_once else ["n1/history_cut_short"])
+    short.archive.free_disk_bytes = NEVER
+    await advance(1000)
+    task.cancel()
+    await node.archive.flush()
+    assert (contents(short), warnings(short)) == (contents(node), {})
+
+
+async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
+    node: Archived, member: Member
+) -> None:
+    """The node fetches that change while it is still in the gap, and so empties it."""
+    purged = purge_and_overwrite(node)
+    whole, thinned = member(), member()
+    await shortage(thinned, 0.6)
+    ((_, end, _),) = thinned.file._gaps("revision > ?", 0)
+    await node.archive.flush()
+    with node.file._changing():
+        node.file._remove_until(end - 1, node.wall_ms)
+        node.file._note_loss(Cause.SPACE, node.wall_ms)
+    task = fetching(node, thinned, whole)
+    await advance(3000)
+    task.cancel()
+    for each in (node, whole):
+        each.trim()
+    for revision in range(purged, node.store.revision):
+        assert await node.values(revision) == await whole.values(revision)
+    assert b"hunter2" not in node.file.path.read_bytes()
+
+
+async def test_an_archive_that_hangs_holds_up_no_snapshot_and_says_so(node: Archived) -> None:
+    responds, calls = asyncio.Event(), []
+
+    class HangingThread:
+        async def do(self, call: Callable[[], Any]) -> Any:
+            calls.append(call)
+            await responds.wait()
+            return call()
+
+    node.archive._thread = HangingThread()
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    node.trim()
+    writing = asyncio.create_task(node.archive.write_for_ever())
+    await asyncio.sleep(0)
+    await asyncio.wait_for(node.archive.flush_unless_stalled(), 11)
+    await advance(30_000)
+    assert "doesn't respond" in warnings(node)["n1/archive_blocked"]
+    with pytest.raises(TimedOut, match="doesn't respond"):
+        await node.values(1)
+
+    # Later changes stay where their memory is limited.
+    await node.archive.flush_unless_stalled()
+    assert len(calls) == 2
+    responds.set()
+    await advance(1000)
+    assert (await node.values(1), warnings(node)) == ({b"k": b"1"}, {})
+    writing.cancel()

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from typing import Any
 
+import apsw
 import pytest
 
 from raftkv.archive import backfill
@@ -65,6 +66,34 @@ async def test_the_successor_fetches_the_history_first(tmp_path: Path, may_fetch
         may_fetch.set()
         assert await old.exit_code() == 0
         assert await versions(cluster, new) == 5
+
+
+async def test_a_member_stays_if_its_archive_is_locked_since_its_start(tmp_path: Path) -> None:
+    async with with_history(tmp_path) as (cluster, old):
+        await old.terminate()
+        with closing(apsw.Connection(str(old.data_dir / "archive.sqlite"))) as tool:
+            tool.execute("BEGIN EXCLUSIVE")
+            old.start()
+            await cluster.leader()
+            new = start_new_node(cluster, "n2", old)
+            await add(cluster, new, old, replaces="n1")
+            await asyncio.sleep(PATIENCE_S)
+            assert "still fetching history that only n1 has" in (await row_of(cluster, new, old))["waiting"]
+        assert await old.exit_code() == 0
+        assert await versions(cluster, new) == 5
+
+
+async def test_a_blocked_archive_is_no_copy_of_the_history(tmp_path: Path) -> None:
+    async with with_history(tmp_path, size=2) as (cluster, leader):
+        (other,) = cluster.others(leader)
+        await other.terminate()
+        with closing(apsw.Connection(str(other.data_dir / "archive.sqlite"))) as tool:
+            tool.execute("BEGIN EXCLUSIVE")
+            other.start()
+            await asyncio.sleep(PATIENCE_S)
+            await cluster.leader()
+            refused = await cluster.request("DELETE", leader, f"/v1/cluster/members/{leader.name}?timeout=1s")
+            assert (refused.status, "still fetching" in refused.body["detail"]) == (409, True)
 
 
 @pytest.mark.deep

@@ -9,6 +9,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import ngh2
 import pytest
@@ -17,11 +18,12 @@ from raftkv.api.http.allowance import Allowance
 from raftkv.consensus.types import NodeId
 from raftkv.database.auth import passwords
 from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
+from raftkv.database.database import NodeDatabase
 from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, TooManyRequests
 from raftkv.etcd.formats.messages import class_of
 from raftkv.kv.commands.operations import Put
-from tests.support.api.client import Connection
+from tests.support.api.client import Connection, streamed
 from tests.support.api.node import FakeService, RestNode
 from tests.support.archive.archived import Archived, fetching
 from tests.support.etcd.grpc_client import METHODS
@@ -291,6 +293,49 @@ def test_a_watch_waits_for_history_that_is_being_fetched(loop: MemoryLoop, tmp_p
     loop.call(backfill.cancel)
     node.close()
     other.file.close()
+
+
+@pytest.fixture
+def blocked(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
+    """A node whose archive is blocked until its next write. Only that has the first versions of ``k``."""
+    other = Archived(tmp_path / "archive")
+    other.run(Put(b"k", b"old"), Put(b"k", b"new"))
+    other.trim()
+    node = RestNode(loop)
+    node.run(other.archive.close())
+    node.restart(FakeService(restored(other.machine), cluster_id="cluster", archive_path=other.file.path))
+    assert node.service.archive is not None
+    node.run(node.service.archive.flush())
+    node.service.archive._guard.blocked = "it is locked"
+    yield node
+    node.close()
+
+
+@pytest.mark.parametrize("passes", [True, False])
+def test_a_watch_waits_a_while_for_a_blocked_archive(
+    loop: MemoryLoop, blocked: RestNode, passes: bool
+) -> None:
+    assert blocked.service.archive is not None
+    with loop.connect(blocked.port) as socket:
+        stream = Stream(socket, "Watch", {"create_request": {"key": b"k", "start_revision": 1}})
+        assert stream.next().created
+        loop.skip(10 if passes else 31)
+        blocked.run(blocked.service.archive.flush())
+        message = stream.next()
+    assert (message.canceled, bool(message.compact_revision)) == (not passes, not passes)
+    assert [each.kv.value for each in message.events] == ([b"old", b"new"] if passes else [])
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_watch_of_rest_names_a_blocked_archive(
+    blocked: RestNode, monkeypatch: pytest.MonkeyPatch, has_begun: bool
+) -> None:
+    if has_begun:
+        monkeypatch.setattr(NodeDatabase, "require_history", AsyncMock())
+    with streamed(blocked, "/v1/watch?key=k&from=1") as reply:
+        body = reply.read()
+    assert reply.status == (200 if has_begun else 504)
+    assert (b"because it is locked" in body, b"compacted" in body) == (True, False)
 
 
 def test_a_watch_that_waits_for_history_keeps_the_compacted_revision(
