@@ -165,7 +165,7 @@ ALL = (
     ),
     Mutant(
         "a blocked archive serves what was purged",
-        ((Guard, "check_written", _nothing),),
+        ((Guard, "check_written", _nothing), (Archive, "check_unblocked", _nothing)),
         scenario=scenarios.archive_locked,
     ),
 )
