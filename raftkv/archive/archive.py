@@ -514,7 +514,7 @@ class Archive:
                 async with asyncio.timeout_at(deadline):
                     await progress.wait()
             except TimeoutError:
-                detail = "this node is still fetching the history from the others: ask another, or wait"
+                detail = "this node is still fetching the history from the others: ask another node, or wait"
                 raise TimedOut(detail, retry_after_ms=1000) from None
 
     # -- reading ---------------------------------------------------------------------------------------------

@@ -150,5 +150,5 @@ class Guard:
 
 def blocked_error(reason: str) -> TimedOut:
     """Returns the error for a read of an archive that is blocked. ``reason`` is a clause."""
-    detail = f"this node can't use its archive at the moment, because {reason}: ask another, or wait"
+    detail = f"this node can't use its archive at the moment, because {reason}: ask another node, or wait"
     return TimedOut(detail, retry_after_ms=1000)

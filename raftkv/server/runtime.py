@@ -408,7 +408,10 @@ class NodeRuntime:
                 self._failure = error
             else:
                 self._failure = StartError(f"internal error: {error!r}", EXIT_BROKEN)
-            logger.error("Node failed, stopping", reason=str(self._failure), exc_info=error)
+
+            # A ``StartError`` explains itself, and a traceback would make it look like a bug.
+            traceback = None if isinstance(error, StartError) else error
+            logger.error("Node failed, stopping", reason=str(self._failure), exc_info=traceback)
         self._stop_now.set()
         self._begin_to_stop()
 

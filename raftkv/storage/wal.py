@@ -174,8 +174,8 @@ class Wal:
     def _lost(self, path: Path, what: str) -> StartError:
         return StartError(
             f"{path}: {what} was deleted, moved or replaced while the node ran. The node stops, and may "
-            "have lost writes that it has acknowledged. If it was moved, move it back. If this is the only "
-            f"member, restore a backup. Otherwise: {replacement(self._owner.node_id)}",
+            "have lost writes that it has acknowledged. If it was moved, move it back. If not, it is lost. "
+            f"{replacement(self._owner.node_id)}. If this is the only member, restore a backup instead",
             EXIT_DAMAGED,
         )
 
