@@ -8,6 +8,7 @@ in the same log (``kv/machine/custom_machine.py``).
 from __future__ import annotations
 
 import asyncio
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from types import TracebackType
@@ -55,8 +56,7 @@ def node_config(
     """
     return Config(
         node_id=NodeId(node_id),
-        # The program may change its working directory while the node runs.
-        data_dir=Path(data_dir).absolute(),
+        data_dir=Path(data_dir),
         listen=Address.parse(listen, "listen"),
         peer_listen=Address.parse(peer_listen, "peer_listen"),
         cluster=parse_cluster(cluster),
@@ -78,6 +78,9 @@ class Node:
             machine: Your own state machine, which is replicated together with the keys. Pass an empty one,
                 because the node restores it from its disk. All members need the same kind.
         """
+        # The program may change its working directory while the node runs.
+        if not config.data_dir.is_absolute():
+            config = replace(config, data_dir=config.data_dir.absolute())
         self._config = config
         self._guest = machine
         self._process: NodeRuntime | None = None
