@@ -206,18 +206,27 @@ class _Socket:
         self._written.append(data)
 
     def makefile(self, _: str) -> io.BufferedReader:
-        """Returns a reader for the response. Reading from it sends what was written before."""
-        current_waiter.get().check()
-        progress, _sockets = _sending.get()
-        progress.is_connected, progress.is_reused = True, self._used_s is not None
-        self._unsent, self._written = memoryview(b"".join(self._written)), []
+        """Returns a reader for the response. Reading from it sends what was written before.
+
+        NB: this must not raise. http.client calls it in the constructor of a response, and since Python 3.13,
+        an incomplete response prints a traceback when it is finalized.
+        """
         self._users += 1
         return io.BufferedReader(_Reader(self))
+
+    def _begin_sending(self) -> None:
+        progress, _sockets = _sending.get()
+        progress.is_connected = True
+        progress.is_reused = self._used_s is not None
+        self._unsent = memoryview(b"".join(self._written))
+        self._written = []
 
     def receive_into(self, buffer: Any) -> int:
         waiter = current_waiter.get()
         while True:
             wait_s = min(waiter.check(), _CHECK_S)
+            if self._written:
+                self._begin_sending()
             was_sending = bool(self._unsent)
             is_stuck = was_sending and self._send_some()
 
