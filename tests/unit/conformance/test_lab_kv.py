@@ -119,6 +119,16 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     scenario = SCENARIOS[name]
     monkeypatch.setattr(run_module, "draw_plan", lambda *_: scenario.plan())
     probes, outcomes = Counter[str](), Counter[str]()
+
+    # The checks at the end of a run restart nodes, too. These starts don't belong to the scenario.
+    during_faults = Counter[str]()
+    end_faults = run_module.Simulation.end_faults
+
+    def count_and_end_faults(simulation: run_module.Simulation) -> None:
+        during_faults.update(simulation.world.probes)
+        end_faults(simulation)
+
+    monkeypatch.setattr(run_module.Simulation, "end_faults", count_and_end_faults)
     for seed in range(SEEDS):
         report = play(seed)
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
@@ -130,7 +140,7 @@ def test_generic(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     assert bool(probes["fault split"]) is scenario.partitions
     assert bool(probes["frame lost"]) is scenario.unreliable
     assert bool(probes["Snapshot taken"]) is scenario.snapshots
-    assert bool(probes["start from a snapshot"]) is (scenario.snapshots and scenario.crashes)
+    assert bool(during_faults["start from a snapshot"]) is (scenario.snapshots and scenario.crashes)
     assert probes["snapshot installed"] or not scenario.long_cuts
     if not (scenario.crashes or scenario.partitions or scenario.unreliable or scenario.long_cuts):
         # NB: at the end the simulator leaves a minority behind, with what its clients asked just then.
