@@ -336,10 +336,7 @@ class UpgradeUnfinished(RaftkvError):
 
 
 class Overloaded(RaftkvError):
-    """There are too many connections, or there is too little memory for the requests in progress.
-
-    The node may also be too far behind the others to check the request's credentials.
-    """
+    """There are too many connections, or there is too little memory for the requests in progress."""
 
     status, code, title = 503, "overloaded", "Node is overloaded"
 

@@ -22,7 +22,7 @@ from typing import Protocol
 from raftkv.database import Database
 from raftkv.database.auth.usage import Usage, require_share
 from raftkv.database.authorized import UserDatabase
-from raftkv.errors import Overloaded, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
+from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, TimedOut, Unauthenticated
 from raftkv.kv.store.fair_share import NO_USER, FairShares
 
 # A request that only shows the node's state waits this long for the latest users and tokens.
@@ -85,7 +85,7 @@ class Admission:
 
         While ``accounts.is_open``, this returns the node's own database, so a caller may skip it.
 
-        Raises the errors of ``RequestCredentials.find_user`` and ``Accounts.catch_up``, ``Overloaded``,
+        Raises the errors of ``RequestCredentials.find_user`` and ``Accounts.catch_up``, ``NoQuorum``,
         ``PermissionDenied`` for a user without any role, and ``UserLimit``.
         """
         accounts = self._accounts
@@ -125,7 +125,9 @@ class Admission:
             if not self._accounts.may_be_required:
                 raise
             detail = "this node is behind the others, and can't check credentials yet: use another node"
-            raise Overloaded(detail, leader=error.leader, retry_after_ms=1000) from error
+
+            # Released clients and programs expect this code from a node that is still catching up.
+            raise NoQuorum(detail, leader=error.leader, retry_after_ms=1000) from error
 
     def take_share(self, user: str) -> None:
         """Count a request of ``user`` as in progress, until ``return_share``. Raises ``UserLimit``."""
