@@ -59,7 +59,10 @@ def test_a_node_that_is_behind_can_check_no_new_token(node: RestNode, sent: Sent
     node.service.staleness, node.service.barrier_error = 60_000.0, too_far_behind(None)
     with Connection(node) as client:
         reply = client.request(method, path, bearer("unknown here"), body)
-    assert (reply.status, b"can't check credentials yet" in reply.body) == (503, True)
+
+    # etcd's clients recognize a node without a quorum by etcd's own text.
+    reason = b"etcdserver: request timed out" if sent is ETCD_PUT else b"can't check credentials yet"
+    assert (reply.status, reason in reply.body) == (503, True)
 
 
 @in_each_api
