@@ -63,10 +63,11 @@ def _rejections(node: str, status: Conditions) -> _Warnings:
 
 
 def _damage(node: str, status: Conditions) -> _Warnings:
-    damage = status["damage"]
-    if damage["found"]:
-        pending = ", which it hasn't replaced yet" if damage["files"] else ""
-        yield f"{node}/damage", f"{node} has found damaged files{pending}: check its disk and its log"
+    if status["damage"]["files"]:
+        yield (
+            f"{node}/damage",
+            f"{node} has found damaged files, which it hasn't replaced yet: check its disk and its log",
+        )
 
 
 def _disk(node: str, status: Conditions) -> _Warnings:

@@ -70,9 +70,11 @@ def test_a_store_that_is_nearly_full(reporting: Reporting, used: int, is_shown: 
 
 
 @pytest.mark.parametrize(("found", "files"), [(0, []), (1, []), (1, ["wal.log"])])
-def test_damage_is_shown(reporting: Reporting, found: int, files: list[str]) -> None:
+def test_damage_is_shown_until_the_files_are_replaced(
+    reporting: Reporting, found: int, files: list[str]
+) -> None:
     said = run_at(reporting(LEADER | {"damage": {"found": found, "files": files}}), "status").stderr
-    assert ("n1 has found damaged files" in said, "hasn't replaced" in said) == (bool(found), bool(files))
+    assert ("n1 has found damaged files" in said) == bool(files)
 
 
 def test_a_condition_of_the_cluster_is_shown_once_whichever_nodes_are_asked(reporting: Reporting) -> None:

@@ -17,7 +17,7 @@ CONDITIONS: dict[str, dict[str, Any]] = {
     "n1/no_data": {"knows_members": False},
     "n1/waiting_for/n2": {"waiting_for": {"n2": "it is down"}},
     "n1/rejected_by/n2": {"rejected_by": {"n2": "an older copy"}},
-    "n1/damage": {"damage": {"found": 1, "files": []}},
+    "n1/damage": {"damage": {"found": 1, "files": ["wal.log"]}},
     "n1/disk_full": {"disk_full": True},
     "n1/replication_paused": {"replication_paused": True},
     "n1/alarm": {"alarm": "the data differs"},
