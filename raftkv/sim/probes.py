@@ -137,6 +137,7 @@ PROBES = (
     "lost disk rejected",
     "member outside the core recovered",
     "member replaced",
+    "member replaced after the faults",
     "members changed",
     "history compacted",
     "history read",

@@ -3,7 +3,7 @@
 Safety is checked after every step, and liveness at the end. A random majority, the *core*, is repaired, while
 the other nodes stay down or disconnected. Within a limited virtual time, all pending requests must be
 answered, the core must agree on the state, and a write and a read through each of its nodes must succeed.
-At last, the other members are repaired, too, and all must return to full health (``node/health.py``).
+At last, the others are repaired or replaced, and all must return to full health (``node/health.py``).
 """
 
 from __future__ import annotations
@@ -53,6 +53,9 @@ RECOVERY_TIMEOUTS = 30
 # Once all initial members run, they must create the cluster within this time. One answer may take seconds.
 BOOTSTRAP_TIMEOUT_MS = 30_000.0
 POLL_MS = 5.0
+
+# A new member copies the whole log, so a replacement may take this many times as long as a recovery.
+_REPLACEMENT_RECOVERIES = 10
 
 
 class NotLive(Exception):
@@ -241,6 +244,10 @@ class Simulation:
         """How long a healthy majority may take to recover."""
         return RECOVERY_TIMEOUTS * self.plan.timing.election_timeout_max_ms + self.plan.timeout_ms
 
+    def members(self) -> list[SimServer]:
+        """Returns the servers of the last committed membership."""
+        return [self.servers[name] for name in self.checks.membership.members]
+
     def _are_members(self, servers: Sequence[SimServer]) -> bool:
         return all(server.name in self.checks.membership.members for server in servers)
 
@@ -255,8 +262,7 @@ class Simulation:
     def _is_created(self) -> bool:
         """Whether the cluster exists, and all its members have joined."""
         self._start_members()
-        members = [self.servers[name] for name in self.checks.membership.members]
-        return all(server.is_replaced or not server.durable.is_blank for server in members)
+        return all(server.is_replaced or not server.durable.is_blank for server in self.members())
 
     def _members_are_stable(self) -> bool:
         """Whether there is a leader, and no membership change is in progress."""
@@ -294,30 +300,47 @@ class Simulation:
     def _check_recovery(self, core: Sequence[SimServer]) -> None:
         """Repairs the members outside ``core``, and checks that all return to full health.
 
-        Two kinds of members need an operator: those on a replaced disk, and those that refuse to start
-        because of damage.
+        An operator only steps in for members that have lost their data, and replaces one after the other.
         """
-        others = [self.servers[name] for name in self.checks.membership.members]
-        others = [server for server in others if server not in core]
+        members = self.members()
         for server in self.servers.values():
-            if server not in core and (server.is_replaced or server not in others):
+            if server not in core and (server.is_replaced or server not in members):
                 server.kill()
-        others = [server for server in others if not server.is_replaced]
+        others = [server for server in members if server not in core and not server.is_replaced]
         self.world.note("all members are healed")
         self.network.heal_all()
         self.heal(others)
-        self.until_healthy(lambda: [*core, *(each for each in others if each.is_up or not each.is_damaged)])
+        self.until_healthy(lambda: [server for server in members if not self._has_lost_its_data(server)])
         self.world.probes["member outside the core recovered"] += any(each.is_up for each in others)
+        for server in filter(self._has_lost_its_data, members):
+            self._replace(server, core)
+        self.until_healthy(lambda: members)
 
-    def until_healthy(self, members: Callable[[], Sequence[SimServer]]) -> None:
-        """Runs until the servers that ``members`` returns agree, and have no ailment. Raises ``NotLive``."""
+    def _has_lost_its_data(self, server: SimServer) -> bool:
+        """Whether ``server`` is down, because it has another disk, or damage that it may not repair."""
+        return not server.is_up and (server.is_replaced or (server.is_damaged and not self.plan.repairs))
+
+    def _replace(self, server: SimServer, core: Sequence[SimServer]) -> None:
+        operator = self.faults.operator
+        # Without faults, no request needs to be given up while it is being carried out.
+        operator.timeout_ms = self.recovery_ms / 3
+        operator.replace(server)
+        within_ms = _REPLACEMENT_RECOVERIES * self.recovery_ms
+        self.until(within_ms, lambda: operator.replacing is None, core, f"{server.name} isn't replaced")
+        self.world.probes["member replaced after the faults"] += 1
+
+    def until_healthy(self, members: Callable[[], Sequence[SimServer]], within_ms: float = 0.0) -> None:
+        """Runs until the servers that ``members`` returns agree, and have no ailment.
+
+        Raises ``NotLive`` after ``within_ms``, or by default after ``recovery_ms``.
+        """
 
         def is_healthy() -> bool:
             servers = members()
             return self.has_converged(servers) and not any(map(ailments, servers))
 
         try:
-            self.until(self.recovery_ms, is_healthy, members(), "not all members have recovered")
+            self.until(within_ms or self.recovery_ms, is_healthy, members(), "not all members have recovered")
         except NotLive as error:
             found = [f"{server.name}: {each}" for server in members() for each in ailments(server)]
             raise NotLive("; ".join([*found, str(error)])) from None

@@ -39,6 +39,9 @@ class Operator:
         self.replacing: SimServer | None = None
         self._requested: type[Change] | None = None
 
+        # Each request may take this long.
+        self.timeout_ms = context.plan.timeout_ms
+
         # The last request times out at this time.
         self._timeout_at_ms = 0.0
 
@@ -61,7 +64,7 @@ class Operator:
         # The same request is only repeated after its timeout, because it may still be carried out.
         is_pending = type(change) is self._requested and self._world.now_ms < self._timeout_at_ms
         if change is not None and not is_pending:
-            self._requested, self._timeout_at_ms = type(change), self._world.now_ms + self._plan.timeout_ms
+            self._requested, self._timeout_at_ms = type(change), self._world.now_ms + self.timeout_ms
             if isinstance(change, AddLearner):
                 self._prepare(server)
             self._request(change)
@@ -86,5 +89,5 @@ class Operator:
         servers = [server for server in members if server.takes_requests]
         if servers:
             asked = self._random.choice([each for each in servers if each.leads] or servers)
-            request = partial(asked.change_members, change, force=False, timeout_ms=self._plan.timeout_ms)
+            request = partial(asked.change_members, change, force=False, timeout_ms=self.timeout_ms)
             self._world.after(0.0, request)

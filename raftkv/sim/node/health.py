@@ -2,19 +2,25 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from raftkv.sim.node.server import SimServer
 
 
-def ailments(server: SimServer) -> list[str]:
-    """Returns what keeps ``server`` from being a healthy member. The list is empty if nothing does."""
+def ailments(server: SimServer, true_warnings: Collection[str] = ()) -> list[str]:
+    """Returns what keeps ``server`` from being a healthy member. The list is empty if nothing does.
+
+    ``true_warnings`` names the warnings of which the caller has verified that their cause persists.
+    """
     if server.node is None or not server.is_open:
         return ["it doesn't serve"]
     service, node = server.node.service, server.node.replica.node
-    warnings = dict(service.summary()["warnings"])
+    found = [text for name, text in service.summary()["warnings"].items() if name not in true_warnings]
 
-    # Damage isn't a cause that passes: a node asks for a check of its disk until it is restarted.
-    warnings.pop(f"{server.name}/damage", None)
-    found = list(warnings.values())
+    # An operator may have added a learner that is to stay one.
+    learner = node.membership.learner(node.node_id)
+    if node.node_id not in node.membership.voters and (learner is None or learner.promote):
+        found.append("it is no voter")
     if node.is_paused:
         found.append("it takes no entries")
     if node.unfit:

@@ -4,7 +4,7 @@ move them die. Groups are restored, copied and moved to new addresses (``restore
 
 After each change of a group's state machine, no shard may be served by two groups that are part of the store,
 and each copy of the table must have one owner for each shard. In the end, the groups are repaired. Then all
-restores and moves must end, and each shard must be served.
+restores and moves must end, each shard must be served, and all members must return to full health.
 """
 
 from __future__ import annotations
@@ -98,6 +98,8 @@ class SimStore:
         home.until(_SETTLED_WITHIN_MS, lambda: not self.clients.pending, servers)
         for group in self.groups:
             self._writes.check(group.name, group.machine)
+        for group in self._live.values():
+            group.until_healthy(group.members, _SETTLED_WITHIN_MS)
 
     def _members(self) -> list[SimServer]:
         """Returns the servers of the groups that are part of the store."""
