@@ -36,6 +36,10 @@ class RequestCredentials(Protocol):
         """Whether the user can only be found with recent accounts."""
         ...
 
+    def may_be_new(self) -> bool:
+        """Whether newer accounts could accept them. That is never so for the root token of another node."""
+        ...
+
     async def find_user(self, deadline: float) -> UserDatabase:
         """Return the user's database, and note it for the audit log, because the request may yet be rejected.
 
@@ -85,8 +89,9 @@ class Admission:
 
         While ``accounts.is_open``, this returns the node's own database, so a caller may skip it.
 
-        Raises the errors of ``RequestCredentials.find_user`` and ``Accounts.catch_up``, ``NoQuorum``,
-        ``PermissionDenied`` for a user without any role, and ``UserLimit``.
+        Raises the errors of ``RequestCredentials.find_user``, ``Accounts.catch_up`` and
+        ``AccountsCheck.catch_up``, ``NoQuorum``, ``PermissionDenied`` for a user without any role, and
+        ``UserLimit``.
         """
         accounts = self._accounts
         deadline = asyncio.get_running_loop().time() + (_STATE_TIMEOUT_S if shows_state else timeout_s)
@@ -103,14 +108,21 @@ class Admission:
                     raise
         if not accounts.required:
             return self._database
+        checked_version = accounts.version
         try:
             database = await credentials.find_user(deadline)
         except (Unauthenticated, PermissionDenied):
-            if must_catch_up or accounts.are_known(for_write=True) or not credentials.depend_on_accounts():
-                raise
-
             # The credentials may have been created since this node last heard from a leader.
-            await self._catch_up(deadline)
+            if not (must_catch_up or accounts.are_known(for_write=True)) and credentials.depend_on_accounts():
+                await self._catch_up(deadline)
+
+            # They may also have been created since this group last heard from the home cluster.
+            if self._database.sharding.shards is not None and credentials.may_be_new():
+                await self._database.shard_admin.accounts_check.catch_up(deadline)
+
+            # A second check of a wrong password would count as a second guess.
+            if accounts.version == checked_version:
+                raise
             database = await credentials.find_user(deadline)
         session = database.session
         session.require_role()

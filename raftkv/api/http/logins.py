@@ -28,7 +28,7 @@ from raftkv.database import NodeDatabase
 from raftkv.database.auth.accounts import ROOT
 from raftkv.database.auth.etcd_logins import PREFIX as LOGIN_PREFIX
 from raftkv.database.auth.passwords import Source
-from raftkv.database.auth.sessions import Authentication, Session
+from raftkv.database.auth.sessions import Authentication, Session, looks_like_token
 from raftkv.database.authorized import UserDatabase
 from raftkv.errors import Unauthenticated
 
@@ -207,6 +207,10 @@ class HttpCredentials:
 
     def depend_on_accounts(self) -> bool:
         return self._logins.depends_on_accounts(self._http)
+
+    def may_be_new(self) -> bool:
+        scheme, _, token = self._http.headers.get(HEADER, "").partition(" ")
+        return looks_like_token(token.strip()) if scheme.lower() == "bearer" else self.depend_on_accounts()
 
     async def find_user(self, deadline: float) -> UserDatabase:
         """Raises the errors of ``Logins.find``, and ``NotInStore``."""

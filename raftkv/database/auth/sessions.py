@@ -24,6 +24,11 @@ _TOKEN = re.compile(rf"raftkv~({TOKEN_ID})~([A-Za-z0-9_-]{{43}})")
 _MAX_REMEMBERED = 10_000  # passwords
 
 
+def looks_like_token(text: str) -> bool:
+    """Returns whether ``text`` has the form of the tokens that ``Accounts`` creates."""
+    return _TOKEN.fullmatch(text) is not None
+
+
 @dataclass(slots=True, eq=False, repr=False)
 class Session:
     """A user whose credentials were checked. ``credential`` describes them, without any secret."""

@@ -9,6 +9,7 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
+from raftkv.database.sharding.accounts_check import AccountsCheck
 from raftkv.database.sharding.group_status import ask_each, confirm_waiting, look, report, send_step
 from raftkv.database.sharding.groups import GroupClient, GroupHost, OwnGroup
 from raftkv.database.sharding.restoring import Confirmation, Confirmed, Connect, Found, inspect
@@ -46,6 +47,7 @@ class ShardAdmin:
         # ``own`` answers the calls to this group, and ``_client`` makes this node's own calls to it.
         self.own = OwnGroup(host, machine, self.change_table)
         self._client = GroupClient(self.own)
+        self.accounts_check = AccountsCheck(host.sharding, self.groups)
 
     def groups(self) -> dict[str, GroupClient]:
         """All groups that this node knows."""

@@ -24,6 +24,7 @@ from raftkv.api.http.allowance import ITEM_BYTES, SMALL_BYTES, Allowance
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.events import SharedEvents
 from raftkv.database import Database
+from raftkv.database.auth.sessions import looks_like_token
 from raftkv.database.auth.usage import Usage
 from raftkv.database.authorized import UserDatabase
 from raftkv.database.etcd.held_rows import HeldRows
@@ -246,6 +247,11 @@ class EtcdCall:
         # A call for data waits whatever its token is, so that it never reads a log that is partly applied.
         if not self.method.shows_state:
             return True
+        return self.context.logins.etcd_depends_on_accounts(self.token, self.connection.transport)
+
+    def may_be_new(self) -> bool:
+        if self.token:
+            return looks_like_token(self.token.removeprefix("Bearer "))
         return self.context.logins.etcd_depends_on_accounts(self.token, self.connection.transport)
 
     async def find_user(self, deadline: float) -> UserDatabase:

@@ -1,0 +1,90 @@
+"""Makes sure that a node of a sharded store has the latest accounts, before it rejects credentials.
+
+The home cluster acknowledges a new token even if a group hasn't received it yet. So a node asks the home
+cluster for the version of the accounts, and waits for its group's copy of that version (decision 119).
+
+Any client can cause that question by guessing. So a node asks one question at a time, at a limited rate, and
+all requests that waited for a question share its answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from math import inf
+
+from raftkv.database.sharding.group_status import Groups, call_deadline
+from raftkv.database.sharding.sharding import Sharding
+from raftkv.errors import NoQuorum, RaftkvError
+
+# The shortest time between two questions, and between two looks at the group's copy.
+_INTERVAL_S = 0.05
+
+# A request waits at most this long, whatever its timeout is, because its client isn't known.
+_MAX_WAIT_S = 10.0
+
+
+class AccountsCheck:
+    def __init__(self, sharding: Sharding, groups: Callable[[], Groups]) -> None:
+        """``groups`` returns the store's groups by name."""
+        self._sharding = sharding
+        self._groups = groups
+        self._one_at_a_time = asyncio.Lock()
+        self._asked_s = -inf
+        # Questions are numbered. These are the last one that was asked, and the last one that has ended.
+        self._asked = 0
+        self._ended = 0
+        # This is the result of the question ``_ended``. It is None if the home cluster didn't answer.
+        self._version: int | None = None
+
+    async def catch_up(self, deadline: float) -> None:
+        """Returns once this node has all changes that the home cluster has acknowledged before the call.
+
+        Raises ``NoQuorum``, or ``NotInStore`` if this group gets no changes of the accounts.
+        """
+        if not self._sharding.has_accounts:
+            self._sharding.require_member()
+        try:
+            async with asyncio.timeout_at(min(deadline, asyncio.get_running_loop().time() + _MAX_WAIT_S)):
+                version = await self._latest_version()
+                while version is not None and not self._has(version):  # noqa: ASYNC110
+                    await asyncio.sleep(_INTERVAL_S)
+        except TimeoutError:
+            version = None
+        if version is None:
+            raise NoQuorum(
+                "this node can't check these credentials yet: they may be new, and it can't get the latest "
+                "users and tokens from the home cluster. Nothing was changed. Try again",
+                retry_after_ms=1000,
+            )
+
+    async def _latest_version(self) -> int | None:
+        """Returns the result of a question that begins after this call."""
+        loop = asyncio.get_running_loop()
+
+        # NB: the answer to a question that is under way may be older than the credentials.
+        needed = self._asked + 1
+        async with self._one_at_a_time:
+            if self._ended < needed:
+                await asyncio.sleep(max(0.0, self._asked_s + _INTERVAL_S - loop.time()))
+                self._asked += 1
+                self._asked_s = loop.time()
+                self._version = await self._ask()
+                self._ended = self._asked
+            return self._version
+
+    async def _ask(self) -> int | None:
+        table = self._sharding.table
+        if table is None:
+            return None
+
+        # The answer is shared, so it must not depend on the timeout of one request.
+        try:
+            return await self._groups()[table.home].accounts_version(deadline=call_deadline())
+        except RaftkvError:
+            return None
+
+    def _has(self, version: int) -> bool:
+        # A node of the home cluster has asked itself, and has caught up to answer.
+        table = self._sharding.table
+        return self._sharding.is_home or (table is not None and table.accounts_version >= version)

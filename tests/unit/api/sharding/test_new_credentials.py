@@ -1,0 +1,136 @@
+"""A group rejects credentials only if it has the home cluster's latest accounts."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from math import inf
+
+import pytest
+
+from raftkv.errors import NoQuorum
+from tests.support.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, basic, bearer, create_accounts
+from tests.support.api.groups import Groups
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+Headers = list[tuple[str, str]]
+
+GUESS = bearer(f"raftkv~reader~{'0' * 12}~{'A' * 43}")
+STATUS = "/v1/status"
+READ = "/v1/kv/k"
+
+
+@pytest.fixture
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    """Only ``settle`` copies the accounts from the home cluster to the other group."""
+    with closing(Groups(loop, ROOT_TOKEN)) as groups:
+        create_accounts(groups.home)
+        groups.move("g2")
+        yield groups
+
+
+def new_token(home: RestNode) -> Headers:
+    accounts = home.service.database.accounts
+    _, token = home.run(accounts.create_token("reader", ttl_s=None, description="", deadline=inf))
+    return bearer(token)
+
+
+def new_user(home: RestNode) -> Headers:
+    accounts = home.service.database.accounts
+    home.run(accounts.put_user("new", roles=["reader"], password=HASHED, deadline=inf))
+    return basic("new", PASSWORD)
+
+
+def note_questions(groups: Groups, monkeypatch: pytest.MonkeyPatch, delay_s: float) -> list[float]:
+    """Delay the answers of the home cluster. Return the times at which it has read the accounts' version."""
+    own, times_s = groups.home.service.database.shard_admin.own, []
+    original = own.call
+
+    async def call(method: str, *arguments: object, deadline: float) -> object:
+        result = await original(method, *arguments, deadline=deadline)
+        if method == "accounts_version":
+            times_s.append(asyncio.get_running_loop().time())
+            await asyncio.sleep(delay_s)
+        return result
+
+    monkeypatch.setattr(own, "call", call)
+    return times_s
+
+
+@pytest.mark.parametrize("kind", ["token", "user"])
+def test_new_credentials_are_checked_when_the_copy_arrives(groups: Groups, kind: str) -> None:
+    groups.headers = new_token(groups.home) if kind == "token" else new_user(groups.home)
+    for node, path in ((groups.other, READ), (groups.other, STATUS), (groups.home, READ)):
+        reply = groups.ask(node, "GET", path)
+        assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "no_quorum", "not_applied")
+
+    waiting = groups.send(groups.other, "GET", READ)
+    groups.other.run(asyncio.sleep(1))
+    groups.settle()
+    assert waiting.reply().json["code"] == "key_not_found"
+
+
+def test_invalid_credentials_are_rejected_while_the_home_cluster_answers(groups: Groups) -> None:
+    def statuses(*credentials: Headers) -> list[int]:
+        found = []
+        for groups.headers in credentials:
+            found += [groups.ask(node, "GET", STATUS).status for node in (groups.home, groups.other)]
+        return found
+
+    known = new_token(groups.home)
+    groups.settle()
+    unknown = (GUESS, basic("reader", "wrong"), basic("nobody", PASSWORD))
+    assert set(statuses(*unknown)) == {401}
+
+    groups.home.service.barrier_error = NoQuorum("no leader")
+    assert set(statuses(*unknown)) == {503}
+
+    # A node that gets 401 for one root token tries its others.
+    assert set(statuses([], bearer("the-root-token-of-another-group"))) == {401}
+    groups.headers = known
+    assert groups.ask(groups.other, "GET", READ).json["code"] == "key_not_found"
+
+
+def test_an_answer_from_before_the_token_is_not_used(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+    questions_s = note_questions(groups, monkeypatch, delay_s=3)
+    groups.headers = GUESS
+    guess = groups.send(groups.other, "GET", READ)
+    groups.home.wait(lambda: len(questions_s) == 1)
+    groups.headers = new_token(groups.home)
+    valid = groups.send(groups.other, "GET", READ)
+    assert (guess.reply().status, valid.reply().status) == (401, 503)
+
+
+def test_guesses_share_questions_at_a_limited_rate(groups: Groups, monkeypatch: pytest.MonkeyPatch) -> None:
+    questions_s = note_questions(groups, monkeypatch, delay_s=0)
+    groups.headers = GUESS
+    at_once = [groups.send(groups.other, "GET", READ) for _ in range(10)]
+    assert {each.reply().status for each in at_once} == {401}
+    assert len(questions_s) <= 2
+
+    questions_s.clear()
+    assert {groups.ask(groups.other, "GET", READ).status for _ in range(21)} == {401}
+    assert questions_s[-1] - questions_s[0] > 0.99
+
+
+def test_a_guess_waits_for_a_limited_time(groups: Groups) -> None:
+    new_token(groups.home)
+    groups.headers = GUESS
+    waiting = groups.send(groups.other, "GET", f"{READ}?timeout=20s")
+    groups.other.run(asyncio.sleep(11))
+    groups.settle()
+    assert waiting.reply().status == 503
+
+
+def test_a_wrong_password_counts_as_one_guess(groups: Groups) -> None:
+    groups.headers = basic("reader", "wrong")
+    assert [groups.ask(groups.other, "GET", READ).status for _ in range(11)] == [401] * 10 + [429]
+
+
+def test_a_removed_group_rejects_no_new_token(groups: Groups) -> None:
+    assert groups.ask(groups.home, "DELETE", "/v1/groups/g2").status == 200
+    groups.settle()
+    groups.headers = new_token(groups.home)
+    assert groups.ask(groups.other, "GET", STATUS).json["code"] == "not_in_store"
