@@ -1,16 +1,20 @@
 """Run a node with planted faults: ``python -m tests.support.cluster.buggy DIRECTORY serve ...``.
 
 A fault is active while a file with its name exists in DIRECTORY. Everything else is the real node.
+The command ``backup`` has its own faults.
 """
 
 from __future__ import annotations
 
+import errno
+import os
 import sys
 import time
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+from raftkv.backup.continuous.directory import Directory
 from raftkv.cli import main
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.server.driver import Driver
@@ -38,10 +42,23 @@ def hang(switch: Path) -> None:
         time.sleep(0.05)
 
 
+def lack_space(_switch: Path) -> None:
+    raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+
+
+def skip_minutes(switch: Path) -> None:
+    """Put the clock forward by a minute for each byte in ``switch``."""
+    original = time.monotonic
+    time.monotonic = lambda: original() + (60 * switch.stat().st_size if switch.exists() else 0)
+
+
 if __name__ == "__main__":
     switches = Path(sys.argv.pop(1))
     plant(Driver, "barrier", switches / "reads-fail", fail)
     plant(ShardAdmin, "report", switches / "task-fails", fail)
     plant(disk, "_sync", switches / "disk-hangs", hang)
     plant(SnapshotWriter, "append", switches / "snapshots-hang", hang)
+    if sys.argv[1] == "backup":
+        plant(Directory, "create", switches / "destination-is-full", lack_space)
+        skip_minutes(switches / "minutes-pass")
     main()

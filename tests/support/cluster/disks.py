@@ -67,3 +67,10 @@ def strace(directory: Path, fault: str) -> list[str]:
     command = ["strace", "-D", "-f", *strace_options(fault, directory / "strace.out")]
     # With --seccomp-bpf, a node starts a second faster, but strace can't inject signals.
     return command if fault.startswith("signal=") else [*command, "--seccomp-bpf"]
+
+
+def damage_log(node: Node, data: bytes) -> None:
+    """Change the first byte of ``data`` in the node's newest log file."""
+    with max(node.data_dir.glob("wal-*.log")).open("r+b") as log:
+        log.seek(log.read().index(data))
+        log.write(bytes([data[0] ^ 1]))

@@ -11,10 +11,9 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
+from typing import Protocol
 
 import aiohttp
-
-from tests.support.cluster.harness import Node
 
 RULES = Path(__file__).parents[3] / "deploy" / "alerts.yml"
 
@@ -25,10 +24,20 @@ _FIRING = 'ALERTS{alertstate="firing", alertname!~"RaftkvSlowDisk|RaftkvOverload
 Samples = dict[str, float]
 
 
-async def scrape(node: Node, headers: Mapping[str, str]) -> Samples:
-    """Return the node's metrics and ``up``. Like Prometheus, this counts any error as down."""
+class Target(Protocol):
+    """A process that serves metrics: a node, or a continuous backup."""
+
+    @property
+    def port(self) -> int: ...
+
+    @property
+    def url(self) -> str: ...
+
+
+async def scrape(target: Target, headers: Mapping[str, str]) -> Samples:
+    """Return the target's metrics and ``up``. Like Prometheus, this counts any error as down."""
     try:
-        async with aiohttp.request("GET", f"{node.url}/metrics", headers=headers) as response:
+        async with aiohttp.request("GET", f"{target.url}/metrics", headers=headers) as response:
             response.raise_for_status()
             lines = (await response.text()).splitlines()
     except aiohttp.ClientError:
@@ -41,7 +50,7 @@ async def scrape(node: Node, headers: Mapping[str, str]) -> Samples:
 class Prometheus:
     """``jobs`` has the scrape job of each target. Call ``check`` to verify all expectations."""
 
-    jobs: dict[Node, str]
+    jobs: dict[Target, str]
     headers: Mapping[str, str] = field(default_factory=dict)
     interval_s: int = 15
     scrapes: list[Samples] = field(default_factory=list)
@@ -50,10 +59,10 @@ class Prometheus:
     async def scrape(self) -> None:
         """Scrape all targets once. Their only labels are ``job`` and ``instance``."""
         samples = {}
-        for node, job in self.jobs.items():
-            for series, value in (await scrape(node, self.headers)).items():
+        for target, job in self.jobs.items():
+            for series, value in (await scrape(target, self.headers)).items():
                 name, _, labels = series.removesuffix("}").partition("{")
-                samples[f'{name}{{job="{job}",instance="{node.port}",{labels}}}'] = value
+                samples[f'{name}{{job="{job}",instance="{target.port}",{labels}}}'] = value
         self.scrapes.append(samples)
 
     def hold(self, minutes: int) -> None:

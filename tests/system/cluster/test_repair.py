@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
+from tests.support.cluster.disks import damage_log
 from tests.support.cluster.harness import ERROR_PREFIX, Cluster, Node, running
 
 EXIT_DAMAGED = 65
@@ -22,9 +23,7 @@ async def put_all(cluster: Cluster, numbers: range) -> None:
 
 
 def damage(node: Node, number: int) -> None:
-    with max(node.data_dir.glob("wal-*.log")).open("r+b") as log:
-        log.seek(log.read().index(value(number).encode()))
-        log.write(b"w")
+    damage_log(node, value(number).encode())
 
 
 async def expect_all(cluster: Cluster, count: int) -> None:

@@ -6,17 +6,9 @@ tests:
   - name: a healthy cluster
     interval: 15s
     input_series:
-      - {series: 'up{job="raftkv-backup", instance="b1"}', values: "1x120"}
-      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", instance="b1", group="g1"}', values: "5x120"}
-      - {series: 'raftkv_backup_losses_total{job="raftkv-backup", instance="b1"}', values: "0x120"}
-      - {series: 'raftkv_backup_refused_writes_total{job="raftkv-backup", instance="b1"}', values: "0x120"}
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="mail"}', values: "30x120"}
       - {series: 'raftkv_queue_jobs{job="raftkv", instance="n1", queue="mail", state="dead"}', values: "0x120"}
-      - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "0x120"}
-      - {series: 'raftkv_history_cut_short{job="raftkv", instance="n1"}', values: "0x120"}
-      - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "0x120"}
-      - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "0x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "+Inf+0x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "700000x120"}
@@ -29,17 +21,9 @@ tests:
   - name: every problem at once
     interval: 15s
     input_series:
-      - {series: 'up{job="raftkv-backup", instance="b2"}', values: "0x120"}
-      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", instance="b1", group="g1"}', values: "0+15x120"}
-      - {series: 'raftkv_backup_losses_total{job="raftkv-backup", instance="b1"}', values: "0+1x120"}
-      - {series: 'raftkv_backup_refused_writes_total{job="raftkv-backup", instance="b1"}', values: "0+1x120"}
-      - {series: 'raftkv_data_differs{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_has_leader{job="jobs", instance="q1"}', values: "1x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="jobs", instance="q1", queue="mail"}', values: "900+15x120"}
       - {series: 'raftkv_queue_jobs{job="jobs", instance="q1", queue="mail", state="dead"}', values: "2x120"}
-      - {series: 'raftkv_history_cut_short{job="raftkv", instance="n1"}', values: "1x120"}
-      - {series: 'raftkv_damage_found_total{job="raftkv", instance="n1"}', values: "1x120"}
-      - {series: 'raftkv_repairing{job="raftkv", instance="n1"}', values: "1x120"}
       - {series: 'raftkv_store_bytes{job="raftkv", instance="n1"}', values: "950x120"}
       - {series: 'raftkv_quota_bytes{job="raftkv", instance="n1"}', values: "1000x120"}
       - {series: 'raftkv_certificate_expiry_timestamp_seconds{job="raftkv", instance="n1"}', values: "600000x120"}
@@ -53,16 +37,9 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples:
-          - {labels: '{alertname="RaftkvBackupDamaged"}', value: 1}
-          - {labels: '{alertname="RaftkvBackupFull"}', value: 1}
-          - {labels: '{alertname="RaftkvBackupLags"}', value: 2}
           - {labels: '{alertname="RaftkvCertificateExpires"}', value: 1}
-          - {labels: '{alertname="RaftkvDamageFound"}', value: 1}
-          - {labels: '{alertname="RaftkvDataDiffers"}', value: 1}
           - {labels: '{alertname="RaftkvDeadLetters"}', value: 1}
-          - {labels: '{alertname="RaftkvHistoryCutShort"}', value: 1}
           - {labels: '{alertname="RaftkvOverloaded"}', value: 1}
           - {labels: '{alertname="RaftkvQueueStuck"}', value: 1}
-          - {labels: '{alertname="RaftkvRepairIncomplete"}', value: 1}
           - {labels: '{alertname="RaftkvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftkvStoreNearQuota"}', value: 1}

@@ -11,18 +11,23 @@ import shutil
 import sqlite3
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager, closing
+from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
+from contextlib import asynccontextmanager, closing, contextmanager
+from math import inf
 from pathlib import Path
+from secrets import token_urlsafe
+from typing import NamedTuple
 
 import pytest
 
+from raftkv.launcher import free_ports
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.cluster.access import TOKEN_VARIABLE, credentials
+from tests.support.cluster.disks import damage_log
 from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.prometheus import Prometheus, scrape
+from tests.support.cluster.prometheus import Prometheus, Target, scrape
 from tests.support.patience import patient_nodes  # noqa: F401
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 pytestmark = pytest.mark.skipif(
     shutil.which("promtool") is None, reason="promtool isn't installed (Debian: prometheus)"
@@ -66,6 +71,13 @@ async def until_reported(
     await until(is_reported, f"{series} is {value}")
 
 
+async def until_positive(target: Target, series: str) -> None:
+    async def is_positive() -> bool:
+        return (await scrape(target, credentials())).get(series, 0) > 0
+
+    await until(is_positive, f"{series} is positive")
+
+
 async def until_connected(cluster: Cluster) -> None:
     for peer in cluster.nodes:
         await until_reported(cluster.others(peer), f'raftkv_peer_connected{{peer="{peer.name}"}}', 1)
@@ -104,6 +116,28 @@ async def running_with_bugs(
         for node in cluster.nodes:
             node.kill()
             node.log_path.write_text(re.sub(r".*planted bug.*\n", "", node.log_path.read_text()))
+
+
+class Backup(NamedTuple):
+    """The address of a continuous backup's metrics."""
+
+    port: int
+    url: str
+
+
+@contextmanager
+def backup_with_bugs(directory: Path, node: Node) -> Iterator[Backup]:
+    """Run a continuous backup to ``directory/backup``, with faults as in ``running_with_bugs``."""
+    (port,) = free_ports(1)
+    command = [sys.executable, "-m", "tests.support.cluster.buggy", str(directory), "backup"]
+    command += ["--follow", str(directory / "backup"), "--metrics-listen", f"127.0.0.1:{port}"]
+    command += ["--endpoints", node.url, "--token-file", str(directory / "root.token")]
+    command += ["--timeout", f"{DEADLINE_S}s"]
+    with subprocess.Popen(command) as process:
+        try:
+            yield Backup(port, f"http://127.0.0.1:{port}")
+        finally:
+            process.kill()
 
 
 def test_the_other_alerts_are_raised_by_their_problems() -> None:
@@ -437,4 +471,134 @@ async def test_an_archive_that_is_locked_and_later_lost(tmp_path: Path) -> None:
         node.start()
         await scrape_when("raftkv_history_lost", 1)
         prometheus.expect(warning={"RaftkvHistoryLost": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_a_history_that_outgrows_its_archive(tmp_path: Path) -> None:
+    async with running(tmp_path, 1, options=["--archive-bytes", str(1 << 20)]) as cluster:
+        (node,) = cluster.nodes
+        prometheus = Prometheus({node: "raftkv"}, credentials())
+        for _ in range(8):
+            assert (await cluster.put(node, "k", token_urlsafe(200_000))).status < 300
+        await until_reported([node], "raftkv_history_cut_short", 1)
+        await prometheus.scrape()
+    prometheus.expect(warning={"RaftkvHistoryCutShort": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_a_node_whose_data_differs(tmp_path: Path) -> None:
+    """That node exits, so the others must raise the alert."""
+    async with running(tmp_path, options=CALM, start=False) as cluster:
+        *sound, wrong = cluster.nodes
+        wrong.program = (sys.executable, "-m", "tests.support.cluster.corrupted", "poisoned")
+        for node in cluster.nodes:
+            node.start()
+        await until_connected(cluster)
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
+        await cluster.put(sound[0], "poisoned", "value")
+        await wrong.exit_code()
+        await until_reported(sound, "raftkv_data_differs", 1)
+        await prometheus.scrape()
+    prometheus.expect(critical={"RaftkvDataDiffers": 2})
+    prometheus.check(tmp_path)
+
+
+async def test_a_repair_that_waits_for_the_other_nodes(tmp_path: Path) -> None:
+    async with running(tmp_path, options=CALM) as cluster:
+        damaged, *others = cluster.nodes
+        prometheus = Prometheus({damaged: "raftkv"}, credentials())
+        for value in ("to be damaged", "intact"):
+            assert (await cluster.put(damaged, "k", value)).status < 300
+        for node in cluster.nodes:
+            await cluster.caught_up(node)
+        await cluster.until(lambda: all(node.starts_registered() for node in cluster.nodes), "all starts")
+        for node in cluster.nodes:
+            node.kill()
+        damage_log(damaged, b"to be damaged")
+        damaged.start()
+        await until_reported([damaged], "raftkv_repairing", 1)
+        await prometheus.scrape()
+        prometheus.hold(minutes=11)
+        warnings = {"RaftkvDamageFound": 1, "RaftkvNodeWithoutLeader": 1, "RaftkvPeerDisconnected": 2}
+        prometheus.expect(critical=NO_QUORUM | {"RaftkvRepairIncomplete": 1}, warning=warnings)
+
+        for node in others:
+            node.start()
+        await until_connected(cluster)
+        await until_reported([damaged], "raftkv_repairing", 0)
+        await until_reported([damaged], "raftkv_damaged_files", 0)
+        await until_reported([damaged], "raftkv_has_leader", 1)
+        await prometheus.scrape()
+        prometheus.expect(warning={"RaftkvDamageFound": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_a_damaged_file_that_is_not_replaced(tmp_path: Path) -> None:
+    switch = tmp_path / "snapshots-hang"
+    options = ["--scrub-interval", "100ms", "--disk-timeout-ms", "600000"]
+    async with running_with_bugs(tmp_path, 1, options) as cluster:
+        (node,) = cluster.nodes
+        prometheus = Prometheus({node: "raftkv"}, credentials())
+        assert (await cluster.put(node, "k", "to be damaged")).status < 300
+        switch.touch()
+        damage_log(node, b"to be damaged")
+        await until_positive(node, "raftkv_damaged_files")
+        await prometheus.scrape()
+        prometheus.hold(minutes=11)
+        prometheus.expect(critical={"RaftkvRepairIncomplete": 1}, warning={"RaftkvDamageFound": 1})
+
+        switch.unlink()
+        await until_reported([node], "raftkv_damaged_files", 0)
+        await prometheus.scrape()
+        prometheus.expect(warning={"RaftkvDamageFound": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_a_backup_that_loses_objects_runs_out_of_space_lags_and_stops(tmp_path: Path) -> None:
+    async with running(tmp_path, 1) as cluster:
+        (node,) = cluster.nodes
+        with backup_with_bugs(tmp_path, node) as backup:
+            prometheus = Prometheus({backup: "raftkv-backup"}, interval_s=60)
+
+            async def is_recent() -> bool:
+                return (await scrape(backup, {})).get("raftkv_backup_lag_seconds", inf) < 30
+
+            async def lags_a_minute_later() -> bool:
+                with (tmp_path / "minutes-pass").open("a") as minutes:
+                    minutes.write(".")
+                return (await scrape(backup, {}))["raftkv_backup_lag_seconds"] > 60
+
+            await until(lambda: any((tmp_path / "backup").glob("*.snap")), "the first snapshot")
+            await until(is_recent, "the backup is recent")
+            await prometheus.scrape()
+            prometheus.hold(minutes=20)
+            prometheus.expect_none_so_far()
+
+            for each in (tmp_path / "backup").glob("*.snap"):
+                each.unlink()
+            await until_positive(backup, "raftkv_backup_losses_total")
+            await prometheus.scrape()
+            prometheus.expect(warning={"RaftkvBackupDamaged": 1})
+
+            (tmp_path / "destination-is-full").touch()
+            assert (await cluster.put(node, "k", "v")).status < 300
+            await until_positive(backup, "raftkv_backup_refused_writes_total")
+            await prometheus.scrape()
+            both = {"RaftkvBackupDamaged": 1, "RaftkvBackupFull": 1}
+            prometheus.expect(warning=both)
+
+            node.kill()
+            await until(lags_a_minute_later, "the backup lags")
+            await prometheus.scrape()
+            prometheus.hold(minutes=2)
+            prometheus.expect(warning=both | {"RaftkvBackupLags": 1})
+
+            (tmp_path / "destination-is-full").unlink()
+            node.start()
+            await until(is_recent, "the backup has caught up")
+            await prometheus.scrape()
+            prometheus.expect(warning=both)
+        await prometheus.scrape()
+        prometheus.hold(minutes=61)
+        prometheus.expect(warning={"RaftkvBackupLags": 1})
     prometheus.check(tmp_path)
