@@ -3,7 +3,8 @@
 - A thread writes the lines. The descriptor stays blocking, because other processes may share it.
 - If too many lines wait, the oldest are dropped, and a line in their place says how many. So the last words
   before an exit are kept.
-- An exit waits for the reader, but only briefly.
+- An exit waits for the reader, but only briefly. Later lines, such as those of other exit handlers, are
+  written directly, because the thread may not run any more.
 - A regular file has no reader to wait for. It is written directly, so that a crash loses no line.
 """
 
@@ -61,6 +62,10 @@ class LineWriter(io.RawIOBase):
         # This many lines are missing before those that wait.
         self._dropped = 0
         self._is_writing = False
+        self._is_finished = False
+
+        # Whether the exit has waited for the reader in vain.
+        self._has_given_up = False
         self._changed = threading.Condition()
         self._thread = threading.Thread(target=self._run, name="raftkv-stderr", daemon=True)
 
@@ -75,6 +80,9 @@ class LineWriter(io.RawIOBase):
 
     def write(self, data: Any) -> int:
         lines = bytes(data)
+        if self._is_finished:
+            self._write_directly(lines)
+            return len(lines)
         with self._changed:
             self._waiting.append(lines)
             self._waiting_bytes += len(lines)
@@ -95,7 +103,18 @@ class LineWriter(io.RawIOBase):
             if not self._changed.wait_for(self._is_idle, _EXIT_WAIT_S):
                 while len(self._waiting) > _LAST_LINES:
                     self._drop_oldest()
-                self._changed.wait_for(self._is_idle, _EXIT_WAIT_S)
+                self._has_given_up = not self._changed.wait_for(self._is_idle, _EXIT_WAIT_S)
+            self._is_finished = True
+
+    def _write_directly(self, data: bytes) -> None:
+        """Write without the thread, and give up for good if the reader makes it wait too long."""
+        with suppress(OSError):
+            while data and not self._has_given_up:
+                if select.select([], [self._fd], [], _EXIT_WAIT_S)[1]:
+                    # A pipe that is writable takes this much without blocking.
+                    data = data[os.write(self._fd, data[: select.PIPE_BUF]) :]
+                else:
+                    self._has_given_up = True
 
     def _is_idle(self) -> bool:
         return not (self._waiting or self._is_writing)

@@ -95,6 +95,27 @@ def test_the_last_words_reach_a_pipe() -> None:
     assert done.stderr.startswith(b"Error: /dev/null: can't be used as data directory")
 
 
+LATE = """
+import atexit, sys
+from raftkv.base.stderr import never_block_on_stderr
+
+atexit.register(lambda: print("late", "x" * int(sys.argv[1]), file=sys.stderr))
+never_block_on_stderr()
+print("early", file=sys.stderr)
+"""
+
+
+def test_lines_of_later_exit_handlers_reach_a_pipe() -> None:
+    command = [sys.executable, "-c", LATE, "10000"]
+    done = subprocess.run(command, capture_output=True, timeout=DEADLINE_S, check=True)
+    assert done.stderr.split() == [b"early", b"late", b"x" * 10_000]
+
+
+def test_an_exit_handler_may_write_more_than_is_read() -> None:
+    with subprocess.Popen([sys.executable, "-c", LATE, "2000000"], stderr=subprocess.PIPE) as child:
+        assert child.wait(DEADLINE_S) == 0
+
+
 FLOOD = """
 from raftkv.base import logs
 
