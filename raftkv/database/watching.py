@@ -81,7 +81,7 @@ class Watch:
         Call it before ``pull``. From then on, ``pull`` says that there are more changes, instead of raising
         ``Compacted``. Without ``with_previous``, the loaded changes lack their old rows.
 
-        Raises ``TimedOut`` while the archive is blocked. Then try again later, or call ``give_up``.
+        Raises ``TimedOut`` while the archive is blocked. Then try again later.
         """
         self._uses_archive = self._archive is not None
         if self._archive is None or self._loaded is not None or not self._watcher.is_behind:
@@ -100,10 +100,6 @@ class Watch:
             oldest = known if isinstance(known, int) else self._archive.oldest_revision
             in_memory = self._hub.store.history.compacted
             self._loaded = Compacted(min(oldest, in_memory) if oldest > self.position else in_memory)
-
-    def give_up(self) -> None:
-        """Lets ``pull`` raise ``Compacted``, after ``load`` has failed."""
-        self._loaded = Compacted(self._hub.store.history.compacted)
 
     def can_load(self, revision: int) -> bool:
         """Returns whether the archive has the changes of ``revision``, and that is later than the watch's

@@ -23,7 +23,7 @@ from raftkv.database.watching import Change, Compacted, Watch
 from raftkv.errors import PermissionDenied, RaftkvError, TimedOut, TooManyRequests, Unauthenticated, UserLimit
 from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
-from raftkv.etcd.api.status import Status, status_of
+from raftkv.etcd.api.status import Code, Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, key_value, slices
 from raftkv.kv.commands.etcd import EtcdRange
 from raftkv.kv.store.row import MAX_REVISION, client_key, item_of
@@ -54,9 +54,10 @@ _SMALL_BYTES = 16 << 10
 _MAX_COMPACTED = 100
 _PAUSE_S = 0.05
 
-# A watch waits this long for a blocked archive. Then it ends as compacted, so that its client reads the
-# current state: many clients would never ask another node.
+# A watch waits for a blocked archive. If its client has sent ``hasleader``, and so prefers an error to an
+# outage, the stream ends after this long.
 _BLOCKED_S = 30.0
+_RETRY_S = 0.5
 
 
 @method("etcdserverpb.Watch.Watch", "watch", is_read=True, waits=True)
@@ -101,21 +102,8 @@ class _Watched:
     is_quiet: bool = True
     # The watch has waited for a blocked archive since this time.
     blocked_s: float | None = None
-
-
-async def _load(watched: _Watched) -> bool:
-    """Prepares the next pull. Returns False if that must wait for a blocked archive."""
-    try:
-        await watched.watch.load(with_previous=watched.with_previous)
-    except TimedOut:
-        now_s = asyncio.get_running_loop().time()
-        if watched.blocked_s is None:
-            watched.blocked_s = now_s
-        if now_s < watched.blocked_s + _BLOCKED_S:
-            return False
-        watched.watch.give_up()
-    watched.blocked_s = None
-    return True
+    # This timer makes the watch try the archive again.
+    retry: asyncio.TimerHandle | None = None
 
 
 class _WatchStream:
@@ -177,6 +165,9 @@ class _WatchStream:
                 for each in list(self._watches.values()):
                     while each.id in self._watches and each.watch.position < revision:
                         await self._pull(each, until=revision)
+                        if each.blocked_s is not None:
+                            # No answer would be true, and waiting would hold up the other watches.
+                            return
                 await self._call.send({"header": self._call.header(revision), "watch_id": _NO_WATCH})
 
     async def _create(self, request: Message) -> None:
@@ -245,10 +236,11 @@ class _WatchStream:
             return self._wake(watched.id)
         if size_bytes := opened.load_bytes:
             await call.allowance.wait_and_reserve(size_bytes)
-        if not await _load(watched):
-            call.allowance.release_reservation()
-            await asyncio.sleep(_PAUSE_S)
-            return self._wake(watched.id)
+        try:
+            await opened.load(with_previous=watched.with_previous)
+        except TimedOut as error:
+            return self._wait_for_archive(watched, error)
+        watched.blocked_s = None
         try:
             changes, more = opened.pull(until)
 
@@ -277,6 +269,17 @@ class _WatchStream:
             if was_quiet and watched.with_progress and opened.position == call.database.revision:
                 await call.send({"header": call.header(), "watch_id": watched.id})
         return None
+
+    def _wait_for_archive(self, watched: _Watched, error: TimedOut) -> None:
+        """Lets the watch try again soon, while the others go on. Raises ``Status`` to end the stream."""
+        loop = asyncio.get_running_loop()
+        if watched.blocked_s is None:
+            watched.blocked_s = loop.time()
+        if self._call.needs_leader and loop.time() >= watched.blocked_s + _BLOCKED_S:
+            raise Status(Code.UNAVAILABLE, f"raftkv: {error.detail}")
+        if watched.retry is not None:
+            watched.retry.cancel()
+        watched.retry = loop.call_later(_RETRY_S, self._wake, watched.id)
 
     async def _send(self, watched: _Watched, changes: Sequence[Change], position: int) -> None:
         """Sends ``changes``, which are all changes up to the revision ``position``.

@@ -311,19 +311,41 @@ def blocked(loop: MemoryLoop, tmp_path: Path) -> Iterator[RestNode]:
     node.close()
 
 
-@pytest.mark.parametrize("passes", [True, False])
-def test_a_watch_waits_a_while_for_a_blocked_archive(
-    loop: MemoryLoop, blocked: RestNode, passes: bool
+OLD_VERSIONS = {"create_request": {"key": b"k", "start_revision": 1}}
+
+
+@pytest.mark.parametrize(("hasleader", "blocked_s"), [("false", 600), ("true", 20)])
+def test_a_watch_waits_for_a_blocked_archive(
+    loop: MemoryLoop, blocked: RestNode, hasleader: str, blocked_s: int
 ) -> None:
     assert blocked.service.archive is not None
     with loop.connect(blocked.port) as socket:
-        stream = Stream(socket, "Watch", {"create_request": {"key": b"k", "start_revision": 1}})
+        stream = Stream(socket, "Watch", OLD_VERSIONS, hasleader=hasleader)
         assert stream.next().created
-        loop.skip(10 if passes else 31)
+        loop.skip(blocked_s)
         blocked.run(blocked.service.archive.flush())
-        message = stream.next()
-    assert (message.canceled, bool(message.compact_revision)) == (not passes, not passes)
-    assert [each.kv.value for each in message.events] == ([b"old", b"new"] if passes else [])
+        assert [each.kv.value for each in stream.next().events] == [b"old", b"new"]
+
+
+def test_a_client_that_wants_errors_can_resume_elsewhere(loop: MemoryLoop, blocked: RestNode) -> None:
+    with loop.connect(blocked.port) as socket:
+        stream = Stream(socket, "Watch", OLD_VERSIONS, hasleader="true")
+        assert stream.next().created
+        loop.skip(31)
+        assert [code for *_, code in blocked.service.histograms.etcd_calls] == ["Unavailable"]
+        assert stream.next() is None
+
+
+def test_a_watch_that_waits_for_the_archive_holds_up_no_other(loop: MemoryLoop, blocked: RestNode) -> None:
+    with loop.connect(blocked.port) as socket:
+        stream = Stream(socket, "Watch", OLD_VERSIONS)
+        assert stream.next().created
+        stream.send({"progress_request": {}})
+        loop.skip(1)
+        stream.send({"create_request": {"key": b"other"}})
+
+        # An answer about the progress would come first, and be wrong.
+        assert stream.next().created
 
 
 @pytest.mark.parametrize("has_begun", [False, True])
