@@ -9,10 +9,10 @@ The node keeps running whatever happens to the file: see ``guard.py``.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol, TypedDict, TypeVar
+from typing import TypedDict, TypeVar
 
 from raftkv.archive import sqlite
 from raftkv.archive.file import KEPT_VERSIONS, ArchiveFile, State
@@ -33,6 +33,7 @@ from raftkv.archive.records import (
     Skipped,
     Span,
 )
+from raftkv.archive.watchdog import HUNG, HUNG_S, Thread, Watchdog
 from raftkv.base.logs import get_logger
 from raftkv.base.moments import as_text
 from raftkv.base.text import format_duration, size_text
@@ -55,11 +56,12 @@ _EARLY_WRITE_BYTES = 4 << 20
 _BACKPRESSURE_BYTES = 8 << 20
 # Writes only wait if this node has accepted 1/64 of that memory: a change is far larger than a short key.
 _OWN_SHARE = 64
-# Writes and snapshots wait at most this long for the archive.
-_STALLED_S = 10.0
-# A write that takes this long blocks the archive, until it ends.
-_HUNG_S = 30.0
-_HUNG = "its disk doesn't respond"
+# Writes, snapshots and a stop wait at most this long for the archive.
+_MAX_WAIT_S = 10.0
+# Snapshots and a stop don't wait for a thread that has made no progress for this long.
+_STALLED_S = 2.0
+# A commit shows no progress, so the thread also gets the time of this many of the log's fsyncs.
+_COMMIT_FSYNCS = 5
 # Beyond this much added memory, the disk is too slow. The changes are dropped, and left to the backfill.
 _MAX_WAITING_BYTES = 64 << 20
 # A change takes this much memory, besides its rows.
@@ -79,10 +81,6 @@ _FETCH_WAIT_S = 2.0
 
 # A call of the file raises the first after damage, and the second while the archive is blocked.
 FILE_ERRORS = (RevisionCompacted, TimedOut)
-
-
-class Thread(Protocol):
-    async def do(self, call: Callable[[], T]) -> T: ...
 
 
 class ArchiveStatus(TypedDict):
@@ -122,18 +120,22 @@ class Archive:
         busy_prefixes: Sequence[bytes] = (),
         min_bytes: int = 0,
         is_log_waiting: Callable[[], bool] = lambda: False,
+        log_fsync_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         """Creates the archive, and subscribes to the changes of ``machine``.
 
         ``cluster_ms`` returns the current cluster time, by which changes expire. Stored keys with one of the
         ``busy_prefixes`` give way, as the keys of recipes do. A full disk doesn't shrink the archive below
-        ``min_bytes``. ``is_log_waiting`` returns whether the node's log waits for disk space.
+        ``min_bytes``. ``is_log_waiting`` returns whether the node's log waits for disk space, and
+        ``log_fsync_s`` how long its last fsync took.
         """
         self._busy_prefixes = (*RECIPE_PREFIXES, *busy_prefixes)
-        self._machine, self._store, self._file, self._thread = machine, machine.store, file, thread
+        self._machine, self._store, self._file = machine, machine.store, file
+        self._thread = Watchdog(file, thread)
         self._max_bytes, self._max_age_ms, self._cluster_ms = max_bytes, max_age_ms, cluster_ms
         self._min_bytes = min_bytes
         self._is_log_waiting = is_log_waiting
+        self._log_fsync_s = log_fsync_s
         self._guard = Guard(file, _MAX_WAITING_BYTES)
         # The archive had this much room when changes last didn't fit.
         self._lacking_room_bytes = 0.0
@@ -157,7 +159,6 @@ class Archive:
         # Changes up to this revision were skipped, as by a snapshot. The file may not know that yet.
         self._skipped = 0
         self._is_due = asyncio.Event()
-        self._is_hung = False
         # Reads take turns, so that a write waits for at most one read.
         self._reading = asyncio.Lock()
         self._removing = asyncio.Lock()
@@ -204,7 +205,7 @@ class Archive:
         return (
             _BACKPRESSURE_BYTES < self._added_bytes < _OWN_SHARE * self.accepted_bytes
             and self._guard.blocked is None
-            and asyncio.get_running_loop().time() < self._flushed_s + _STALLED_S
+            and asyncio.get_running_loop().time() < self._flushed_s + _MAX_WAIT_S
         )
 
     def note_snapshot(self) -> None:
@@ -253,11 +254,22 @@ class Archive:
 
     async def flush_unless_stalled(self) -> None:
         """Like ``flush``, but only waits for a limited time. A write that has begun still goes on."""
-        # Changes that are handed to a thread that hangs would escape the limit of their memory.
-        if not self._is_hung:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(_STALLED_S):
-                    await self.flush()
+        if not await self._run_unless_stalled(self.flush):
+            logger.warning("The archive is behind: a crash now would lose its last changes")
+            self._is_due.set()
+
+    async def _run_unless_stalled(self, work: Callable[[], Awaitable[None]]) -> bool:
+        """Waits for ``work`` while the thread makes progress, up to a limit. Returns whether it has ended.
+
+        A thread that is stalled gets no work, because changes would escape the limit of their memory there.
+        """
+        quiet_s = _STALLED_S + _COMMIT_FSYNCS * self._log_fsync_s()
+        try:
+            async with asyncio.timeout(_MAX_WAIT_S), self._thread.timeout(min(quiet_s, _MAX_WAIT_S)):
+                await work()
+        except TimeoutError:
+            return False
+        return True
 
     async def _do(self, call: Callable[[], T]) -> T:
         """Runs a call of the file in the thread. Raises ``FILE_ERRORS``."""
@@ -275,7 +287,7 @@ class Archive:
 
     @property
     def _blocked(self) -> str | None:
-        return _HUNG if self._is_hung else self._guard.blocked
+        return HUNG if self._thread.is_quiet_for(HUNG_S) else self._guard.blocked
 
     def check_unblocked(self) -> None:
         """Raises ``TimedOut`` if the archive is blocked."""
@@ -291,21 +303,12 @@ class Archive:
         """
         while True:
             self._is_due.clear()
-            timer = asyncio.get_running_loop().call_later(_HUNG_S, self._note_hang)
-            try:
-                await self.flush()
-            finally:
-                timer.cancel()
-                self._is_hung = False
+            await self.flush()
             earliest_s = self._machine.wall_clock() / 1000 + _MIN_WAIT_S
             wait_s = _MIN_WAIT_S + (turn() * WRITE_EVERY_S - earliest_s) % WRITE_EVERY_S
             with suppress(TimeoutError):
                 async with asyncio.timeout(wait_s):
                     await self._is_due.wait()
-
-    def _note_hang(self) -> None:
-        logger.warning("The archive is blocked, waiting", file=str(self._file.path), reason=_HUNG)
-        self._is_hung = True
 
     async def remove_for_ever(self) -> None:
         while True:
@@ -388,6 +391,18 @@ class Archive:
         return {key: count for key, count in left.items() if count > KEPT_VERSIONS}
 
     async def close(self) -> None:
+        """Writes the waiting changes and closes the file, unless the thread is stalled or takes too long."""
+        if not await self._run_unless_stalled(self._flush_and_close):
+            logger.warning(
+                "Stopping without waiting for the archive: the next start takes its last changes from the "
+                "log, or from the other members",
+                file=str(self._file.path),
+            )
+            # Otherwise the file would stay locked for the next node in this process.
+            self._thread.later(self._file.close)
+        self._thread.stop()
+
+    async def _flush_and_close(self) -> None:
         await self.flush()
         with suppress(*FILE_ERRORS):
             await self._do(self._file.close)
@@ -530,9 +545,12 @@ class Archive:
 
         # Only the regular writes try whether a blocked archive works again.
         self.check_unblocked()
-        async with self._reading:
-            await self.flush()
-            return await self._do(checked)
+        try:
+            async with self._thread.timeout(HUNG_S), self._reading:
+                await self.flush()
+                return await self._do(checked)
+        except TimeoutError:
+            raise blocked_error(HUNG) from None
 
     @property
     def oldest_revision(self) -> int:

@@ -59,6 +59,8 @@ _STEP_BYTES = 8 << 20
 # Removing needs space for the journal. So after a full disk, the steps begin with this size, and then double.
 _FIRST_STEP_BYTES = 16 << 10
 _BUSY_KEYS = 10_000
+# A statement counts a step after this many of SQLite's instructions. Each time, it must wait for the GIL.
+_PROGRESS_INSTRUCTIONS = 1_000_000
 # This position is after any change of a revision.
 _LAST_POSITION = 1 << 62
 _COLUMNS = ", ".join([*ChangeRecord._fields, "checksum"])
@@ -162,6 +164,8 @@ class ArchiveFile:
         self.losses = 0
         # This number rises whenever the file has got changes from another member.
         self.gains = 0
+        # This number rises with each statement, and during a long one.
+        self.steps = 0
         self._step_bytes = _STEP_BYTES
         # Up to this revision and position, all changes of keys that give way have been removed.
         self._gave_way_until = 0, 0
@@ -173,6 +177,8 @@ class ArchiveFile:
             if not self.is_known and self.path.exists():
                 self.size_bytes = self.path.stat().st_size
             self._connection = sqlite.connect(self.path, syncs=self._syncs)
+            self._connection.exec_trace = self._begin_statement
+            self._connection.set_progress_handler(self._continue_statement, _PROGRESS_INSTRUCTIONS)
             if self._first_value("SELECT count(*) FROM sqlite_schema"):
                 self.state = self._stored_state()
                 loss = self._first_value("SELECT json FROM state LIMIT 1 OFFSET 1")
@@ -185,6 +191,16 @@ class ArchiveFile:
                     self._connection.execute(_SCHEMA)
             self.is_known = True
         return self._connection
+
+    def _begin_statement(self, *_: object) -> bool:
+        """Counts a step. Returns True, which lets the statement run."""
+        self.steps += 1
+        return True
+
+    def _continue_statement(self) -> bool:
+        """Counts a step. Returns False, because True would interrupt the statement."""
+        self.steps += 1
+        return False
 
     def _stored_state(self) -> State:
         state = msgspec.json.decode(self._first_value("SELECT json FROM state") or b"", type=State)

@@ -71,6 +71,7 @@ class HistoryMonitor:
                 busy_prefixes=[stored_key(os.fsencode(each)) for each in config.archive_busy_prefix],
                 min_bytes=min(_MAX_KEPT_BYTES, config.archive_bytes // _KEPT_SHARE),
                 is_log_waiting=lambda: core.disk.statistics().is_full,
+                log_fsync_s=lambda: core.disk.statistics().last_fsync_s,
             )
 
     def _cluster_ms(self) -> int:

@@ -11,6 +11,7 @@ from raftkv.archive import backfill
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import Report
+from raftkv.archive.watchdog import Thread
 from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
@@ -32,9 +33,18 @@ class SameThread:
         await asyncio.sleep(0)
         return result
 
+    def later(self, call: Callable[[], object]) -> None:
+        call()
+
 
 class Archived(Driven):
-    def __init__(self, path: Path, machine: KvMachine | None = None, max_bytes: int = 1 << 30) -> None:
+    def __init__(
+        self,
+        path: Path,
+        machine: KvMachine | None = None,
+        max_bytes: int = 1 << 30,
+        thread: Thread | None = None,
+    ) -> None:
         """The prefix ``busy/`` gives way."""
         super().__init__()
         self.machine = machine or self.machine
@@ -45,7 +55,7 @@ class Archived(Driven):
         self.archive = Archive(
             self.machine,
             self.file,
-            SameThread(),
+            thread or SameThread(),
             max_bytes=max_bytes,
             max_age_ms=7 * DAY_MS,
             cluster_ms=lambda: self.time_ms,

@@ -24,7 +24,9 @@ from raftkv.kv.commands.operations import Delete, Put, Txn
 from tests.support.api.statuses import warnings_with
 from tests.support.archive.archived import DAY_MS, NEVER, Archived, fetching
 from tests.support.kv.driven import restored
+from tests.support.logs import capture_logs
 from tests.support.scale import spread
+from tests.support.server.in_memory import MemoryWorker
 from tests.support.virtual_time import advance
 
 Member = Callable[..., Archived]
@@ -387,30 +389,44 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     assert b"hunter2" not in node.file.path.read_bytes()
 
 
-async def test_an_archive_that_hangs_holds_up_no_snapshot_and_says_so(node: Archived) -> None:
-    responds, calls = asyncio.Event(), []
-
-    class HangingThread:
-        async def do(self, call: Callable[[], Any]) -> Any:
-            calls.append(call)
-            await responds.wait()
-            return call()
-
-    node.archive._thread = HangingThread()
+async def test_an_archive_that_hangs_says_so_and_catches_up(tmp_path: Path) -> None:
+    thread = MemoryWorker()
+    node = Archived(tmp_path / "archive", thread=thread)
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
     node.trim()
+    await node.archive.flush()
+    thread.pause()
     writing = asyncio.create_task(node.archive.write_for_ever())
-    await asyncio.sleep(0)
-    await asyncio.wait_for(node.archive.flush_unless_stalled(), 11)
-    await advance(30_000)
+    reading = asyncio.create_task(node.values(1))
+    with capture_logs() as logs:
+        await advance(29_000)
+        assert not reading.done()
+        await advance(5_000)
+    assert [each["event"] for each in logs] == ["The archive is blocked, waiting"]
     assert "doesn't respond" in warnings(node)["n1/archive_blocked"]
+    assert "doesn't respond" in str(reading.exception())
     with pytest.raises(TimedOut, match="doesn't respond"):
         await node.values(1)
 
     # Later changes stay where their memory is limited.
+    node.run(Put(b"k", b"3"))
+    calls = len(thread.waiting)
     await node.archive.flush_unless_stalled()
-    assert len(calls) == 2
-    responds.set()
-    await advance(1000)
+    assert len(thread.waiting) == calls
+    thread.resume()
+    await advance(1)
+    assert node.archive.state.span.until == node.store.revision
     assert (await node.values(1), warnings(node)) == ({b"k": b"1"}, {})
     writing.cancel()
+    node.file.close()
+
+
+async def test_writes_and_long_statements_show_progress(node: Archived) -> None:
+    await node.archive.flush()
+    steps = node.file.steps
+    node.run(*[Put(b"k", b"v")] * 2_000)
+    await node.archive.flush()
+    assert node.file.steps >= steps + 10
+    steps = node.file.steps
+    assert node.file._first_value("SELECT count(*) FROM changes, changes") == 4_000_000
+    assert node.file.steps > steps + 1

@@ -1,0 +1,107 @@
+"""Snapshots and a stop wait for an archive that is busy or slow, but not for one that hangs."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from pathlib import Path
+
+import pytest
+
+from raftkv import Node
+from raftkv.archive.archive import Archive
+from raftkv.storage.disk import DiskStatistics
+from tests.support.logs import capture_logs
+from tests.support.server.embedded import configs, running
+from tests.support.server.in_memory import MemoryDisk, MemoryWorker
+
+
+def archive_of(node: Node) -> Archive:
+    archive = node._started._history.archive
+    assert archive is not None
+    return archive
+
+
+def thread_of(node: Node) -> MemoryWorker:
+    thread = node._started._history._worker
+    assert isinstance(thread, MemoryWorker)
+    return thread
+
+
+async def put(node: Node) -> int:
+    async with node.client(learn=False) as client:
+        return (await client.put("k", "later")).revision
+
+
+async def take_snapshot(node: Node) -> None:
+    await node._started._snapshots.own.take()
+
+
+async def virtual_s(work: Awaitable[object]) -> float:
+    loop = asyncio.get_running_loop()
+    began_s = loop.time()
+    await asyncio.wait_for(work, 60)
+    return loop.time() - began_s
+
+
+Action = Callable[[Node], Awaitable[object]]
+both = pytest.mark.parametrize("action", [take_snapshot, Node.stop])
+
+
+@both
+@pytest.mark.parametrize(("hung_s", "limit_s"), [(0, 2.5), (4, 0.2), (60, 0.2)])
+async def test_a_hang_is_not_waited_for(tmp_path: Path, action: Action, hung_s: int, limit_s: float) -> None:
+    async with running(configs(tmp_path, 1)[0]) as node:
+        thread = thread_of(node)
+        thread.pause()
+        await asyncio.sleep(hung_s)
+        await put(node)
+        with capture_logs() as logs:
+            took_s = await virtual_s(action(node))
+        thread.resume()
+    assert took_s < limit_s
+    assert any(each["log_level"] == "warning" and "archive" in each["event"] for each in logs)
+
+
+@both
+@pytest.mark.parametrize("is_disk_slow", [False, True])
+@pytest.mark.parametrize("write_s", [6, 30])
+async def test_a_long_write_is_waited_for_up_to_a_limit(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, action: Action, is_disk_slow: bool, write_s: int
+) -> None:
+    async with running(configs(tmp_path, 1)[0]) as node:
+        archive, thread = archive_of(node), thread_of(node)
+        if is_disk_slow:
+            monkeypatch.setattr(MemoryDisk, "statistics", lambda _: DiskStatistics(last_fsync_s=2.0))
+
+        async def write() -> None:
+            for _ in range(write_s):
+                await asyncio.sleep(1)
+                archive._file.steps += not is_disk_slow
+            thread.resume()
+
+        thread.pause()
+        revision = await put(node)
+        writing = asyncio.create_task(write())
+        assert await virtual_s(action(node)) < 10.5
+        assert (archive.state.span.until == revision) == (write_s < 10)
+        await writing
+
+
+async def test_a_stop_without_the_archive_loses_no_history(tmp_path: Path) -> None:
+    config = configs(tmp_path, 1)[0]
+    async with running(config) as node:
+        await archive_of(node).flush()
+        thread = thread_of(node)
+        thread.pause()
+        await asyncio.sleep(4)
+        revision = await put(node)
+
+    # The next node in this process finds the file locked, until the old thread goes on.
+    async with running(config) as node:
+        await asyncio.sleep(2)
+        assert archive_of(node).is_blocked
+        thread.resume()
+        await asyncio.sleep(2)
+        changes, _ = await archive_of(node).changes(b"k", None, 0)
+    assert [each[0] for each in changes] == [revision - 1, revision, revision + 1]
