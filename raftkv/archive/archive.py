@@ -493,11 +493,15 @@ class Archive:
         """Returns False if there is no room. See ``ArchiveFile.fill_gaps``."""
         return await self._do(partial(self._file.fill_gaps, older, until, self.room_bytes))
 
-    async def settle(self, losses: int, reports: Sequence[Report], *, has_asked_all: bool) -> None:
+    async def settle(
+        self, losses: int, reports: Sequence[Report], *, has_asked_all: bool, is_dated: bool
+    ) -> None:
         """Notes whether changes are still missing. See ``ArchiveFile.settle``."""
         await self._do(partial(self._file.date_span, reports))
         bounds = self.timeline.begins_after, self._expired_ms
-        await self._do(partial(self._file.settle, losses, *bounds, has_asked_all=has_asked_all))
+        await self._do(
+            partial(self._file.settle, losses, *bounds, has_asked_all=has_asked_all, is_dated=is_dated)
+        )
 
     @property
     def _expired_ms(self) -> float:

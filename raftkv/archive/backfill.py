@@ -30,7 +30,7 @@ Ask = Callable[[NodeId, bytes], Awaitable[bytes]]
 """Sends a question to a member, and returns its ``answer``. Raises ``OSError``."""
 
 Reports = Callable[[], Mapping[NodeId, Report]]
-"""Returns the last report of each other member that has sent one."""
+"""Returns the last report of each other member that has sent one. Nodes of release 0.1.0 send none."""
 
 
 class _Question(NamedTuple):
@@ -120,7 +120,8 @@ class _Review:
             return have_all_answered
         had_room = archive.has_room
         reports = self._reports()
-        situation = losses, had_room, {node: each.gains for node, each in reports.items()}
+        is_dated = all(node in reports for node in self._others())
+        situation = losses, had_room, is_dated, {node: each.gains for node, each in reports.items()}
         if situation != self._situation:
             if had_room:
                 await archive.resume_backfill()
@@ -134,7 +135,10 @@ class _Review:
             if archive.has_room and node not in self._asked:
                 have_all_answered &= await self._fill_gaps(node)
         if have_all_answered:
-            await archive.settle(losses, list(reports.values()), has_asked_all=had_room and archive.has_room)
+            has_asked_all = had_room and archive.has_room
+            await archive.settle(
+                losses, list(reports.values()), has_asked_all=has_asked_all, is_dated=is_dated
+            )
             self._is_done = True
         return have_all_answered
 

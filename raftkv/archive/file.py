@@ -37,8 +37,11 @@ from raftkv.archive.records import (
     Span,
 )
 from raftkv.archive.sqlite import DamagedArchive
+from raftkv.base.logs import get_logger
 from raftkv.kv.store.row import FIRST_KEY, has_lease
 from raftkv.kv.store.store import prefix_end
+
+logger = get_logger(__name__)
 
 # Each key keeps this many versions while other keys have more.
 KEPT_VERSIONS = 10
@@ -61,6 +64,8 @@ _FIRST_STEP_BYTES = 16 << 10
 _BUSY_KEYS = 10_000
 # A statement counts a step after this many of SQLite's instructions. Each time, it must wait for the GIL.
 _PROGRESS_INSTRUCTIONS = 1_000_000
+# After these causes, a node doesn't know how old the changes are that it lacks.
+_UNDATED = (Cause.MISSED, Cause.DAMAGE)
 # This position is after any change of a revision.
 _LAST_POSITION = 1 << 62
 _COLUMNS = ", ".join([*ChangeRecord._fields, "checksum"])
@@ -303,9 +308,15 @@ class ArchiveFile:
             return notes
         skipped = cast("Skipped", notes[start])
         if self.state.span.until:
-            skipped = skipped._replace(cause=Cause.PURGE)
+            logger.warning(
+                "The archive has missed a purge: erasing it, and fetching it from the other members"
+            )
+        # If the new file couldn't be written, only its loss tells that there was an old one.
+        had_history = self.state.span.until or self.loss is not None
         self.erase()
-        return [skipped, *notes[start + 1 :]]
+        if had_history:
+            self._note_loss(Cause.PURGE, skipped.wall_ms)
+        return notes[start:]
 
     def _insert(self, rows: Iterable[tuple[Any, ...]]) -> None:
         """Inserts ``rows``, which are in order and have the fields of ``ChangeRecord``.
@@ -354,7 +365,7 @@ class ArchiveFile:
                 assert_never(note)
 
     def _add_gap(self, gap: Gap) -> None:
-        """Records a gap, and removes the changes within it.
+        """Records a gap, and removes the changes within it. The longer of a key's two gaps remains.
 
         A purged key keeps the time and the user of its last change, because they date its current state.
         """
@@ -364,7 +375,8 @@ class ArchiveFile:
         self._sql.execute(erase, (_checksum(gap.key, None), *gap[:2]))
         self._sql.execute(
             "INSERT INTO gaps VALUES (?, ?, ?) ON CONFLICT (key) DO UPDATE SET "
-            "revision = max(revision, excluded.revision), is_purged = is_purged OR excluded.is_purged",
+            "revision = excluded.revision, is_purged = excluded.is_purged "
+            "WHERE (excluded.revision, excluded.is_purged) > (revision, is_purged)",
             gap,
         )
 
@@ -465,13 +477,15 @@ class ArchiveFile:
         own = {each[0]: Gap(*each) for each in self._gaps("revision > ?", self.state.span.after)}
         after = max(older.after, self.state.span.after)
         theirs = {gap.key: gap.revision for gap in older.gaps}
+        purged = {gap[:2] for gap in older.gaps if gap.is_purged}
         shorter: dict[bytes, Gap] = {}
         for key, gap in own.items():
             end = max(
                 after, theirs.get(key, 0), *(each.revision for each in older.range_gaps if each.has(key))
             )
-            if end < gap.revision <= until:
-                shorter[key] = gap._replace(revision=end)
+            rest = Gap(key, end, gap.is_purged or (key, end) in purged)
+            if end <= gap.revision <= until and rest != gap:
+                shorter[key] = rest
         ranges = [_shortened(each, older, after, until) for each in self.state.range_gaps]
         if not shorter and tuple(ranges) == self.state.range_gaps:
             return True
@@ -512,24 +526,29 @@ class ArchiveFile:
             with self._changing():
                 self.state = self.state.with_span(after_wall_ms=min(times))
 
-    def settle(self, losses: int, begins_after: int, expired_ms: float, *, has_asked_all: bool) -> None:
+    def settle(
+        self, losses: int, begins_after: int, expired_ms: float, *, has_asked_all: bool, is_dated: bool
+    ) -> None:
         """Ends the loss if no changes are missing after ``begins_after`` and later than ``expired_ms``.
 
         With ``has_asked_all``, those that are missing are lost on all members. Nothing happens if the
-        attribute ``losses`` has changed since the members were asked.
+        attribute ``losses`` has changed since the members were asked. ``is_dated`` says that ``date_span``
+        has seen the reports of all members.
         """
         if losses != self.losses or not self.state.span.is_final:
             return
         if self.loss is None and self.state.cut_cluster_ms is None:
             return
-        # The gap of a purged key also covers what was removed later, which only other members can tell.
+        # A purged gap of release 0.1.0 may cover what was removed later, which only other members can tell.
         if not has_asked_all and self._gaps("revision > ?", max(self.state.span.after, begins_after)):
             return
         loss = None
         if (until_ms := self._last_missing_ms(begins_after)) > max(0, expired_ms):
-            if not has_asked_all:
+            cause = Cause.SPACE if self.loss is None else self.loss.cause
+            may_have_expired = cause in _UNDATED and not (is_dated or self._thinned_until(begins_after))
+            if may_have_expired or not has_asked_all:
                 return
-            loss = Loss(Cause.SPACE if self.loss is None else self.loss.cause, until_ms, is_everywhere=True)
+            loss = Loss(cause, until_ms, is_everywhere=True)
         with self._changing():
             self.loss = loss
             self.state = self.state._replace(cut_cluster_ms=None)
@@ -540,11 +559,16 @@ class ArchiveFile:
         Changes that were purged or have given way don't count.
         """
         span = self.state.span
-        if gaps := self._gaps("NOT is_purged AND revision > ?", max(span.after, begins_after)):
+        if thinned := self._thinned_until(begins_after):
             following = "SELECT wall_ms FROM changes WHERE revision >= ? ORDER BY revision LIMIT 1"
-            found = self._first_value(following, max(at for _, at, _ in gaps))
+            found = self._first_value(following, thinned)
             return found or (self.loss.until_ms if self.loss else 0)
         return span.after_wall_ms if span.after > begins_after else 0
+
+    def _thinned_until(self, begins_after: int) -> int:
+        """Returns the last revision within the span at which a gap ends that isn't purged, or 0."""
+        gaps = self._gaps("NOT is_purged AND revision > ?", max(self.state.span.after, begins_after))
+        return max((at for _, at, _ in gaps), default=0)
 
     # -- removing: each call does a limited part -------------------------------------------------------------
 

@@ -31,7 +31,11 @@ class ChangeRecord(NamedTuple):
 
 
 class Gap(NamedTuple):
-    """The changes of ``key`` up to ``revision`` were removed: to make room, or to purge them."""
+    """The changes of ``key`` up to ``revision`` were removed: to make room, or to purge them.
+
+    ``is_purged`` is only true if all of them were purged. Otherwise, history is missing. In release 0.1.0, it
+    stays true when later changes are removed to make room.
+    """
 
     key: bytes
     revision: int
@@ -105,7 +109,7 @@ class Report(NamedTuple):
 
     # This number rises when the member has fetched changes, and so is worth asking again.
     gains: int
-    # These are the fields of its ``Span``.
+    # These are the fields of its ``Span``, or 0 if it has no archive.
     after: int
     after_wall_ms: int
 

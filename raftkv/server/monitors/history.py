@@ -126,10 +126,10 @@ class HistoryMonitor:
 
     def report(self) -> dict[str, Any]:
         """Return the part of the status report that tells other nodes about this node's clock and archive."""
-        report: dict[str, Any] = {} if self._clock is None else self._clock.report()
-        if self.archive is not None:
-            report[_FIELD] = list(self.archive.report())
-        return report
+        if self._clock is None:
+            return {}
+        report = Report(0, 0, 0) if self.archive is None else self.archive.report()
+        return {**self._clock.report(), _FIELD: list(report)}
 
     def status(self) -> ClockStatus:
         """Return the part of the status that tells clients the time."""

@@ -343,7 +343,7 @@ async def test_a_loss_is_remembered_until_it_would_have_expired(node: Archived) 
 
 
 def purge_and_overwrite(node: Archived) -> int:
-    """Returns the revision of the purge. Thinning the key out then joins both gaps into one."""
+    """Returns the revision of the purge. Thinning the key out then makes its gap longer."""
     purged = node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), Purge(b"k"))
     node.run(*[Put(b"k", b"%3000d" % number) for number in range(60)])
     return purged
@@ -367,6 +367,97 @@ async def test_a_key_that_was_once_purged_is_fetched_again(
     assert (contents(short), warnings(short)) == (contents(node), {})
 
 
+async def test_history_is_lost_if_all_members_thin_out_a_key_that_was_once_purged(
+    node: Archived, member: Member, tmp_path: Path
+) -> None:
+    purge_and_overwrite(node)
+    one, other = member(), member()
+    for each in (one, other):
+        await shortage(each, 0.6)
+    new = Archived(tmp_path / "new", restored(node.machine))
+    await new.archive.flush()
+    tasks = [fetching(one, other), fetching(new, other)]
+    await advance(1000)
+    assert [list(warnings(each)) for each in (one, new)] == [["history_lost"]] * 2
+    tasks.append(fetching(other, node))
+    await advance(1000)
+    assert [(contents(each), warnings(each)) for each in (one, new)] == [(contents(node), {})] * 2
+    for task in tasks:
+        task.cancel()
+    new.file.close()
+
+
+async def test_a_purge_that_is_applied_again_hides_no_later_loss(node: Archived) -> None:
+    purge_and_overwrite(node)
+    await shortage(node, 0.6)
+    await node.archive.close()
+    again = Archived(node.file.path)
+    for time_ms, data in node.log:
+        again.machine.apply(time_ms, data)
+    await again.archive.flush()
+    task = fetching(again)
+    await advance(1000)
+    task.cancel()
+    assert list(warnings(again)) == ["history_lost"]
+    again.file.close()
+
+
+async def test_what_is_purged_after_it_was_thinned_out_is_not_lost(node: Archived) -> None:
+    node.run(*[Put(b"k", bytes(3000))] * 60)
+    await shortage(node, 0.6)
+    node.run(Purge(b"k"))
+    await node.archive.flush()
+    task = fetching(node)
+    await advance(1000)
+    task.cancel()
+    assert warnings(node) == {}
+
+
+async def test_a_member_keeps_the_versions_of_a_purged_key_that_another_has_thinned_out(
+    node: Archived, member: Member, tmp_path: Path
+) -> None:
+    """Its snapshot ends with the last change before the purge."""
+    node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"))
+    new, known = Archived(tmp_path / "new", restored(node.machine)), len(node.log)
+    node.run(Purge(b"k"), *[Put(b"k", b"%3000d" % number) for number in range(60)])
+    for time_ms, data in node.log[known:]:
+        new.machine.apply(time_ms, data)
+    await shortage(thinned := member(), 0.6)
+    await new.archive.flush()
+    await node.archive.flush()
+    task = fetching(new, thinned)
+    await advance(1000)
+    task.cancel()
+    assert contents(new)[3][-60:] == contents(node)[3][-60:]
+    task = fetching(new, node)
+    await advance(1000)
+    task.cancel()
+    assert (contents(new), warnings(new)) == (contents(node), {})
+    new.file.close()
+
+
+@pytest.mark.parametrize("is_disk_full", [False, True])
+async def test_a_skipped_purge_is_named_until_the_history_is_back(
+    node: Archived, member: Member, is_disk_full: bool
+) -> None:
+    node.run(Put(b"k", b"hunter2"), Put(b"k", b"new"), Put(b"other", b"1"), Put(b"other", b"2"))
+    await node.archive.close()
+    node.run(Purge(b"k"))
+    again = Archived(node.file.path, restored(node.machine))
+    if is_disk_full:
+        with failing_commits(again, apsw.FullError()):
+            for _ in range(2):
+                await again.archive.flush()
+    await again.archive.flush()
+    assert b"hunter2" not in again.file.path.read_bytes()
+    assert "missed a purge" in warnings(again)["n1/history_missing"]
+    task = fetching(again, other := member())
+    await advance(1000)
+    task.cancel()
+    assert (contents(again), warnings(again)) == (contents(other), {})
+    again.file.close()
+
+
 async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     node: Archived, member: Member
 ) -> None:
@@ -375,6 +466,8 @@ async def test_the_change_at_the_end_of_a_purged_gap_gets_its_old_value_back(
     whole, thinned = member(), member()
     await shortage(thinned, 0.6)
     ((_, end, _),) = thinned.file._gaps("revision > ?", 0)
+    # In release 0.1.0, a gap stays purged when it gets longer.
+    thinned.file._all_rows("UPDATE gaps SET is_purged = 1")
     await node.archive.flush()
     with node.file._changing():
         node.file._remove_until(end - 1, node.wall_ms)

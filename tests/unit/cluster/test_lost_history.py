@@ -1,0 +1,123 @@
+"""Whole nodes say that history is lost if it is, and only then."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import apsw
+import pytest
+
+from raftkv.server.monitors.history import ARCHIVE_NAME, HistoryMonitor
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.members import add, start_new_node
+
+SHORT_MEMORY = ("--snapshot-margin-bytes", "1", "--history-changes", "1")
+PATIENCE_S = 5
+
+
+async def archive_of(cluster: Cluster, node: Node) -> dict[str, Any]:
+    archive: dict[str, Any] = (await cluster.running_status(node))["archive"]
+    return archive
+
+
+async def snapshot(cluster: Cluster, node: Node) -> None:
+    assert (await cluster.request("POST", node, "/v1/snapshot?timeout=1m")).status == 200
+
+
+async def join_after_a_snapshot(cluster: Cluster, leader: Node) -> Node:
+    """The last batch of the snapshot is new, but changes no key."""
+    assert (await cluster.request("DELETE", leader, "/v1/kv/absent")).status < 500
+    await snapshot(cluster, leader)
+    new = start_new_node(cluster, "n2", leader, *leader.options)
+    await add(cluster, new, leader)
+    await asyncio.sleep(PATIENCE_S)
+    return new
+
+
+@pytest.mark.parametrize("has_expired", [True, False])
+async def test_a_new_member_cannot_judge_among_nodes_of_0_1_0(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_expired: bool
+) -> None:
+    """Those nodes don't report how old the changes are that they lack."""
+    report = HistoryMonitor.report
+
+    def old_report(self: HistoryMonitor) -> dict[str, Any]:
+        return {name: value for name, value in report(self).items() if name != "archive_report"}
+
+    monkeypatch.setattr(HistoryMonitor, "report", old_report)
+    async with running(tmp_path, size=1, options=[*SHORT_MEMORY, "--archive-retention", "1m"]) as cluster:
+        old = await cluster.leader()
+        await cluster.put(old, "k", "1")
+        if has_expired:
+            await asyncio.sleep(65)
+        else:
+            await snapshot(cluster, old)
+            await old.terminate()
+            (old.data_dir / ARCHIVE_NAME).unlink()
+            old.start()
+            await cluster.leader()
+        new = await join_after_a_snapshot(cluster, old)
+        archive = await archive_of(cluster, new)
+        assert (archive["after_revision"], archive["fetching"]) == (1, False)
+        assert (archive["missing"], archive["lost"]) == (None, None)
+
+        # The upgrade ends.
+        monkeypatch.setattr(HistoryMonitor, "report", report)
+        await asyncio.sleep(PATIENCE_S)
+        assert (await archive_of(cluster, new))["lost"] == (None if has_expired else "missed")
+
+
+async def test_a_member_without_an_archive_hides_no_loss(tmp_path: Path) -> None:
+    async with running(tmp_path, size=2, options=SHORT_MEMORY, start=False) as cluster:
+        node, without = cluster.nodes
+        without.options = (*without.options, "--archive-bytes", "0")
+        for each in cluster.nodes:
+            each.start()
+        await cluster.leader()
+        await cluster.put(node, "k", "1")
+        await cluster.caught_up(node)
+        await snapshot(cluster, node)
+        await node.terminate()
+        (node.data_dir / ARCHIVE_NAME).unlink()
+        node.start()
+        await cluster.leader()
+        await asyncio.sleep(PATIENCE_S)
+        assert (await archive_of(cluster, node))["lost"] == "missed"
+
+
+async def versions(cluster: Cluster, node: Node, key: str) -> int:
+    return len((await cluster.request("GET", node, f"/v1/history?key={key}")).body["versions"])
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_a_node_restarts_after_a_snapshot_with_a_purge_unwritten(tmp_path: Path, size: int) -> None:
+    """The snapshot doesn't name the key, so the whole file must go."""
+    async with running(tmp_path, size=size, options=SHORT_MEMORY) as cluster:
+        node = await cluster.leader()
+        path = node.data_dir / ARCHIVE_NAME
+        for key, value in [("secret", "hunter2"), ("secret", "new"), ("k", "1"), ("k", "2"), ("k", "3")]:
+            await cluster.put(node, key, value)
+        await node.terminate()
+        assert b"hunter2" in path.read_bytes()
+        with closing(apsw.Connection(str(path))) as tool:
+            tool.execute("BEGIN EXCLUSIVE")
+            node.start()
+            await cluster.leader()
+            assert (await cluster.request("POST", node, "/v1/purge?key=secret")).status == 200
+            await snapshot(cluster, node)
+            await node.terminate()
+            node.start()
+            await cluster.leader()
+            refused = await cluster.request("GET", node, "/v1/history?key=secret")
+            assert b"locked" in refused.raw, refused
+        await asyncio.sleep(PATIENCE_S)
+        assert b"hunter2" not in path.read_bytes()
+        assert len(node.events("The archive has missed a purge")) == 1
+        archive = await archive_of(cluster, node)
+        assert (archive["blocked"], archive["missing"], archive["failures"]) == (None, None, 0)
+        assert (archive["lost"], await versions(cluster, node, "k")) == (
+            ("purge", 1) if size == 1 else (None, 3)
+        )
