@@ -358,8 +358,12 @@ class ArchiveFile:
                 found = {key: 0}
                 for keys in [(key, key + b"\0"), *([(prefix, _bound(prefix_end(prefix)))] if prefix else [])]:
                     found.update(self._all_rows(f"{lasts} GROUP BY key", *keys, revision))
+                thinned = self._thinned_until(0)
                 for each, last in found.items():
                     self._add_gap(Gap(each, last, is_purged=True))
+                # Changes that were missing no longer are, once they are purged.
+                if self._thinned_until(0) != thinned:
+                    self.losses += 1
                 self.state = self.state._replace(purged=max(revision, state.purged))
             case _:
                 assert_never(note)
@@ -540,7 +544,9 @@ class ArchiveFile:
         if self.loss is None and self.state.cut_cluster_ms is None:
             return
         # A purged gap of release 0.1.0 may cover what was removed later, which only other members can tell.
-        if not has_asked_all and self._gaps("revision > ?", max(self.state.span.after, begins_after)):
+        # That release notes no loss.
+        has_gaps = self._gaps("revision > ?", max(self.state.span.after, begins_after))
+        if has_gaps and self.loss is None and not has_asked_all:
             return
         loss = None
         if (until_ms := self._last_missing_ms(begins_after)) > max(0, expired_ms):

@@ -523,3 +523,39 @@ async def test_writes_and_long_statements_show_progress(node: Archived) -> None:
     steps = node.file.steps
     assert node.file._first_value("SELECT count(*) FROM changes, changes") == 4_000_000
     assert node.file.steps > steps + 1
+
+
+async def test_a_nearly_full_archive_does_not_take_purged_changes_for_missing(
+    node: Archived, member: Member
+) -> None:
+    purge_and_overwrite(node)
+    await node.archive.flush()
+    full = member(max_bytes=node.file.size_bytes + 20_000)
+    await full.archive.flush()
+    await full.archive.close()
+    full.file.path.write_bytes(b"no database" * 1000)
+    await full.archive.scrub()
+    await full.archive.flush()
+    assert list(warnings(full)) == ["n1/history_missing"]
+    task = fetching(full, node)
+    await advance(1000)
+    task.cancel()
+    assert not full.archive.has_room
+    assert (contents(full), warnings(full)) == (contents(node), {})
+
+
+@pytest.mark.parametrize(("has_room", "warning"), [(True, "history_lost"), (False, "n1/history_cut_short")])
+async def test_a_purge_of_what_is_missing_ends_the_warning(
+    node: Archived, has_room: bool, warning: str
+) -> None:
+    node.run(*[Put(b"k", bytes(3000))] * 60)
+    await shortage(node, 0.6)
+    node.archive.free_disk_bytes = NEVER if has_room else 0
+    task = fetching(node)
+    await advance(1000)
+    assert list(warnings(node)) == [warning]
+    node.run(Purge(b"k"))
+    await node.archive.flush()
+    await advance(1000)
+    task.cancel()
+    assert warnings(node) == {}
