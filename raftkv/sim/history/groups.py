@@ -96,8 +96,9 @@ class HistoryGroup(SimGroup):
         self._served: bytes | None = None
         self._term = 0
 
-        # These are the revisions and the keys of all changes of clients' keys.
-        self.changes: set[tuple[int, bytes]] = set()
+        # This maps the revision and the key of each change of a client's key to the size of the key and of
+        # the row that it has replaced.
+        self.changes: dict[tuple[int, bytes], int] = {}
         super().__init__(clusters, name, backup)
         self.machine.store.on_changes = self._note_changes
         if not clusters.plan.has_small_disks:
@@ -136,8 +137,9 @@ class HistoryGroup(SimGroup):
     def _note_changes(self, changes: list[Change]) -> None:
         assert isinstance(self.machine, CheckedMachine)
         proposed_ms, user = self._proposed_ms[self.machine.current[1]], self.machine.user
-        self.changes.update((revision, key) for revision, key, _, _ in changes if key >= FIRST_KEY)
-        for revision, key, _, row in changes:
+        for revision, key, old, row in changes:
+            if key >= FIRST_KEY:
+                self.changes[revision, key] = len(key) + len(old or b"")
             if key >= FIRST_KEY and self.serves(key):
                 version = replace(_version(revision, row), user=user, proposed_ms=proposed_ms)
                 self._model.add(key, self.plan.cluster_id, version)

@@ -1,8 +1,10 @@
 """Checks that the members of a run with archives return to full health after the faults, without an operator.
 
-Every member must be a voter, and have all the history that another member has, if that fits. The only warning
-that may remain, and then must, is that history is lost on all members. A member whose ``--archive-bytes`` is
-too small may warn of that, because that cause never passes.
+Every member must be a healthy voter, and have all the history that another member has, if that fits. The only
+warning that may remain, and then must, is that history is lost on all members.
+
+A low ``--archive-bytes`` is no fault that ends. So a member may also say that it lacks history, but only if
+its file does lack some, and if that wouldn't fit.
 """
 
 from __future__ import annotations
@@ -12,14 +14,21 @@ from collections.abc import Iterator
 
 from raftkv.consensus.types import InvariantBroken
 from raftkv.sim.history.groups import HistoryClusters, HistoryGroup
-from raftkv.sim.history.plan import ROOMY_BYTES
 from raftkv.sim.history.workload import SETTINGS, Workload
 from raftkv.sim.node.archive import Contents
+from raftkv.sim.node.health import ailments
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import NotLive
 
 _WITHIN_S = 40
 _LOST = "history_lost"
+
+# A change takes at most this much space in a file, besides its key and its row.
+_ROW_BYTES = 100
+# Removals and large rows may leave only this share of a file's pages in use.
+_PAGE_FILL = 0.5
+# The history fits if it takes at most this share of ``--archive-bytes``. The rest is for new changes.
+_FITTING_SHARE = 0.8
 
 
 async def check_recovery(clusters: HistoryClusters, workload: Workload) -> None:
@@ -66,40 +75,55 @@ class _Recovery:
                 else:
                     contents[server] = found
         for server in self._members:
-            yield from self._wrong_warnings(server, contents)
-        if not self._expires:
-            for server in filter(self._is_roomy, contents):
+            is_too_small = server in contents and self._is_too_small(server, contents[server])
+            yield from self._wrong_warnings(server, contents, is_too_small=is_too_small)
+            if server in contents and not is_too_small and not self._expires:
                 yield from self._unfetched(server, contents)
+                yield from self._unreported_loss(server, contents)
 
-    def _is_roomy(self, server: SimServer) -> bool:
+    @property
+    def _begins_after(self) -> int:
+        return self._group.machine.timeline.begins_after
+
+    def _lacking(self, own: Contents) -> set[tuple[int, bytes]]:
+        """Returns all changes of the history that an archive lacks, also those of purged keys."""
+        return {(at, key) for at, key in self._group.changes.keys() - own.changes if at > self._begins_after}
+
+    def _is_too_small(self, server: SimServer, own: Contents) -> bool:
+        """Whether ``--archive-bytes`` leaves no room for what an archive lacks. Expiry makes room."""
         plan = self._group.plan
-        return plan.archives[plan.names.index(server.name)] >= ROOMY_BYTES
+        limit_bytes = plan.archives[plan.names.index(server.name)]
+        lacking_bytes = sum(self._group.changes[each] + _ROW_BYTES for each in self._lacking(own))
+        whole_bytes = own.size_bytes + lacking_bytes / _PAGE_FILL
+        return not self._expires and whole_bytes > _FITTING_SHARE * limit_bytes
 
-    def _of_the_history(self, changes: set[tuple[int, bytes]]) -> set[tuple[int, bytes]]:
-        begins_after = self._group.machine.timeline.begins_after
-        return {(at, key) for at, key in changes if at > begins_after and key not in self._purged}
+    def _unpurged(self, changes: set[tuple[int, bytes]]) -> set[tuple[int, bytes]]:
+        return {(at, key) for at, key in changes if key not in self._purged}
 
     def _unfetched(self, server: SimServer, contents: dict[SimServer, Contents]) -> Iterator[str]:
         for other, theirs in contents.items():
-            if lacking := self._of_the_history(theirs.changes - contents[server].changes):
+            if lacking := self._unpurged(self._lacking(contents[server]) & theirs.changes):
                 yield f"{server.name} lacks {len(lacking)} changes that {other.name} has: {max(lacking)}"
 
-    def _wrong_warnings(self, server: SimServer, contents: dict[SimServer, Contents]) -> Iterator[str]:
-        assert server.node is not None
-        warnings = dict(server.node.service.summary()["warnings"])
-        says_lost = warnings.pop(_LOST, None) is not None
-        if not self._is_roomy(server):
-            warnings.pop(f"{server.name}/history_cut_short", None)
-            warnings.pop(f"{server.name}/history_missing", None)
-        yield from warnings.values()
-        begins_after = self._group.machine.timeline.begins_after
-        if says_lost and any(each.is_whole_after(begins_after) for each in contents.values()):
-            yield f"{server.name} says that history is lost, but a member has all of it"
-        if self._is_roomy(server) and not self._expires:
-            lost = self._of_the_history(self._group.changes).difference(
-                *(each.changes for each in contents.values())
-            )
-            # Other keys give way, which is no loss.
-            if not says_lost and any(SETTINGS.covers(key) for _, key in lost):
-                yield f"{server.name} doesn't say that history is lost"
-        self._group.world.probes["history lost on all members"] += says_lost
+    def _unreported_loss(self, server: SimServer, contents: dict[SimServer, Contents]) -> Iterator[str]:
+        lost = self._unpurged(set.intersection(*map(self._lacking, contents.values())))
+        # Other keys give way, which is no loss.
+        if any(SETTINGS.covers(key) for _, key in lost) and not _says_lost(server):
+            yield f"{server.name} doesn't say that history is lost"
+
+    def _wrong_warnings(
+        self, server: SimServer, contents: dict[SimServer, Contents], *, is_too_small: bool
+    ) -> Iterator[str]:
+        true_warnings = []
+        if not any(each.is_whole_after(self._begins_after) for each in contents.values()):
+            true_warnings.append(_LOST)
+        if is_too_small and not contents[server].is_whole_after(self._begins_after):
+            true_warnings += [f"{server.name}/history_cut_short", f"{server.name}/history_missing"]
+        for each in ailments(server, true_warnings):
+            yield f"{server.name}: {each}"
+        self._group.world.probes["history lost on all members"] += _says_lost(server)
+
+
+def _says_lost(server: SimServer) -> bool:
+    assert server.node is not None
+    return _LOST in server.node.service.summary()["warnings"]

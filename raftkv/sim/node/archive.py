@@ -31,6 +31,7 @@ class Contents(NamedTuple):
     changes: set[tuple[int, bytes]]
     # This is the last revision of which a key was thinned out, or 0.
     thinned: int
+    size_bytes: int
 
     def is_whole_after(self, revision: int) -> bool:
         return max(self.after, self.thinned) <= revision
@@ -111,7 +112,8 @@ class ArchiveDisk:
             if at > ends.get(key, 0)
             and not any(gap.has(key) and at <= gap.revision for gap in state.range_gaps)
         }
-        return Contents(after, changes, max((at for _, at, is_purged in gaps if not is_purged), default=0))
+        thinned = max((at for _, at, is_purged in gaps if not is_purged), default=0)
+        return Contents(after, changes, thinned, self._file.size_bytes)
 
     def damage(self, data: bytes) -> None:
         """Replaces the file by ``data``, a damaged copy of what ``read`` has just returned."""
