@@ -15,6 +15,8 @@ stale reads show a past state.
   twice.
 - A write of unknown outcome has no return. It is tried after answered operations, and never has to be
   linearized.
+- A register is first searched greedily, with each put directly before the reads of its value. If all values
+  differ, that finds an order without backtracking (Gibbons and Korach, "Testing shared memories", section 4).
 - Time and memory are limited; the result is UNDECIDED if a limit is reached.
 """
 
@@ -41,7 +43,7 @@ from raftkv.verify.history import (
     Written,
     split_keys,
 )
-from raftkv.verify.models import KeyValue, Model
+from raftkv.verify.models import KeyValue, Model, Register
 from raftkv.verify.verdict import LINEARIZABLE, CheckResult, Verdict
 
 MAX_CACHE_BYTES = 256 * 2**20
@@ -144,7 +146,8 @@ def _counts(operation: Operation) -> bool:
 
 def _check_key(key: bytes, search: _Search) -> Verdict:
     try:
-        fits = any(search.run(bound) for bound in (_UNKNOWN_IN_A_ROW if search.unknown else (0,)))
+        bounds = _UNKNOWN_IN_A_ROW if search.unknown else (0,)
+        fits = search.run_greedily() or any(search.run(bound) for bound in bounds)
     except _LimitReached as error:
         return Verdict(CheckResult.UNDECIDED, f"key {key!r}: {error}", search.stuck, search.longest)
     if fits:
@@ -224,11 +227,51 @@ class _Search:
             last[equal] = 1 << place
         return before
 
+    def _link_all(self) -> None:
+        end = len(self.known)
+        self._next = [*range(1, end + 1), 0]
+        self._previous = [end, *range(end)]
+
+    def _unlink(self, place: int) -> None:
+        self._next[self._previous[place]] = self._next[place]
+        self._previous[self._next[place]] = self._previous[place]
+
+    def run_greedily(self) -> bool:
+        """Whether a register's order is found without backtracking. False doesn't prove that there is none.
+
+        Of the puts that may be next, it takes one whose reads can all follow at once.
+        """
+        if not isinstance(self._model, Register):
+            return False
+        reads = defaultdict[Hashable, list[int]](list)
+        for place, operation in enumerate(self.known):
+            if isinstance(operation.result, Read) and operation.result.item is not None:
+                seen = (operation.result.item.value,)
+                reads[seen].append(place)
+        self._link_all()
+        state: Hashable = self._model.initial
+        for _ in self.known:
+            options = self._options(state, _NOTHING, try_unknown=False)
+            option = next((each for each in options if self._can_follow(each[0], reads[each[1]])), None)
+            if option is None:
+                return False
+            place, state = option
+            self._unlink(place)
+        return True
+
+    def _can_follow(self, place: int, reads: list[int]) -> bool:
+        """Whether no other operation has to come between the one at ``place`` and the ``reads``."""
+        if not self.known[place].changed:
+            return True
+        other = self._next[len(self.known)]
+        while other == place or other in reads:
+            other = self._next[other]
+        return other == len(self.known) or all(self.known[o].call <= self.known[other].end for o in reads)
+
     def run(self, in_a_row: int) -> bool:
         """Whether there is an order with at most ``in_a_row`` adjacent unknown writes."""
         end = left = len(self.known)
-        self._next = [*range(1, end + 1), 0]
-        self._previous = [end, *range(end)]
+        self._link_all()
         state: Hashable = self._model.initial
         cache: set[tuple[_Done, Hashable]] = set()
         stack: list[_Frame] = []
@@ -255,8 +298,7 @@ class _Search:
             cache.add((now_done, after))
             stack.append((place, state, done, row, options))
             if place < end:
-                self._next[self._previous[place]] = self._next[place]
-                self._previous[self._next[place]] = self._previous[place]
+                self._unlink(place)
                 left -= 1
             state, done, row = after, now_done, 0 if place < end else row + 1
             options = self._options(state, done, row < in_a_row)

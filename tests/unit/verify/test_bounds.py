@@ -21,7 +21,14 @@ MAX_CHECK_S = 2.0
 
 
 def busy(
-    clients: int, size: int, keys: int, *, lost: float = 0.0, pause_s: float = 0.0, seed: int = 1
+    clients: int,
+    size: int,
+    keys: int,
+    *,
+    lost: float = 0.0,
+    pause_s: float = 0.0,
+    seed: int = 1,
+    deletes: bool = True,
 ) -> History:
     """A legal history of clients that always have one request under way."""
     random, machine = Random(seed), Machine()
@@ -32,7 +39,8 @@ def busy(
         call, client = began.pop(0)
         key = b"k%d" % random.randrange(keys)
         value = b"%d" % number
-        action = random.choice((Put(key, value), Put(key, value), Get(key), Get(key), Get(key), Delete(key)))
+        actions: list[Action] = [Put(key, value), Put(key, value), Get(key), Get(key), Get(key)]
+        action = random.choice([*actions, Delete(key)] if deletes else actions)
         effect = call + random.random()
         end = effect + random.random()
         planned.append((effect, call, end, client, action))
@@ -62,6 +70,14 @@ def test_without_revisions_a_tenth_of_that_at_a_time() -> None:
         began = time.process_time()
         assert linearizability.check(made, model)
         assert time.process_time() - began < MAX_CHECK_S
+
+
+@pytest.mark.parametrize("seed", spread([1, 2, 3], 3))
+@pytest.mark.parametrize("lost", [0.0, 0.3])
+def test_a_register_with_distinct_values_needs_no_backtracking(lost: float, seed: int) -> None:
+    made = busy(50, 2000, 1, lost=lost, seed=seed, deletes=False)
+    made = [replace(o, result=without_revisions(o.result)) for o in made]
+    assert linearizability.check(made, Register(), cache_bytes=1)
 
 
 @pytest.mark.deep
