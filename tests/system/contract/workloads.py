@@ -52,22 +52,28 @@ class Workload(ABC):
             raise error from (self.failures[-1] if self.failures else None)
 
     async def _work(self, number: int, client: FrontEnd) -> None:
-        steps = count()
+        steps, callers = count(), self._callers
 
         async def is_done() -> bool:
             """``until`` pauses between the steps, which leaves processor time to other tests."""
-            names = [f"{number}.{next(steps)}" for _ in range(self._callers)]
-            await asyncio.gather(*(self._try(client, name) for name in names))
+            nonlocal callers
+            names = [f"{number}.{next(steps)}" for _ in range(callers)]
+            succeeded = await asyncio.gather(*(self._try(client, name) for name in names))
+            # Each call that times out costs a new connection. On a busy machine, so many could keep a node
+            # from answering any of them in time. So after a failure of all callers, one goes ahead.
+            callers = self._callers if any(succeeded) else 1
             return self._is_over
 
         await until(is_done, "the workload ends", float("inf"))
 
-    async def _try(self, client: FrontEnd, name: str) -> None:
+    async def _try(self, client: FrontEnd, name: str) -> bool:
         try:
             await self.step(client, name)
-            self._successes += 1
         except Failure as failure:
             self.failures.append(failure)
+            return False
+        self._successes += 1
+        return True
 
     async def __aenter__(self) -> Self:
         self._tasks = [asyncio.create_task(self._work(*each)) for each in enumerate(self._clients)]
