@@ -112,7 +112,9 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             self._refuse(self._events.is_plain(self))
             return
         self._incoming.write(data)
-        self._socket.pause_reading()
+        # After the greeting, reading goes on, so that a client that gives up meanwhile costs no handshake.
+        if not is_first:
+            self._socket.pause_reading()
         self._events.arrived(self)
 
     def shake_hands(self) -> None:

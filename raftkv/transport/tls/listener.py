@@ -1,7 +1,8 @@
 """Accepts TLS connections: creates the protocols for an acceptor, and watches over the handshakes.
 
 - A handshake takes up to a few milliseconds of CPU time. If many clients connect at once, their handshakes
-  wait in a queue, so that heartbeats and requests don't wait for them.
+  wait in a queue, so that heartbeats and requests don't wait for them. Clients that give up meanwhile are
+  skipped. Otherwise, a node that has fallen behind could spend all its time on them, and never catch up.
 - Nothing is known of a client before its handshake is complete. So each handshake has a deadline, and their
   number is limited. At the limit, silent clients are dropped, and further clients wait in the kernel.
 """
@@ -11,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
-from collections import deque
 from collections.abc import Callable
 from time import perf_counter
 
@@ -56,8 +56,8 @@ class TlsListener:
         self._handshakes: dict[TlsConnection, asyncio.TimerHandle] = {}
         # These handshakes have been waiting for their clients since the given times.
         self._silent: dict[TlsConnection, float] = {}
-        # These handshakes can continue.
-        self._ready: deque[TlsConnection] = deque()
+        # These handshakes can continue, in this order.
+        self._ready: dict[TlsConnection, None] = {}
         self._log = RejectionLog()
 
     def __call__(self) -> TlsConnection:
@@ -88,14 +88,15 @@ class TlsListener:
 
     def arrived(self, connection: TlsConnection) -> None:
         self._silent.pop(connection, None)
-        self._ready.append(connection)
-        if len(self._ready) == 1:
+        if not self._ready:
             asyncio.get_running_loop().call_soon(self._continue)
+        self._ready[connection] = None
 
     def _continue(self) -> None:
         loop, until_s = asyncio.get_running_loop(), perf_counter() + _TIME_PER_PASS_S
         while self._ready:
-            connection = self._ready.popleft()
+            connection = next(iter(self._ready))
+            del self._ready[connection]
             connection.shake_hands()
             if connection in self._handshakes:
                 self._silent[connection] = loop.time()

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import socket
+import ssl
 from collections.abc import Iterator, MutableMapping
 from contextlib import suppress
 from itertools import groupby
@@ -22,6 +24,7 @@ from raftkv.transport.peers import Route
 from raftkv.transport.port import BOOTSTRAP_PATH
 from raftkv.transport.snapshot_transfer import SNAPSHOT_PATH
 from raftkv.transport.socket import new_session, target
+from raftkv.transport.tls.connection import TlsConnection
 from raftkv.transport.tls.listener import MAX_HANDSHAKES, TlsListener
 from raftkv.transport.tls.reloading import Certificates
 from raftkv.transport.tls.verified import Authorities
@@ -136,6 +139,28 @@ async def test_other_work_goes_on_between_handshakes(monkeypatch: pytest.MonkeyP
         done.append("other")
         await asyncio.sleep(0)
     assert [what for what, _ in groupby(done)] == ["other", "handshake"] * 3
+
+
+async def test_clients_that_give_up_in_the_queue_cost_no_handshake(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.transport.tls.listener._TIME_PER_PASS_S", 0.0)
+    answered: list[None] = []
+    monkeypatch.setattr(TlsConnection, "flush", lambda _: answered.append(None))
+    contexts = certificates().current
+    listener = TlsListener(asyncio.Protocol, lambda: contexts.clients)
+    ends = []
+    for _ in range(20):
+        near, far = socket.socketpair()
+        greeting = ssl.MemoryBIO()
+        with suppress(ssl.SSLWantReadError):
+            contexts.outgoing.wrap_bio(ssl.MemoryBIO(), greeting, server_hostname=HOST).do_handshake()
+        with far:
+            far.sendall(greeting.read())
+        ends.append(near)
+    loop = asyncio.get_running_loop()
+    accepted = await asyncio.gather(*(loop.connect_accepted_socket(listener, each) for each in ends))
+    await until(lambda: all(transport.is_closing() for transport, _ in accepted))
+    # The first ones have their turn before the event loop sees that they have left.
+    assert len(answered) <= 3
 
 
 async def test_connections_without_a_handshake_end(monkeypatch: pytest.MonkeyPatch) -> None:
