@@ -113,7 +113,8 @@ class Admission:
             database = await credentials.find_user(deadline)
         except (Unauthenticated, PermissionDenied):
             # The credentials may have been created since this node last heard from a leader.
-            if not (must_catch_up or accounts.are_known(for_write=True)) and credentials.depend_on_accounts():
+            is_doubtful = credentials.may_be_new() or not accounts.are_known(for_write=True)
+            if is_doubtful and not must_catch_up and credentials.depend_on_accounts():
                 await self._catch_up(deadline)
 
             # They may also have been created since this group last heard from the home cluster.

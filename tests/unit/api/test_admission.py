@@ -9,6 +9,7 @@ from math import inf
 
 import pytest
 
+from raftkv.errors import NoQuorum
 from raftkv.replica.waiting import too_far_behind
 from tests.support.api.accounts import ROOT_TOKEN, Accounts, bearer, create_accounts
 from tests.support.api.barriers import HeldBarriers
@@ -63,6 +64,18 @@ def test_a_node_that_is_behind_can_check_no_new_token(node: RestNode, sent: Sent
     # etcd's clients recognize a node without a quorum by etcd's own text.
     reason = b"etcdserver: request timed out" if sent is ETCD_PUT else b"can't check credentials yet"
     assert (reply.status, reason in reply.body) == (503, True)
+
+
+@in_each_api
+def test_a_node_that_was_just_cut_off_rejects_no_new_token(node: RestNode, sent: Sent) -> None:
+    """The others acknowledge a new token without waiting for a node to which they have no connection."""
+    method, path, body = sent
+    token = bearer(f"raftkv~new~{'0' * 12}~{'a' * 43}")
+    with Connection(node) as client:
+        assert client.request(method, path, token, body).status == 401
+    node.service.barrier_error = NoQuorum("no leader")
+    with Connection(node) as client:
+        assert client.request(method, path, token, body).status == 503
 
 
 @in_each_api
