@@ -915,8 +915,8 @@ class AsyncClient(BaseClient):
             from_revision: The first revision whose changes are delivered. By default, nodes keep 50,000
                 changes, for up to an hour. None means the changes after the watch's block has begun.
             previous: Whether each event also has the key as it was before the change.
-            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
-                for another node for as long as it takes.
+            **options: ``timeout``, ``patience`` and ``on_moved``, as described in ``StreamOptions``. By
+                default, it looks for another node for as long as it takes.
 
         Returns:
             The watch, which delivers an ``Event`` for each change.
@@ -1216,8 +1216,8 @@ class AsyncClient(BaseClient):
 
         Args:
             election: The name of the election.
-            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
-                for another node for as long as it takes.
+            **options: ``timeout``, ``patience`` and ``on_moved``, as described in ``StreamOptions``. By
+                default, it looks for another node for as long as it takes.
 
         Yields:
             The leader now, and again after each change of the leader or its value. None means that there is
@@ -1275,8 +1275,8 @@ class AsyncClient(BaseClient):
 
         Args:
             service: The name of the service.
-            **options: ``patience`` and ``on_moved``, as described in ``StreamOptions``. By default, it looks
-                for another node for as long as it takes.
+            **options: ``timeout``, ``patience`` and ``on_moved``, as described in ``StreamOptions``. By
+                default, it looks for another node for as long as it takes.
 
         Yields:
             All instances now, and again after each change.
@@ -1580,22 +1580,24 @@ class AsyncClient(BaseClient):
             leadership = self.campaign(schedule.election, ttl=ttl)
             await lead(runtime, activity, leadership, partial(schedule.work, activity))
 
-    async def schedule_runs(self, name: str) -> tuple[RunRecord, ...]:
+    async def schedule_runs(self, name: str, *, timeout: Duration | None = None) -> tuple[RunRecord, ...]:
         """List the last 100 runs of a schedule.
 
         Args:
             name: The name of the schedule.
+            timeout: The time limit in seconds. None means the client's.
 
         Returns:
             The runs, the newest first.
         """
-        return await read_runs(self, name)
+        return await read_runs(self, name, timeout)
 
-    async def partition_table(self, name: str) -> PartitionTable:
+    async def partition_table(self, name: str, *, timeout: Duration | None = None) -> PartitionTable:
         """Read the workers and the owners of the partitions, without taking part in the work.
 
         Args:
             name: The name of the work.
+            timeout: The time limit for each page of 500 keys, in seconds. None means the client's.
 
         Returns:
             The table as it is now. It isn't updated later.
@@ -1604,7 +1606,7 @@ class AsyncClient(BaseClient):
             ValueError: The name is empty or contains braces.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        items = self.scan(prefix_of("partitions", name))
+        items = self.scan(prefix_of("partitions", name), timeout=timeout)
         return PartitionTable(name, {item.key: item async for item in items})
 
     # -- the cluster -----------------------------------------------------------------------------------------
@@ -1878,7 +1880,7 @@ class AsyncTxnBuilder(TxnParts):
 
     def __init__(self, calls: AsyncClient) -> None:
         super().__init__()
-        self.calls = calls
+        self._calls = calls
 
     async def commit(
         self,
@@ -1902,7 +1904,7 @@ class AsyncTxnBuilder(TxnParts):
         Raises:
             RaftkvError: The transaction failed, for one of the reasons that the client's ``commit`` lists.
         """
-        return await self.calls.commit(
+        return await self._calls.commit(
             self.txn, replicated=replicated, idempotency_key=idempotency_key, timeout=timeout
         )
 

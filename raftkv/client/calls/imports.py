@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from raftkv.base.durations import Duration
 from raftkv.client.errors import Unreachable
 from raftkv.client.http.caller import Calls
+from raftkv.client.http.retries import above_zero
 from raftkv.client.http.transport import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.client.results import Result, read
@@ -62,24 +63,28 @@ class AsyncImports(Calls):
         request = Request("POST", "/v3/auth/status", body=b"{}", timed=False)
         return bool((await self._caller.json(request, timeout)).get("enabled"))
 
-    async def change_account(self, method: str, body: bytes, *, may_exist: bool = False) -> None:
+    async def change_account(
+        self, method: str, body: bytes, *, may_exist: bool = False, timeout: Duration | None = None
+    ) -> None:
         """Add a user, role or permission through etcd's API, which also accepts hashed passwords.
 
-        Each given endpoint gets one attempt, within the client's timeout.
+        Each given endpoint gets one attempt.
 
         Args:
             method: The method of etcd's ``Auth`` service, as its JSON gateway names it: ``user/add``.
             body: The request in JSON.
             may_exist: Whether it counts as a success that the user or role exists already.
+            timeout: The time limit of each attempt, in seconds. None means the client's.
 
         Raises:
             BadRequest: The cluster has rejected the change.
             Unreachable: No node has made the change or rejected it.
         """
         request, failure = Request("POST", f"/v3/auth/{method}", body=body, repeatable=False), ""
+        timeout_s = self._caller.timeout_s if timeout is None else above_zero(timeout)
         for endpoint in self._caller.endpoints.given:
             try:
-                reply = await self._caller.exchange(request, endpoint, self._caller.timeout_s)
+                reply = await self._caller.exchange(request, endpoint, timeout_s)
             except (NotSent, NoReply) as error:
                 failure, may_exist = f"no response: {error}", may_exist or isinstance(error, NoReply)
                 continue

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Protocol, TypeVar
 
-from raftkv.base.durations import Duration, seconds
+from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.encoding import Key
 from raftkv.client.errors import LeaseLost, Unreachable
 from raftkv.client.logs import logger
@@ -31,7 +31,9 @@ class LeaseCalls(Protocol):
     @property
     def cluster_id(self) -> str: ...
 
-    async def grant(self, ttl: Duration, *, key: Key | None = None) -> LeaseInfo: ...
+    async def grant(
+        self, ttl: Duration, *, key: Key | None = None, timeout: Duration | None = None
+    ) -> LeaseInfo: ...
 
     async def keep_alive(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo: ...
 
@@ -112,46 +114,63 @@ class AsyncKeptLease(Background):
         if self.lost:
             raise LeaseLost(f"lease {self.id} is lost: {self.why_lost}")
 
-    async def wait_lost(self) -> None:
-        """Wait until the lease is lost or revoked."""
-        if self._task is None or self._runtime.owns(self._task):
-            await self._changed.until(lambda: self._has_ended)
-        else:
-            # The event loop that renewed the lease has ended, so the lease just runs out.
-            await self._runtime.sleep(max(0.0, self._valid_until - time.monotonic()))
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until the lease is lost or revoked.
 
-    async def start(self) -> None:
+        Args:
+            timeout: How long to wait, in seconds. None means no limit.
+
+        Returns:
+            True if it is lost or revoked, and False if it still lives after that time.
+        """
+        timeout_s = limit(timeout)
+        if self._task is None or self._runtime.owns(self._task):
+            return await self._changed.until(lambda: self._has_ended, timeout_s)
+
+        # The event loop that renewed the lease has ended, so the lease just runs out.
+        left_s = max(0.0, self._valid_until - time.monotonic())
+        await self._runtime.sleep(left_s if timeout_s is None else min(left_s, timeout_s))
+        return timeout_s is None or left_s <= timeout_s
+
+    async def start(self, *, timeout: Duration | None = None) -> None:
         """Get the lease and start to renew it, as the beginning of its block does.
+
+        Args:
+            timeout: The time limit in seconds. None means the client's.
 
         Raises:
             RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
         """
         self._has_ended = False
-        self._lease, sent = await self._grant()
+        self._lease, sent = await self._grant(timeout)
 
         # A slow grant leaves little of the TTL, so renew at once. This happens if one node hung, and another
         # granted the lease later.
         if (now := time.monotonic()) > sent + self.ttl_s / 2:
             with suppress(RaftkvError):
-                await self._calls.keep_alive(self._lease, timeout=self.ttl_s)
+                await self._calls.keep_alive(self._lease, timeout=timeout or self.ttl_s)
                 sent = now
         self._valid_until = sent + self.ttl_s
         self._task = self._runtime.spawn(self._keep(self._lease, sent))
 
-    async def _grant(self) -> tuple[int, float]:
+    async def _grant(self, timeout: Duration | None) -> tuple[int, float]:
         """Get a new lease. Returns its id, and the time at which the request was sent."""
         sent = time.monotonic()
-        granted = await self._calls.grant(self.ttl_s, key=self._key)
+        granted = await self._calls.grant(self.ttl_s, key=self._key, timeout=timeout)
         self.ttl_s = granted.ttl_s
         return granted.lease, sent
 
     async def _revoke(self, lease: int, timeout: Duration) -> None:
         await self._calls.revoke(lease, timeout=timeout)
 
-    async def stop(self) -> None:
-        """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL."""
+    async def stop(self, *, timeout: Duration | None = None) -> None:
+        """Stop the renewals, and revoke the lease. If no node responds, it ends after its TTL.
+
+        Args:
+            timeout: The time limit in seconds. None means the TTL.
+        """
         with suppress(RaftkvError):
-            await self.end(self.ttl_s)
+            await self.end(self.ttl_s if timeout is None else timeout)
 
     async def end(self, timeout: Duration) -> None:
         """Stop the renewals and revoke the lease, and report if that fails.
@@ -241,11 +260,11 @@ async def unless_lost(lease: AsyncKeptLease, call: Callable[[], Awaitable[T]]) -
 
 
 @asynccontextmanager
-async def starting(lease: AsyncKeptLease) -> AsyncIterator[None]:
+async def starting(lease: AsyncKeptLease, timeout: Duration | None = None) -> AsyncIterator[None]:
     """Start ``lease``, for a block that attaches something to it. It is stopped only if the block fails."""
-    await lease.start()
+    await lease.start(timeout=timeout)
     try:
         yield
     except BaseException:
-        await lease._runtime.clean_up(lease.stop())
+        await lease._runtime.clean_up(lease.stop(timeout=timeout))
         raise

@@ -30,6 +30,7 @@ class AsyncLocks(Calls):
         value: Data = b"",
         wait: Duration | None = None,
         limit: int | None = None,
+        timeout: Duration | None = None,
     ) -> Holder:
         """Join the queue, and wait until the lease is the first in it.
 
@@ -41,6 +42,8 @@ class AsyncLocks(Calls):
             value: What other clients see of the holder.
             wait: How long to wait, in seconds. 0 doesn't join the queue if it is held. None means no limit.
             limit: For a semaphore, how many may hold the lock together, from 1 to 100. Elections have none.
+            timeout: The time limit of each request, in seconds. None means the client's. If no ``wait`` is
+                given, it also limits the wait.
 
         Returns:
             The new holder, with its fencing token.
@@ -51,7 +54,8 @@ class AsyncLocks(Calls):
         """
         path = name_path(self._path, name)
         fields = field("value", data_bytes(value)) | ({} if limit is None else {"limit": limit})
-        return read_lock_entry(await acquired(self._caller, path, lease, durations.limit(wait), fields))
+        wait_s = durations.limit(timeout if wait is None else wait)
+        return read_lock_entry(await acquired(self._caller, path, lease, wait_s, fields, timeout=timeout))
 
     async def release(self, name: str, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
         """Leave the queue. If the lease was the first, the next one takes over.
@@ -114,7 +118,13 @@ class AsyncElections(AsyncLocks):
 
 
 async def acquired(
-    caller: Caller, path: str, lease: int, wait_s: float | None, fields: Mapping[str, object]
+    caller: Caller,
+    path: str,
+    lease: int,
+    wait_s: float | None,
+    fields: Mapping[str, object],
+    *,
+    timeout: Duration | None,
 ) -> dict[str, Any]:
     """Wait until ``lease`` holds the lock or leadership at ``path``.
 
@@ -132,7 +142,7 @@ async def acquired(
         request = request._replace(query=query_of(keep_place=True), polls=True)
     while True:
         try:
-            return (await caller.call(request._replace(wait_s=max(0.0, deadline - runtime.time())))).json()
+            return await caller.json(request._replace(wait_s=max(0.0, deadline - runtime.time())), timeout)
         except LockHeld:
             if runtime.time() >= deadline:
                 raise

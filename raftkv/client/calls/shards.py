@@ -122,7 +122,7 @@ class AsyncShards(Calls):
         """
         return await self._table(Request("GET", _SHARDS, query_of(load=flag(load))), timeout)
 
-    async def poll(self, *, patience: Duration = 60.0) -> ShardTable:
+    async def poll(self, *, patience: Duration = 60.0, timeout: Duration | None = None) -> ShardTable:
         """Read the table, for a loop that waits for a change.
 
         Each call asks the next node, because one that is cut off would never show the change. So ignore
@@ -130,6 +130,7 @@ class AsyncShards(Calls):
 
         Args:
             patience: How long to keep trying while no node responds, in seconds.
+            timeout: If given, the time limit in seconds, instead of ``patience``.
 
         Returns:
             The table of the node that responds, at once.
@@ -139,8 +140,8 @@ class AsyncShards(Calls):
         """
         endpoints = self._caller.endpoints
         endpoints.leave(endpoints.current)
-        wait_s = max(0.0, seconds(patience) - self._caller.timeout_s)
-        return await self._table(Request("GET", _SHARDS, wait_s=wait_s), None)
+        wait_s = max(0.0, seconds(patience) - self._caller.timeout_s) if timeout is None else 0.0
+        return await self._table(Request("GET", _SHARDS, wait_s=wait_s), timeout)
 
     async def add_group(
         self, name: str, urls: Iterable[str], *, timeout: Duration | None = None

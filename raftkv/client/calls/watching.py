@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing
+from functools import partial
 from types import TracebackType
 from typing import Any, Self, Unpack
 
+from raftkv.base.durations import Duration
 from raftkv.client.encoding import key_text, read_field
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
@@ -45,20 +47,26 @@ class AsyncWatch:
         self._runtime, self._iterate = caller.runtime, iterate
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
-        self._received = self._read(follow(caller, "/v1/watch", query, start=begin, **options))
+        self._follow = partial(follow, caller, "/v1/watch", query, start=begin, **options)
+        self._received = self._read(self._follow())
 
         # This holds the events that ``start`` has already received.
         self._first: list[tuple[Event, ...]] = []
         self._together = self._all()
         self._events = self._one_by_one()
 
-    async def start(self) -> None:
+    async def start(self, *, timeout: Duration | None = None) -> None:
         """Wait until a node watches the keys, so that no later change is missed.
+
+        Args:
+            timeout: The time limit in seconds. None means the one that ``watch`` was given.
 
         Raises:
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         if not self._has_start:
+            if timeout is not None:
+                self._received = self._read(self._follow(timeout=timeout))
             self._first.append(await anext(self._received))
 
     async def _read(self, groups: AsyncGenerator[EventGroup]) -> AsyncGenerator[tuple[Event, ...]]:

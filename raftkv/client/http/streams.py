@@ -19,6 +19,7 @@ from raftkv.client.encoding import json_object
 from raftkv.client.errors import BadAnswer, Unreachable, error_from
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.caller import Caller
+from raftkv.client.http.retries import above_zero
 from raftkv.client.http.transport import Response
 from raftkv.client.logs import logger
 from raftkv.client.requests import Query, Request
@@ -54,13 +55,15 @@ class EventGroup:
 
 
 class StreamOptions(TypedDict, total=False):
-    """What an endless call does when its connection breaks.
+    """How an endless call connects, and what it does when its connection breaks.
 
     Attributes:
+        timeout: The time limit until a node has accepted the call, in seconds. Default: the client's.
         patience: How long to look for another node before an error is raised, in seconds. Default: forever.
         on_moved: Called with the reason before the call continues at another node.
     """
 
+    timeout: Duration | None
     patience: Duration | None
     on_moved: Callable[[str], None]
 
@@ -81,6 +84,7 @@ async def follow(
     *,
     start: Query = (),
     has_ids: bool = True,
+    timeout: Duration | None = None,
     patience: Duration | None = None,
     on_moved: Callable[[str], None] = lambda reason: None,
 ) -> AsyncGenerator[EventGroup]:
@@ -91,11 +95,12 @@ async def follow(
 
     Raises ``RaftkvError`` for an error that every node would return, and for an event ``compacted``. Raises
     the same if the cluster was restored, because old ids mean nothing there. Also raises it if no node
-    accepts the request within the client's timeout, or later within ``patience``. ``on_moved`` is called
+    accepts the request within the timeout, or later within ``patience``. ``on_moved`` is called
     with the reason when the stream moves to another node.
 
     Credentials that expire after the stream has begun count as an outage: they may be renewed.
     """
+    timeout_s = caller.timeout_s if timeout is None else above_zero(timeout)
     patience_s = float("inf") if patience is None else seconds(patience)
     last_id: str | None = None
     # ``start`` and ``last_id`` refer to this cluster.
@@ -120,7 +125,7 @@ async def follow(
 
     async def connect() -> _Opened:
         return await caller.first_success(
-            request, caller.timeout_s, begin, discard=lambda late: late.response.close()
+            request, timeout_s, begin, discard=lambda late: late.response.close()
         )
 
     request = Request("GET", path, query, {"Accept": "text/event-stream"})
@@ -150,7 +155,7 @@ async def follow(
             reason = error.detail
         logger.debug("A stream leaves %s: %s", endpoint, reason)
         on_moved(reason)
-        request = request._replace(wait_s=max(0.0, patience_s - caller.timeout_s))
+        request = request._replace(wait_s=max(0.0, patience_s - timeout_s))
         endpoints = caller.discovery.endpoints_for(request)
         endpoints.leave(endpoint)
         caller.discovery.refresh()

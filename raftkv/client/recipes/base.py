@@ -35,7 +35,13 @@ class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
     async def get(self, key: Key, *, timeout: Duration | None = None) -> Item | None: ...
 
     async def poll(
-        self, key: Key, *, since: int, wait: Duration, consistency: Consistency = ...
+        self,
+        key: Key,
+        *,
+        since: int,
+        wait: Duration,
+        consistency: Consistency = ...,
+        timeout: Duration | None = ...,
     ) -> ReadResult | None: ...
 
     def scan(
@@ -67,7 +73,7 @@ class RecipeCalls(LeaseCalls, ViewCalls, Protocol):
         on_moved: Callable[[str], None] = ...,
     ) -> AsyncWatch: ...
 
-    async def lease(self, lease: int) -> LeaseInfo: ...
+    async def lease(self, lease: int, *, timeout: Duration | None = None) -> LeaseInfo: ...
 
 
 def prefix_of(kind: str, name: str) -> str:
@@ -90,8 +96,10 @@ def is_temporary(error: RaftkvError) -> bool:
     return isinstance(error, ended) or is_outage(error)
 
 
-async def until_changed(calls: RecipeCalls, key: Key, revision: int, wait_s: float) -> None:
+async def until_changed(
+    calls: RecipeCalls, key: Key, revision: int, wait_s: float, timeout: Duration | None = None
+) -> None:
     """Wait until ``key`` may have changed after ``revision``, for at most ``wait_s``."""
     # A compacted revision means that the key's shard has moved.
     with suppress(RevisionCompacted):
-        await calls.poll(key, since=revision, wait=min(wait_s, _LONGEST_POLL_S))
+        await calls.poll(key, since=revision, wait=min(wait_s, _LONGEST_POLL_S), timeout=timeout)

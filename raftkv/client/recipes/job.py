@@ -309,7 +309,8 @@ class AsyncJob:
                 result = await self._commit(choices, key, timeout)
             except BaseException as error:
                 was_interrupted = not isinstance(error, Exception)
-                await source.life.runtime.clean_up(self._abandon(self._lease.stop, releases=was_interrupted))
+                end = partial(self._lease.stop, timeout=timeout)
+                await source.life.runtime.clean_up(self._abandon(end, releases=was_interrupted))
                 raise
         source.leases.give_back(self._lease)
         return result
@@ -326,7 +327,11 @@ class AsyncJob:
             except BaseException as error:
                 # If the next job may be claimed, the mere end of the lease would use up one of its attempts.
                 may_be_applied = not isinstance(error, RaftkvError) or error.outcome is Outcome.UNKNOWN
-                end = partial(prefetch.withdraw, request) if may_be_applied else lease.stop
+                end = (
+                    partial(prefetch.withdraw, request)
+                    if may_be_applied
+                    else partial(lease.stop, timeout=timeout)
+                )
                 await source.life.runtime.clean_up(self._abandon(end, releases=may_be_applied))
                 raise
             if request.result is not None and len(request.result.results) == len(ack.then):

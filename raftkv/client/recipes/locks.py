@@ -133,15 +133,26 @@ class Held:
     def __str__(self) -> str:
         return f"the {self._what} {self.name!r}"
 
-    async def wait_lost(self) -> None:
-        """Wait until it is lost or released."""
-        if self._kept is not None:
-            await self._kept.wait_lost()
+    async def wait_lost(self, timeout: Duration | None = None) -> bool:
+        """Wait until it is lost or released.
 
-    async def acquire(self) -> int:
+        Args:
+            timeout: How long to wait, in seconds. None means no limit.
+
+        Returns:
+            True if it is lost or released, and False if it is still held after that time.
+        """
+        kept = self._kept
+        return kept is None or await kept.wait_lost(timeout)
+
+    async def acquire(self, *, timeout: Duration | None = None) -> int:
         """Wait until this client is the holder, as the beginning of its block does.
 
         A waiter that loses its place, as in an outage, queues again until ``wait`` is over.
+
+        Args:
+            timeout: The time limit of each request, in seconds. None means the client's. If no ``wait`` is
+                given, it also limits the wait.
 
         Returns:
             The fencing token.
@@ -162,12 +173,13 @@ class Held:
             )
         self._why_lost = ""
         runtime, losses = self._caller.runtime, 0
-        deadline = inf if self._wait_s is None else runtime.time() + self._wait_s
+        wait_s = limit(timeout) if self._wait_s is None else self._wait_s
+        deadline = inf if wait_s is None else runtime.time() + wait_s
         while True:
             self._has_queued = False
             try:
                 return await self._acquire_once(
-                    max(0.0, deadline - runtime.time()) if losses else self._wait_s
+                    max(0.0, deadline - runtime.time()) if losses else wait_s, timeout
                 )
             except RaftkvError as error:
                 has_lost_place = self._has_queued and isinstance(
@@ -183,45 +195,51 @@ class Held:
                     logger.warning("Queueing again for %s: %s", self, error)
             await runtime.sleep(pause_s)
 
-    async def _acquire_once(self, wait_s: float | None) -> int:
+    async def _acquire_once(self, wait_s: float | None, timeout: Duration | None) -> int:
         if (spare := self._spares.take(self.name, seconds(self._ttl))) is not None:
             began_s = self._caller.runtime.time()
             try:
-                return await self._acquire(spare, wait_s)
+                return await self._acquire(spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
                 # The spare lease was revoked, is used by another client, or belongs to no shard, so a new
                 # lease is tried. But a late error isn't the spare's fault: the request was accepted, and has
                 # waited.
                 if self._caller.runtime.time() - began_s > SOON_S:
                     raise
-        return await self._acquire(None, wait_s)
+        return await self._acquire(None, wait_s, timeout)
 
-    async def _acquire(self, spare: Spare | None, wait_s: float | None) -> int:
+    async def _acquire(self, spare: Spare | None, wait_s: float | None, timeout: Duration | None) -> int:
         kept = self._kept = LockLease(
             self._caller, self._calls, self._spares, self.name, self._ttl, spare=spare
         )
         try:
-            await kept.start()
+            await kept.start(timeout=timeout)
             self._has_queued = True
             value = this_process() if self._value is None else self._value
             path = name_path(self._path, self.name)
             fields = {**field("value", value), **self._sharing}
-            granted = await unless_lost(kept, lambda: acquired(self._caller, path, kept.id, wait_s, fields))
+            granted = await unless_lost(
+                kept, lambda: acquired(self._caller, path, kept.id, wait_s, fields, timeout=timeout)
+            )
             if granted is None:
                 raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
             self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
         except BaseException:
             self._kept = None
-            await self._caller.runtime.clean_up(kept.stop())
+            await self._caller.runtime.clean_up(kept.stop(timeout=timeout))
             raise
         return self._token
 
-    async def release(self) -> None:
-        """Release the lock for the next client. If no node responds, it is released after the TTL."""
+    async def release(self, *, timeout: Duration | None = None) -> None:
+        """Release the lock for the next client. If no node responds, it is released after the TTL.
+
+        Args:
+            timeout: The time limit in seconds. None means the TTL.
+        """
         self._note_loss()
         kept, self._kept, self._token = self._kept, None, None
         if kept is not None:
-            await kept.stop()
+            await kept.stop(timeout=timeout)
 
     async def __aenter__(self) -> Self:
         await self.acquire()
@@ -293,11 +311,12 @@ class AsyncLeadership(Held):
 
     _path, _what = "/v1/elections", "leadership of"
 
-    async def proclaim(self, value: Data) -> None:
+    async def proclaim(self, value: Data, *, timeout: Duration | None = None) -> None:
         """Change the value that other clients see, and remain the leader.
 
         Args:
             value: The new value, as bytes or text.
+            timeout: The time limit in seconds. None means the client's.
 
         Raises:
             LockLost: This client knows that it isn't the leader.
@@ -307,4 +326,5 @@ class AsyncLeadership(Held):
                 applied.
         """
         self.check()
-        await self._caller.call(proclamation(name_path(self._path, self.name), self.lease, data_bytes(value)))
+        request = proclamation(name_path(self._path, self.name), self.lease, data_bytes(value))
+        await self._caller.call(request, timeout)

@@ -64,7 +64,7 @@ class PartitionCalls(LeaseCalls, ViewCalls, Protocol):
 
     async def put(self, key: Key, value: Data, *, if_revision: int, timeout: Duration) -> PutResult: ...
 
-    async def commit(self, txn: Txn) -> TxnResult: ...
+    async def commit(self, txn: Txn, *, timeout: Duration | None = None) -> TxnResult: ...
 
     async def batch(self, operations: list[Txn], *, timeout: Duration) -> BatchResult: ...
 
@@ -269,29 +269,36 @@ class AsyncPartitions(Background):
             if time.monotonic() >= deadline:
                 return None
 
-    async def start(self) -> None:
+    async def start(self, *, timeout: Duration | None = None) -> None:
         """Join the workers, as the beginning of its block does.
+
+        Args:
+            timeout: The time limit of each request, in seconds. None means the client's.
 
         Raises:
             BadRequest: Other workers use another number of partitions.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         self._away_since = _NEVER
-        await self._join()
+        await self._join(timeout)
         try:
-            await self._view.start()
+            await self._view.start(timeout=timeout)
         except BaseException:
-            await self._runtime.clean_up(self.stop())
+            await self._runtime.clean_up(self.stop(timeout=timeout))
             raise
         self._away_since = time.monotonic()
 
-    async def stop(self) -> None:
-        """Give all partitions to the other workers. If no node responds, they get them after ``ttl``."""
+    async def stop(self, *, timeout: Duration | None = None) -> None:
+        """Give all partitions to the other workers. If no node responds, they get them after ``ttl``.
+
+        Args:
+            timeout: The time limit in seconds. None means the TTL.
+        """
         self._owned = {}
         await self._view.stop()
         kept, self._kept = self._kept, None
         if kept is not None:
-            await kept.stop()
+            await kept.stop(timeout=timeout)
 
     @property
     def _me(self) -> str | None:
@@ -375,7 +382,7 @@ class AsyncPartitions(Background):
         done = [each.revision for each in results if isinstance(each, TxnResult) and each.succeeded]
         return max(done, default=None)
 
-    async def _join(self) -> int:
+    async def _join(self, timeout: Duration | None = None) -> int:
         """Registers a new worker, which owns nothing yet, and returns the revision.
 
         Raises ``BadRequest`` if other workers use another number of partitions.
@@ -384,11 +391,11 @@ class AsyncPartitions(Background):
             await self._kept.stop()
         table, count = self._table, str(self.count)
         kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, table.key, why_give_up=self._why_stalled)
-        async with starting(kept):
+        async with starting(kept, timeout):
             register = Put(table.worker_key(kept.id), self._value, lease=kept.id)
             as_first = Txn((CreateRevision(*table.worker_range) == 0,), (Put(table.count_key, count),))
             if_equal = Txn((Value(table.count_key) == count,), (register,), (Get(table.count_key),))
-            joined = await self._calls.commit(Txn(then=(as_first, if_equal)))
+            joined = await self._calls.commit(Txn(then=(as_first, if_equal)), timeout=timeout)
             _, registered = joined.results
             assert isinstance(registered, TxnResult)
             if not registered.succeeded:

@@ -56,8 +56,11 @@ class AsyncRateLimiter:
         self._prefix = f"{prefix_of('rate-limiters', name)}{round(self.per_s * 1000)}ms/"
         self._window, self._waiting = f"{self._prefix}window", f"{self._prefix}waiting"
 
-    async def try_acquire(self) -> bool:
+    async def try_acquire(self, *, timeout: Duration | None = None) -> bool:
         """Take a permit if one is left, and no one waits for it. This is one write, or two if others wait.
+
+        Args:
+            timeout: The time limit of each request, in seconds. None means the client's.
 
         Returns:
             Whether this call has got a permit.
@@ -65,13 +68,15 @@ class AsyncRateLimiter:
         Raises:
             RaftkvError: The call failed. It may have used up a permit.
         """
-        return await self._try() is not None
+        return await self._try(timeout) is not None
 
-    async def acquire(self, wait: Duration | None = None) -> int:
+    async def acquire(self, wait: Duration | None = None, *, timeout: Duration | None = None) -> int:
         """Take a permit, and wait for one if necessary. Those who wait get theirs in order.
 
         Args:
             wait: How long to wait, in seconds. None means no limit.
+            timeout: The time limit of each request, in seconds. None means the client's. If no ``wait`` is
+                given, it also limits the wait.
 
         Returns:
             A fencing token, which is larger for each later permit.
@@ -81,12 +86,12 @@ class AsyncRateLimiter:
                 due.
             RaftkvError: The call failed. It may have used up a permit.
         """
-        wait_s = limit(wait)
+        wait_s = limit(timeout if wait is None else wait)
         deadline = inf if wait_s is None else self._runtime.time() + wait_s
-        if (token := await self._try()) is None and wait_s != 0:
-            token = await self._queue_up(deadline)
+        if (token := await self._try(timeout)) is None and wait_s != 0:
+            token = await self._queue_up(deadline, timeout)
         if token is None:
-            due_s = await self.retry_after()
+            due_s = await self.retry_after(timeout=timeout)
             raise RateLimited(
                 f"the rate limiter {self.name!r} had no permit in time: it allows {self.rate} per "
                 f"{round(self.per_s, 3):.15g} s. The next one is due in {due_s:.1f} s",
@@ -94,10 +99,13 @@ class AsyncRateLimiter:
             )
         return token
 
-    async def retry_after(self) -> float:
+    async def retry_after(self, *, timeout: Duration | None = None) -> float:
         """Find out when the next permit is due, for example for the header ``Retry-After``.
 
         This only reads, and reserves nothing: another caller may take that permit first.
+
+        Args:
+            timeout: The time limit of each request, in seconds. None means the client's.
 
         Returns:
             The time from now, in seconds, after those who already wait are served. 0 if a permit is left.
@@ -105,24 +113,27 @@ class AsyncRateLimiter:
         Raises:
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        items = (await self._calls.page(prefix=self._prefix, limit=_COUNTED_WAITERS, reverse=True)).items
+        page = await self._calls.page(
+            prefix=self._prefix, limit=_COUNTED_WAITERS, reverse=True, timeout=timeout
+        )
+        items = page.items
         window = items[0] if items and items[0].key == self._window else None
         taken = len(items) if window is None else len(items) - 1 + min(window.version, self.rate)
         if (full_windows := taken // self.rate) == 0:
             return 0.0
-        return await self._left_s(window) + (full_windows - 1) * self.per_s
+        return await self._left_s(window, timeout) + (full_windows - 1) * self.per_s
 
-    async def _left_s(self, window: Item | None) -> float:
+    async def _left_s(self, window: Item | None, timeout: Duration | None) -> float:
         """Returns the time until the window ends. If there is none, a waiter is about to begin it."""
         if window is None or window.lease is None:
             return self.per_s
         try:
-            left_s = (await self._calls.lease(window.lease)).remaining_s
+            left_s = (await self._calls.lease(window.lease, timeout=timeout)).remaining_s
         except NoSuchLease:
             return 0.0
         return self.per_s if left_s is None else left_s
 
-    async def _try(self) -> int | None:
+    async def _try(self, timeout: Duration | None) -> int | None:
         """Takes a permit without waiting, and returns its fencing token, or None if there is no permit.
 
         A newcomer leaves a permit for each waiter, but doesn't queue behind them. Waiters take their turns
@@ -131,33 +142,34 @@ class AsyncRateLimiter:
         start, end = f"{self._waiting}/", f"{self._waiting}0"
         look = GetRange(start=start, end=end, limit=_COUNTED_WAITERS, keys_only=True), Get(self._window)
         first = Txn((Version(start, end=end) == 0,), (self._take(),), look)
-        result = await self._calls.commit(first)
+        result = await self._calls.commit(first, timeout=timeout)
         if result.succeeded:
             return result.revision if self._has_permit(result) else None
         waiters, window = cast("tuple[RangeResult, Item | None]", result.results)
         if waiters.more or len(waiters.items) + (window.version if window else 0) >= self.rate:
             return None
-        result = await self._calls.commit(self._take(leaving=len(waiters.items)))
+        result = await self._calls.commit(self._take(leaving=len(waiters.items)), timeout=timeout)
         return result.revision if self._has_permit(result) else None
 
-    async def _queue_up(self, deadline: float) -> int | None:
+    async def _queue_up(self, deadline: float, timeout: Duration | None) -> int | None:
         lease = AsyncKeptLease(self._runtime, self._calls, _WAITER_TTL_S, self._waiting)
         try:
-            await lease.start()
-            await self._calls.commit(Txn(then=(Put(f"{self._waiting}/{lease.id}", b"", lease=lease.id),)))
+            await lease.start(timeout=timeout)
+            entry = Put(f"{self._waiting}/{lease.id}", b"", lease=lease.id)
+            await self._calls.commit(Txn(then=(entry,)), timeout=timeout)
             wait_s = None if deadline == inf else max(0.0, deadline - self._runtime.time())
-            await self._locks.acquire(self._waiting, lease.id, wait=wait_s)
+            await self._locks.acquire(self._waiting, lease.id, wait=wait_s, timeout=timeout)
             while True:
-                result = await self._calls.commit(self._take())
+                result = await self._calls.commit(self._take(), timeout=timeout)
                 if self._has_permit(result):
                     return result.revision
                 if (left_s := deadline - self._runtime.time()) <= 0:
                     return None
-                await until_changed(self._calls, self._window, result.revision, left_s)
+                await until_changed(self._calls, self._window, result.revision, left_s, timeout)
         except LockHeld:
             return None
         finally:
-            await self._runtime.clean_up(lease.stop())
+            await self._runtime.clean_up(lease.stop(timeout=timeout))
 
     def _take(self, leaving: int = 0) -> Txn:
         """Returns the transaction that takes a permit, unless only ``leaving`` permits are left.

@@ -298,10 +298,10 @@ def _put(key: str, document: _Document) -> Put:
     return Put(key, json.dumps(document), "application/json")
 
 
-async def read_runs(calls: RecipeCalls, name: str) -> tuple[RunRecord, ...]:
+async def read_runs(calls: RecipeCalls, name: str, timeout: Duration | None) -> tuple[RunRecord, ...]:
     """Returns the recorded runs of a schedule, the newest first."""
     found = []
-    async for item in calls.scan(f"{prefix_of('schedules', name)}runs/", reverse=True):
+    async for item in calls.scan(f"{prefix_of('schedules', name)}runs/", reverse=True, timeout=timeout):
         run = item.json()
         run |= {
             each: datetime.fromisoformat(run[each]) for each in ("due", "started", "ended") if each in run

@@ -66,28 +66,35 @@ class AsyncRegistration(Background):
         kept = self._kept
         return kept is not None and not kept.lost
 
-    async def start(self) -> None:
+    async def start(self, *, timeout: Duration | None = None) -> None:
         """Register the instance and keep it registered, as the beginning of its block does.
+
+        Args:
+            timeout: The time limit of each request, in seconds. None means the client's.
 
         Raises:
             TooCostly: The service has too many instances, or too much data.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
-        await self._register()
+        await self._register(timeout)
         self._task = self._runtime.spawn(self._stay_registered())
 
-    async def stop(self) -> None:
-        """Remove the instance. If no node responds, it is removed after its TTL."""
+    async def stop(self, *, timeout: Duration | None = None) -> None:
+        """Remove the instance. If no node responds, it is removed after its TTL.
+
+        Args:
+            timeout: The time limit in seconds. None means the TTL.
+        """
         await super().stop()
         kept, self._kept = self._kept, None
         if kept is not None:
-            await kept.stop()
+            await kept.stop(timeout=timeout)
 
-    async def _register(self) -> None:
+    async def _register(self, timeout: Duration | None = None) -> None:
         kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, self.service)
-        async with starting(kept):
+        async with starting(kept, timeout):
             document = {"id": self.id, "address": self.address, "lease": kept.id, "meta": self.meta}
-            await self._caller.call(registration(self.service, document))
+            await self._caller.call(registration(self.service, document), timeout)
         self._kept = kept
 
     async def _stay_registered(self) -> None:

@@ -105,9 +105,9 @@ class LockLease(AsyncKeptLease):
         super().__init__(caller.runtime, calls, ttl, name)
         self._caller, self._spares, self._name, self._spare = caller, spares, name, spare
 
-    async def _grant(self) -> tuple[int, float]:
+    async def _grant(self, timeout: Duration | None) -> tuple[int, float]:
         if self._spare is None:
-            return await super()._grant()
+            return await super()._grant(timeout)
         self.ttl_s = self._spare.ttl_s
         return self._spare.lease, self._spare.sent_s
 

@@ -35,7 +35,9 @@ _PAUSES_S = (0.2, 2.0)
 class ViewCalls(Protocol):
     """What a view needs of its client."""
 
-    async def page(self, *, prefix: Key, limit: int, cursor: str | None) -> Page: ...
+    async def page(
+        self, *, prefix: Key, limit: int, cursor: str | None, timeout: Duration | None
+    ) -> Page: ...
 
     def watch(
         self, *, prefix: Key, from_revision: int, on_moved: Callable[[str], None] = ...
@@ -254,8 +256,11 @@ class AsyncView(Background, Mapping[str, Item]):
             following.result()
             raise RuntimeError("this view is closed")
 
-    async def start(self) -> None:
+    async def start(self, *, timeout: Duration | None = None) -> None:
         """Read all keys and start to follow them, as the beginning of its block does. This may be repeated.
+
+        Args:
+            timeout: The time limit of each request, in seconds. None means the client's.
 
         Raises:
             RaftkvError: The cluster rejected the request. Or it was unavailable until the timeout, and there
@@ -263,7 +268,7 @@ class AsyncView(Background, Mapping[str, Item]):
         """
         if self._runs_here():
             return
-        state, is_fresh = await self._first_state()
+        state, is_fresh = await self._first_state(timeout)
         with self._lock:
             # Another task or thread may have started the view in the meantime.
             if self._runs_here():
@@ -281,6 +286,8 @@ class AsyncView(Background, Mapping[str, Item]):
         for activity in list(self._activities):
             activity.stop()
 
+    close = stop
+
     def _cancel(self) -> None:
         """Cancels the view's tasks without waiting for them, because the caller may be a finalizer."""
         for task in (self._task, *self._calling):
@@ -297,10 +304,10 @@ class AsyncView(Background, Mapping[str, Item]):
         self._is_inherited = self._loaded is not None
         self._change(self._applying)
 
-    async def _first_state(self) -> tuple[ViewState, bool]:
+    async def _first_state(self, timeout: Duration | None) -> tuple[ViewState, bool]:
         """Returns the state to start from, and whether it was just read from the cluster."""
         try:
-            return await self._read(), True
+            return await self._read(timeout), True
         except RaftkvError as error:
             if not is_outage(error):
                 raise
@@ -314,12 +321,12 @@ class AsyncView(Background, Mapping[str, Item]):
             )
             return state, False
 
-    async def _read(self) -> ViewState:
+    async def _read(self, timeout: Duration | None = None) -> ViewState:
         items: dict[str, Item] = {}
         cursor = None
         while True:
             try:
-                page = await self._calls.page(prefix=self._prefix, limit=500, cursor=cursor)
+                page = await self._calls.page(prefix=self._prefix, limit=500, cursor=cursor, timeout=timeout)
             except RevisionCompacted:
                 if cursor is None:
                     raise

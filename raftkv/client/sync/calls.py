@@ -24,7 +24,7 @@ class TxnBuilder(TxnParts):
     def __init__(self, runner: Runner, inner: AsyncTxnBuilder) -> None:
         super().__init__()
         self._runner = runner
-        self._calls = inner.calls
+        self._calls = inner._calls
 
     def commit(
         self,

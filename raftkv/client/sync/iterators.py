@@ -115,10 +115,15 @@ class Watch(Steps[Event]):
         super().__init__(runner, inner._events)
         self._watch = inner
 
-    def __enter__(self) -> Self:
+    def start(self, *, timeout: Duration | None = None) -> None:
         self._begin()
         if self._step is None:
-            self._runner.run(self._watch.start())
+            self._runner.run(self._watch.start(timeout=timeout))
+
+    start.__doc__ = AsyncWatch.start.__doc__
+
+    def __enter__(self) -> Self:
+        self.start()
         return self
 
     @property

@@ -2,29 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+from typing import TypeVar
 
-from raftkv.base.durations import Duration, limit
+from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.errors import LeaseLost, LockLost
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock, Held
-from raftkv.client.runtime.interface import Runtime
 from raftkv.client.sync.wrapper import ContextWrapper, Wrapper, blocking
 
 H = TypeVar("H", bound=Held)
 K = TypeVar("K", bound=Held | AsyncKeptLease)
-
-
-async def _happens_within(
-    runtime: Runtime, event: Coroutine[Any, Any, None], timeout: Duration | None
-) -> bool:
-    try:
-        async with runtime.timeout(limit(timeout)):
-            await event
-    except TimeoutError:
-        return False
-    return True
 
 
 class _Renewed(ContextWrapper[K]):
@@ -42,10 +29,7 @@ class _Renewed(ContextWrapper[K]):
         Returns:
             True if it is lost or given up, and False if it is still held after that time.
         """
-        runner = self._runner
-        return self._belongs_to_parent or runner.run(
-            _happens_within(runner.runtime, self._inner.wait_lost(), timeout)
-        )
+        return self._belongs_to_parent or self._runner.run(self._inner.wait_lost(timeout))
 
 
 class KeptLease(_Renewed[AsyncKeptLease]):
@@ -88,6 +72,7 @@ class KeptLease(_Renewed[AsyncKeptLease]):
 
     check = blocking(AsyncKeptLease.check)
     start = blocking(AsyncKeptLease.start, starts=True)
+    stop = blocking(AsyncKeptLease.stop)
     end = blocking(AsyncKeptLease.end)
 
 
@@ -111,6 +96,11 @@ class _Held(_Renewed[H]):
     def lease(self) -> int:
         """The id of its lease. Reading this raises ``LockLost`` unless it was acquired."""
         return self._inner.lease
+
+    @property
+    def valid_until(self) -> float:
+        """The ``time.monotonic()`` until which it is held at least. It moves on with each renewal."""
+        return float("-inf") if self._belongs_to_parent else self._inner.valid_until
 
     check = blocking(Held.check)
     held = blocking(Held.held)

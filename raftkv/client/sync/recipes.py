@@ -29,11 +29,36 @@ class Barrier(ContextWrapper[AsyncBarrier]):
     during ``wait``.
     """
 
+    @property
+    def name(self) -> str:
+        """The name of the barrier."""
+        return self._unchecked.name
+
+    @property
+    def parties(self) -> int:
+        """How many parties pass the barrier together."""
+        return self._unchecked.parties
+
     wait = blocking(AsyncBarrier.wait)
 
 
 class RateLimiter(Wrapper[AsyncRateLimiter]):
     """A limit that all processes share. Get one from ``Client.rate_limiter``. Threads can share it."""
+
+    @property
+    def name(self) -> str:
+        """The name of the limiter."""
+        return self._unchecked.name
+
+    @property
+    def rate(self) -> int:
+        """The number of permits in a window."""
+        return self._unchecked.rate
+
+    @property
+    def per_s(self) -> float:
+        """The length of a window, in seconds."""
+        return self._unchecked.per_s
 
     try_acquire = blocking(AsyncRateLimiter.try_acquire)
     acquire = blocking(AsyncRateLimiter.acquire)
@@ -96,6 +121,11 @@ class Queue(Wrapper[AsyncQueue]):
     A ``for`` loop takes its jobs, until an orderly stop ends the loop.
     """
 
+    @property
+    def name(self) -> str:
+        """The name of the queue."""
+        return self._unchecked.name
+
     put = blocking(AsyncQueue.put)
     put_many = blocking(AsyncQueue.put_many)
     cancel = blocking(AsyncQueue.cancel)
@@ -140,6 +170,21 @@ class Registration(ContextWrapper[AsyncRegistration]):
     """
 
     @property
+    def service(self) -> str:
+        """The name of the service."""
+        return self._unchecked.service
+
+    @property
+    def address(self) -> str:
+        """Where the instance can be reached."""
+        return self._unchecked.address
+
+    @property
+    def meta(self) -> dict[str, Any]:
+        """The data about the instance."""
+        return self._unchecked.meta
+
+    @property
     def id(self) -> str:
         """The id of the instance."""
         return self._unchecked.id
@@ -148,6 +193,9 @@ class Registration(ContextWrapper[AsyncRegistration]):
     def listed(self) -> bool:
         """Whether the instance is registered, as far as this process can know."""
         return not self._belongs_to_parent and self._inner.listed
+
+    start = blocking(AsyncRegistration.start, starts=True)
+    stop = blocking(AsyncRegistration.stop)
 
 
 class Partitions(ContextWrapper[AsyncPartitions]):
@@ -168,6 +216,16 @@ class Partitions(ContextWrapper[AsyncPartitions]):
     A process that was paused may believe that it still owns its partitions. Use ``held``, or pass the fencing
     tokens to whatever the work changes, as with locks.
     """
+
+    @property
+    def name(self) -> str:
+        """The name of the work."""
+        return self._unchecked.name
+
+    @property
+    def count(self) -> int:
+        """The number of partitions."""
+        return self._unchecked.count
 
     @property
     def owned(self) -> dict[int, int]:
@@ -202,3 +260,6 @@ class Partitions(ContextWrapper[AsyncPartitions]):
             self._runner.release(self._inner.stop())
 
     changed = blocking(AsyncPartitions.changed)
+    round = blocking(AsyncPartitions.round)
+    start = blocking(AsyncPartitions.start, starts=True)
+    stop = blocking(AsyncPartitions.stop)

@@ -48,8 +48,8 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
             self.start()
         return self._unchecked
 
-    def start(self) -> None:
-        self._runner.run(self._unchecked.start())
+    def start(self, *, timeout: Duration | None = None) -> None:
+        self._runner.run(self._unchecked.start(timeout=timeout))
         self._must_start = self._is_closed = False
 
     start.__doc__ = AsyncView.start.__doc__
@@ -59,6 +59,8 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
         self._must_start, self._is_closed = False, True
         _with_callbacks.pop(id(self), None)
         self._runner.release(self._unchecked.stop())
+
+    stop = close
 
     def __enter__(self) -> Self:
         self.start()

@@ -116,10 +116,10 @@ async def _function(loop: ProgramLoop, method: Method, function: Method) -> Any:
     return error
 
 
-async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:
+async def _acquire(loop: ProgramLoop, method: Method, held: Held, **options: Any) -> int:
     loop.waits_since_ms = run_of(loop).world.now_ms
     try:
-        token: int = await method(held)
+        token: int = await method(held, **options)
     except RaftkvError as error:
         loop.tell(f"doesn't get {held}{error_text(error)}")
         raise
@@ -134,9 +134,9 @@ async def _acquire(loop: ProgramLoop, method: Method, held: Held) -> int:
     return token
 
 
-async def _release(loop: ProgramLoop, method: Method, held: Held) -> None:
+async def _release(loop: ProgramLoop, method: Method, held: Held, **options: Any) -> None:
     if held._token is None:
-        await method(held)
+        await method(held, **options)
         return
     run, lease, is_lost = run_of(loop), held.lease, held.lost
     loop.held -= 1
@@ -147,12 +147,12 @@ async def _release(loop: ProgramLoop, method: Method, held: Held) -> None:
         run.world.after(
             _RELEASE_MS, lambda: run.leases.update({lease: holder} if run.cluster.leases.get(lease) else {})
         )
-    await method(held)
+    await method(held, **options)
 
 
-async def _keep(loop: ProgramLoop, method: Method, lease: AsyncKeptLease) -> None:
+async def _keep(loop: ProgramLoop, method: Method, lease: AsyncKeptLease, **options: Any) -> None:
     run_of(loop).faults.note_ttl(lease.ttl_s, is_renewed=True)
-    await method(lease)
+    await method(lease, **options)
 
 
 async def _partitions(loop: ProgramLoop, method: Method, /, *args: Any, **options: Any) -> Any:

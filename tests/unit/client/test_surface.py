@@ -1,0 +1,156 @@
+"""Both clients, and all objects that they return, have the same attributes. Every call takes a timeout."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import AsyncIterator, Iterator
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+import raftkv
+from raftkv import AsyncClient, Client, Put, RaftkvError, Txn
+from raftkv.client.sync.runner import Runner
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+NAMES = [name.removeprefix("Async") for name in raftkv.__all__ if name.startswith("Async")]
+
+# These have no ``timeout``, although they are coroutines.
+WITHOUT_TIMEOUT = {
+    # The main loops don't end.
+    *("Client.run_as_leader", "Client.schedule", "Queue.work", "Partitions.changes"),
+    # These wait for their ``pause``.
+    *("Partitions.round", "Partitions.rounds"),
+    # These send no request.
+    *("Client.close", "View.close", "View.stop", "Watch.aclose"),
+    *("SnapshotDownload.read", "SnapshotDownload.close"),
+}
+
+# These are the arguments of all calls, by the name of the parameter.
+ARGUMENTS: dict[str, Any] = {
+    **dict.fromkeys(("key", "prefix", "name", "election", "service", "value", "id", "method", "group"), "a"),
+    **dict.fromkeys(("lease", "revision", "after", "limit", "count", "rate", "shard", "to", "since"), 1),
+    **dict.fromkeys(("ttl", "per"), 600),
+    **dict.fromkeys(("part", "body"), b"{}"),
+    **dict.fromkeys(("user", "node", "old", "new", "peer", "address", "url"), "a:1"),
+    "parties": 2,
+    "txn": Txn(then=(Put("a", "1"),)),
+    "operations": [Put("a", "1")],
+    "values": ["a"],
+    "urls": ["a:1"],
+    "permissions": [],
+    "shards": [1],
+}
+
+OPTIONS: dict[str, dict[str, Any]] = {
+    **{name: {"wait": 0} for name in ("Client.poll", "Queue.get")},
+    **{name: {"prefix": "a"} for name in ("Client.delete_range", "History.diff", "History.rollback")},
+}
+PROBES = {"Nodes.health", "Nodes.status"}
+
+# Their ``timeout`` says how long they wait for other processes, so their node doesn't hang.
+WAIT_FOR_OTHERS = {"Barrier.wait", "Partitions.changed"}
+
+# These calls are about something that was begun before.
+BEGUN = {"release", "proclaim", "stop", "end", "wait_lost", "wait_for", "changed"}
+TIMEOUT_S = 3.0
+
+
+def public(thing: object) -> set[str]:
+    return {name for name in dir(thing) if not name.startswith("_")}
+
+
+def call(function: Any, **more: Any) -> Any:
+    parameters = inspect.signature(function).parameters.values()
+    required = [
+        each.name for each in parameters if each.default is each.empty and not str(each).startswith("*")
+    ]
+    return function(**{name: ARGUMENTS[name] for name in required if name not in more}, **more)
+
+
+def objects_of(client: Any) -> dict[str, Any]:
+    """Returns an object of each type that a client has without a request, by its blocking name."""
+    factories = "txn view kept_lease lock read_write_lock campaign register partitions barrier queue"
+    made = [call(getattr(client, name)) for name in (*factories.split(), "rate_limiter")]
+    groups = [each for name, each in vars(client).items() if not name.startswith("_")]
+    everything = (client, client.watch("a"), *made, *groups)
+    return {type(each).__name__.removeprefix("Async"): each for each in everything}
+
+
+def calls() -> Iterator[str]:
+    for kind in NAMES:
+        for name, each in inspect.getmembers(getattr(raftkv, f"Async{kind}")):
+            waits = inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)
+            if waits and not name.startswith("_"):
+                yield f"{kind}.{name}"
+
+
+def parameters(function: Any) -> list[tuple[str, object, object]]:
+    return [(each.name, each.kind, each.default) for each in inspect.signature(function).parameters.values()]
+
+
+async def test_both_clients_have_the_same_attributes(loop: MemoryLoop) -> None:
+    async with RestNode(loop) as node, AsyncClient(node.url) as client:
+        ours = objects_of(client)
+        await ours["Queue"].put("a")
+        ours["Job"] = await ours["Queue"].get()
+        ours["SnapshotDownload"] = await client.snapshots.download()
+        await ours["SnapshotDownload"].close()
+        await ours["Job"].ack()
+    with Client(node.url) as blocking:
+        theirs = objects_of(blocking)
+    theirs |= {kind: getattr(raftkv, kind)(Runner(), ours[kind]) for kind in ("Job", "SnapshotDownload")}
+    assert set(ours) == set(theirs) == set(NAMES)
+
+    # An asynchronous iterator is closed with ``aclose``, and asyncio has its own ways to wait for a while.
+    different = {f"{kind}.{name}" for kind in NAMES for name in public(ours[kind]) ^ public(theirs[kind])}
+    assert different == {"Watch.aclose", "Watch.close", "Watch.poll"}
+
+    for kind in NAMES:
+        for name in public(ours[kind]) & public(theirs[kind]):
+            if inspect.isfunction(method := getattr(type(ours[kind]), name, None)):
+                assert parameters(method) == parameters(getattr(type(theirs[kind]), name)), (kind, name)
+
+
+@pytest.mark.parametrize("name", sorted(set(calls()) - WITHOUT_TIMEOUT))
+async def test_a_call_ends_at_its_timeout(loop: MemoryLoop, name: str) -> None:
+    kind, method = name.split(".")
+    async with RestNode(loop) as node, AsyncClient(node.url, timeout=100) as client:
+        objects = objects_of(client)
+        more = OPTIONS.get(name, {}) | ({"endpoint": node.url} if name in PROBES else {})
+        if kind == "Job":
+            await objects["Queue"].put("a")
+            objects[kind] = await objects["Queue"].get()
+        elif method in BEGUN and hasattr(objects[kind], "__aenter__"):
+            await (getattr(objects[kind], "acquire", None) or objects[kind].start)()
+        if name == "Partitions.changed":
+            await objects[kind].round()
+        if name not in WAIT_FOR_OTHERS:
+            loop.sockets.slow_ms[str(node.port)] = 3_600_000
+        began_s = loop.time()
+        with suppress(RaftkvError, TimeoutError):
+            result = call(getattr(objects[kind], method), timeout=TIMEOUT_S, **more)
+            await (anext(result) if isinstance(result, AsyncIterator) else result)
+
+        # A wait or a cleanup may take the timeout once more. The client's own and the TTLs are longer.
+        assert TIMEOUT_S / 2 <= loop.time() - began_s < 2.1 * TIMEOUT_S
+
+
+async def test_the_timeout_of_an_acquire_also_limits_a_wait_that_has_no_limit(loop: MemoryLoop) -> None:
+    async with RestNode(loop) as node, AsyncClient(node.url) as client, client.lock("a"):
+        limiter = client.rate_limiter("a", rate=1, per=600)
+        await limiter.acquire()
+        lease = (await client.grant(600)).lease
+        for waiting, wait_s in (
+            (client.lock("a").acquire(timeout=3), 3),
+            (client.lock("a", wait=20).acquire(timeout=3), 20),
+            (client.locks.acquire("a", lease, timeout=3), 3),
+            (limiter.acquire(timeout=3), 3),
+            (limiter.acquire(20, timeout=3), 20),
+        ):
+            began_s = loop.time()
+            with pytest.raises((raftkv.LockHeld, raftkv.RateLimited)):
+                await waiting
+            assert loop.time() - began_s == pytest.approx(wait_s, abs=0.5)
