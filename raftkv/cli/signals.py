@@ -47,23 +47,18 @@ def until_stopped(limit: int | None = None) -> Iterator[None]:
     """Let Ctrl-C and SIGTERM end the block without an error, in a command that follows changes.
 
     With a ``limit``, SIGTERM kills the process instead, or a script would conclude that the limit was
-    reached. That needs a handler, too: without one, the client would take the signal for an orderly stop.
+    reached.
     """
     former = signal.getsignal(signal.SIGTERM)
     is_handled = threading.current_thread() is threading.main_thread()
     with suppress(KeyboardInterrupt):
         try:
             if is_handled:
-                signal.signal(signal.SIGTERM, signal.default_int_handler if limit is None else _die)
+                signal.signal(signal.SIGTERM, signal.default_int_handler if limit is None else signal.SIG_DFL)
             yield
         finally:
             if is_handled:
                 signal.signal(signal.SIGTERM, former)
-
-
-def _die(number: int, frame: object) -> None:
-    signal.signal(number, signal.SIG_DFL)
-    signal.raise_signal(number)
 
 
 @contextmanager

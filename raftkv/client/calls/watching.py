@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import aclosing
 from functools import partial
 from types import TracebackType
-from typing import Any, Self, Unpack
+from typing import Any, Self, TypeVar, Unpack
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import key_text, read_field
@@ -15,7 +15,9 @@ from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, f
 from raftkv.client.requests import Query, query_of
 from raftkv.client.results import Event, read_item
 
-# Such a function repeats a step for the user's loop, until an orderly stop.
+T = TypeVar("T")
+
+# Such a function repeats a step for the user's loop, until the client's ``stop``.
 Iterate = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
 
 PUT, DELETE = "put", "delete"
@@ -28,11 +30,11 @@ class AsyncWatch:
     """An endless stream of changes. Get one from ``AsyncClient.watch``, and read it with ``async for``.
 
     Without ``from_revision``, it starts with its ``async with`` block, or else with the first read. To end
-    it, leave the block or call ``aclose``. The client's ``stop`` ends its loop.
+    it, leave the block or call ``aclose``. The client's ``stop`` ends its loop, and SIGTERM doesn't.
 
     Attributes:
-        revision: All changes up to this revision were received. Once you have handled them, a new watch from
-            ``revision + 1`` misses nothing.
+        revision: You have got all changes up to this revision. Once you have handled them, a new watch from
+            ``revision + 1`` misses nothing. A transaction only counts with its last change.
     """
 
     def __init__(
@@ -52,8 +54,17 @@ class AsyncWatch:
 
         # This holds the events that ``start`` has already received.
         self._first: list[tuple[Event, ...]] = []
-        self._together = self._all()
-        self._events = self._one_by_one()
+
+        # These are the latest changes that were received, and the revision that is reached with them.
+        self._latest: tuple[Event, ...] = ()
+        self._latest_revision = self.revision
+
+        # Whatever passes an item of these two on to the program must call ``_note_delivered``.
+        self._groups = self._all()
+        self._changes = self._one_by_one()
+
+        self._together = self._delivering(self._groups)
+        self._events = self._delivering(self._changes)
 
     async def start(self, *, timeout: Duration | None = None) -> None:
         """Wait until a node watches the keys, so that no later change is missed.
@@ -81,8 +92,23 @@ class AsyncWatch:
                         await self._runtime.sleep(0)
                 last = group.events[-1].data.get("revision")
                 if isinstance(last, int):
-                    self.revision = max(self.revision, last)
-                yield tuple(events)
+                    self._latest_revision = max(self._latest_revision, last)
+                self._latest = tuple(events)
+
+                # The next group is only read after all earlier changes were delivered.
+                delivered = events[0].revision - 1 if events else self._latest_revision
+                self.revision = max(self.revision, delivered)
+                yield self._latest
+
+    def _note_delivered(self, item: object) -> None:
+        """Notes that the program gets ``item``, which is a change or all changes of a revision."""
+        if self._latest and (item is self._latest or item is self._latest[-1]):
+            self.revision = self._latest_revision
+
+    async def _delivering(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
+        async for item in items:
+            self._note_delivered(item)
+            yield item
 
     async def _all(self) -> AsyncGenerator[tuple[Event, ...]]:
         if self._first:
@@ -92,7 +118,7 @@ class AsyncWatch:
                 yield events
 
     async def _one_by_one(self) -> AsyncGenerator[Event]:
-        async for events in self._together:
+        async for events in self._groups:
             for count, event in enumerate(events, start=1):
                 yield event
                 if count % _EVENTS_AT_ONCE == 0:
@@ -117,9 +143,8 @@ class AsyncWatch:
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
-        await self._events.aclose()
-        await self._together.aclose()
-        await self._received.aclose()
+        for each in (self._events, self._together, self._changes, self._groups, self._received):
+            await each.aclose()
 
     async def __aenter__(self) -> Self:
         await self.start()

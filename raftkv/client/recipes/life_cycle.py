@@ -8,6 +8,8 @@ Each of them is an ``Activity`` of its client's ``LifeCycle``, and alternates be
 Rules:
 
 - ``stop`` never blocks, takes no lock and doesn't log. So any thread or signal handler may call it.
+- SIGTERM only stops main loops, such as workers. If it ended a loop over a watch, a program that waits there
+  would go on as if the change had come.
 - A client closes its connections only after its activities have ended, so they can release what they hold.
 - No error of the user's function ends an activity.
 - A blocking function is never abandoned. It is told to return, and ``call`` waits until it has.
@@ -21,7 +23,14 @@ import sys
 import threading
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, contextmanager, suppress
+from contextlib import (
+    AbstractAsyncContextManager,
+    aclosing,
+    asynccontextmanager,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from math import inf
 from typing import TypeVar
 
@@ -60,33 +69,40 @@ class LifeCycle:
     def __init__(self, runtime: Runtime) -> None:
         self.runtime = runtime
         self.is_stopping = False
-        self._activities: dict[Activity, None] = {}
+        # This says whether the program itself has asked for the stop.
+        self._stops_all = False
+        # Each activity is mapped to whether it is a main loop.
+        self._activities: dict[Activity, bool] = {}
         self._activity_ended = Signal(runtime)
         self._late_starts = Counter[object]()
         self.releases = Releases(runtime)
         notify_after_fork(self)
 
     @contextmanager
-    def activity(self, grace: Duration | None = GRACE_S) -> Iterator[Activity]:
+    def activity(self, grace: Duration | None = GRACE_S, *, is_main_loop: bool = True) -> Iterator[Activity]:
         """Registers a block that closing the client waits for. ``Stopped`` ends the block without an error.
 
-        A ``grace`` of None means no limit. During the block, SIGTERM is an orderly stop, unless the program
-        handles it. Raises ``RuntimeError`` if the caller keeps beginning activities although the client was
+        A ``grace`` of None means no limit. While a main loop runs, SIGTERM stops the main loops, unless the
+        program handles it. Raises ``RuntimeError`` if the caller keeps beginning activities although they are
         stopped.
         """
-        if self.is_stopping:
+        if self._is_stopped(is_main_loop):
             self._count_late_start()
         grace_s = limit(grace)
         activity = Activity(self.runtime, self.releases, inf if grace_s is None else grace_s)
-        self._activities[activity] = None
+        sigterm = stopping_on_sigterm(self.runtime, self._stop_main_loops) if is_main_loop else nullcontext()
+        self._activities[activity] = is_main_loop
         try:
-            if self.is_stopping:
+            if self._is_stopped(is_main_loop):
                 activity.stop()
-            with stopping_on_sigterm(self.runtime, self.stop), suppress(Stopped):
+            with sigterm, suppress(Stopped):
                 yield activity
         finally:
             self._activities.pop(activity, None)
             self._activity_ended.notify()
+
+    def _is_stopped(self, is_main_loop: bool) -> bool:
+        return self.is_stopping if is_main_loop else self._stops_all
 
     def _count_late_start(self) -> None:
         self._late_starts[task := self.runtime.current()] += 1
@@ -99,19 +115,19 @@ class LifeCycle:
     async def iterate(self, step: Callable[[], Awaitable[T]]) -> AsyncGenerator[T]:
         """Yields the results of ``step``, for a user's loop that has nothing to release.
 
-        An orderly stop ends the loop, and waits for its body. But a loop within the user's function belongs
-        to the current work, and goes on.
+        ``stop`` ends the loop, and SIGTERM doesn't. But a loop within the user's function belongs to the
+        current work, and goes on.
         """
         is_work = any(self.runtime.current() in activity.workers for activity in self._activities.copy())
         with suppress(StopAsyncIteration):
             while is_work:
                 yield await step()
-            with self.activity() as activity:
+            with self.activity(is_main_loop=False) as activity:
                 while True:
                     yield await activity.idle(step)
 
     async def until_stopped(self, items: AsyncGenerator[T]) -> AsyncGenerator[T]:
-        """Yields ``items`` until an orderly stop, as ``iterate`` does.
+        """Yields ``items`` until ``stop``, as ``iterate`` does.
 
         For the blocking client, it yields all items: ``sync.iterators`` ends the loop, in the loop's own
         thread.
@@ -123,9 +139,16 @@ class LifeCycle:
 
     def stop(self) -> None:
         """Begin the orderly stop of all activities, also of those that start later."""
-        self.is_stopping = True
+        self._stops_all = True
+        self._stop_main_loops()
         for activity in self._activities.copy():
             activity.stop()
+
+    def _stop_main_loops(self) -> None:
+        self.is_stopping = True
+        for activity, is_main_loop in self._activities.copy().items():
+            if is_main_loop:
+                activity.stop()
         self.releases.stop()
 
     @property
@@ -151,7 +174,7 @@ class LifeCycle:
 
     def restart(self) -> None:
         """Let activities run again. Those that were left behind by an earlier event loop are forgotten."""
-        self.is_stopping = False
+        self.is_stopping = self._stops_all = False
         self._activities = {}
         self._late_starts.clear()
         self.releases = Releases(self.runtime)

@@ -219,7 +219,7 @@ class AsyncView(Background, Mapping[str, Item]):
         failures = 0
 
         # These errors mean that the view has ended.
-        with suppress(RuntimeError, RaftkvError), self._life.activity() as activity:
+        with suppress(RuntimeError, RaftkvError), self._life.activity(is_main_loop=False) as activity:
             self._activities.add(activity)
             while self._task is not None and not activity.is_stopping:
                 with self._lock:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from types import TracebackType
 from typing import Self, TypeVar
 
@@ -23,8 +23,11 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
     If the wait for an item is interrupted, for example by Ctrl-C, the next call continues that wait.
     """
 
-    def __init__(self, runner: Runner, inner: AsyncIterator[T]) -> None:
+    def __init__(
+        self, runner: Runner, inner: AsyncIterator[T], on_delivery: Callable[[T], None] = lambda item: None
+    ) -> None:
         super().__init__(runner, inner)
+        self._on_delivery = on_delivery
         # The next item is awaited in another thread, because an interruption in the caller's thread would end
         # the iterator.
         self._step: ThreadTask[T] | None = None
@@ -37,7 +40,7 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
             self._step = None
             if task.cancelled():
                 raise StopAsyncIteration
-            return task.result()
+            return self._deliver(task)
 
         return self._runner.iterate(self._runner.life.iterate(step))
 
@@ -82,7 +85,13 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
         step, self._step = self._wait(None), None
         if step.cancelled():
             raise RuntimeError(CLOSED_MEANWHILE if self._runner.runtime.is_closed else "this was closed")
-        return step.result()
+        return self._deliver(step)
+
+    def _deliver(self, step: Task[T]) -> T:
+        """Returns the item of a step, which may have ended long before the program asks for it."""
+        item = step.result()
+        self._on_delivery(item)
+        return item
 
     def close(self) -> None:
         """End the iteration, and close its connection if it has one."""
@@ -112,7 +121,7 @@ class Watch(Steps[Event]):
     """
 
     def __init__(self, runner: Runner, inner: AsyncWatch) -> None:
-        super().__init__(runner, inner._events)
+        super().__init__(runner, inner._changes, inner._note_delivered)
         self._watch = inner
 
     def start(self, *, timeout: Duration | None = None) -> None:
@@ -128,14 +137,14 @@ class Watch(Steps[Event]):
 
     @property
     def revision(self) -> int:
-        """All changes up to this revision were received.
+        """You have got all changes up to this revision. A transaction only counts with its last change.
 
         Once you have handled them, a new watch from ``revision + 1`` misses nothing.
         """
         return self._watch.revision
 
     def together(self) -> Steps[tuple[Event, ...]]:
-        return Steps(self._runner, self._watch._together)
+        return Steps(self._runner, self._watch._groups, self._watch._note_delivered)
 
     together.__doc__ = AsyncWatch.together.__doc__
 

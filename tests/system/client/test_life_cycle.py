@@ -17,7 +17,7 @@ from tests.support.waiting import DEADLINE_S, block_until
 PROGRAM = """
 import asyncio, signal, sys, raftkv
 from raftkv.client.runtime import sigterm
-sigterm._LINGER_S = 0.1
+sigterm.LINGER_S = 0.1
 client, async_client = raftkv.Client(sys.argv[1], timeout=120), raftkv.AsyncClient(sys.argv[1], timeout=120)
 def work(*_):
     signal.raise_signal(signal.SIGTERM)
@@ -38,8 +38,6 @@ ENDINGS = {
     "close_on_sigterm(); client.schedule('s', '* * * * * *', work, ttl=3600)": 0,
     "with client.partitions('p', 2, ttl=3600) as mine:\n for _ in mine.rounds(): work()": 0,
     "close_on_sigterm()\nwith client.view('') as view:\n for _ in view.changes(): work()": 0,
-    "with client.view('') as view:\n for _ in view.changes(): work()": 0,
-    "client.put('input', '')\nfor _ in client.watch('input', from_revision=1): work()": 0,
     "asyncio.run(in_the_foreground())": 0,
     "asyncio.run(in_the_background())": -signal.SIGTERM,
 }
@@ -52,6 +50,32 @@ def test_sigterm_lets_the_work_finish(node: RestNode, client: Client, main: str)
     assert (ended.returncode, ended.stderr) == (ENDINGS[main], "")
     assert client.get("result") is not None
     assert not any(client.lease(each.lease).keys for each in client.leases())
+
+
+@pytest.mark.parametrize(
+    "changes",
+    ["watch('input', from_revision=1)", "view('').changes()", "observe('e')", "follow_instances('s')"],
+)
+def test_sigterm_ends_a_script_that_waits_for_a_change(node: RestNode, client: Client, changes: str) -> None:
+    client.put("input", "")
+    main = f"for _ in client.{changes}: signal.raise_signal(signal.SIGTERM)\nprint('went on')"
+    command = [sys.executable, "-c", PROGRAM + main, node.url]
+    ended = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (ended.returncode, ended.stdout) == (-signal.SIGTERM, "")
+
+
+@pytest.mark.parametrize("is_together", [False, True], ids=["single", "together"])
+def test_the_revision_of_a_watch_leaves_out_what_was_only_read_ahead(
+    client: Client, is_together: bool
+) -> None:
+    with client.watch("k") as watch, watch.together() if is_together else watch as steps:
+        assert not is_together or next(steps) == ()
+        assert not steps.poll(0)
+        written = client.put("k", "v").revision
+        block_until(lambda: steps._step is None or steps._step.done())
+        assert watch.revision < written
+        next(filter(None, steps))
+        assert watch.revision == written
 
 
 def test_closing_in_a_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:

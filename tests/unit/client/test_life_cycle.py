@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import signal
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from dataclasses import dataclass, field
 from itertools import pairwise
 from pathlib import Path
@@ -14,7 +14,7 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, RaftkvError
+from raftkv import AsyncClient, Put, RaftkvError
 from raftkv.client.recipes.life_cycle import GRACE_S, backoff_s
 from raftkv.client.runtime.releasing import RELEASE_S
 from tests.support.api.node import RestNode
@@ -95,6 +95,7 @@ class Kind:
     offer: Callable[[AsyncClient], Awaitable[object]] = put_input
     calls_function: bool = True  # or the work is the body of the user's loop
     has_grace: bool = True  # as an argument
+    is_main_loop: bool = True
 
 
 ACTIVITIES = [
@@ -102,10 +103,10 @@ ACTIVITIES = [
     Kind(leader),
     Kind(worker, put_job),
     Kind(queue_loop, put_job, calls_function=False, has_grace=False),
-    Kind(callback, has_grace=False),
+    Kind(callback, has_grace=False, is_main_loop=False),
     Kind(rounds, calls_function=False, has_grace=False),
-    Kind(view_loop, calls_function=False, has_grace=False),
-    Kind(watch_loop, calls_function=False, has_grace=False),
+    Kind(view_loop, calls_function=False, has_grace=False, is_main_loop=False),
+    Kind(watch_loop, calls_function=False, has_grace=False, is_main_loop=False),
 ]
 
 
@@ -221,18 +222,49 @@ async def test_an_endless_loop_does_not_spin_after_the_stop(client: AsyncClient)
         await endless()
 
 
-@for_parts()
-async def test_sigterm_is_a_stop(kind: Kind, node: RestNode, monkeypatch: pytest.MonkeyPatch) -> None:
+@contextmanager
+def signal_handlers() -> Iterator[dict[int, Any]]:
     handlers: dict[int, Any] = {signal.SIGTERM: signal.SIG_DFL}
-    with monkeypatch.context() as patch:
+    with pytest.MonkeyPatch.context() as patch:
         patch.setattr("signal.signal", handlers.__setitem__)
         patch.setattr("signal.getsignal", handlers.get)
         patch.setattr("raftkv.client.runtime.sigterm._terminate", lambda: None)
         patch.setattr("raftkv.client.runtime.event_loop.EventLoopRuntime.gets_signals", lambda _: True)
+        yield handlers
+
+
+@for_parts(lambda kind: kind.is_main_loop)
+async def test_sigterm_stops_a_main_loop(kind: Kind, node: RestNode) -> None:
+    with signal_handlers() as handlers:
         async with running(kind, node, takes(1)) as process:
             handlers[signal.SIGTERM]()
             await process.task
     assert process.finished == 1
+
+
+@for_parts(lambda kind: not kind.is_main_loop)
+async def test_other_loops_leave_sigterm_alone(kind: Kind, node: RestNode) -> None:
+    with signal_handlers() as handlers:
+        async with running(kind, node, takes(1)):
+            assert handlers[signal.SIGTERM] is signal.SIG_DFL
+
+
+@for_parts(lambda kind: not kind.is_main_loop)
+@pytest.mark.parametrize("begins_later", [False, True], ids=["running", "later"])
+async def test_other_loops_go_on_when_sigterm_stops_a_worker(
+    kind: Kind, node: RestNode, begins_later: bool
+) -> None:
+    with signal_handlers() as handlers:
+        async with running(Kind(worker), node, takes(1)) as working:
+            if begins_later:
+                handlers[signal.SIGTERM]()
+            async with running(kind, node, takes(0), working.client) as waiting:
+                if not begins_later:
+                    handlers[signal.SIGTERM]()
+                await working.task
+                assert working.client.stopping
+                await kind.offer(working.client)
+                await waiting.has_begun(2)
 
 
 async def test_a_barrier_leaves_sigterm_alone(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -579,3 +611,16 @@ async def test_a_job_is_done_once_if_its_lease_outlasts_an_outage(
         await asyncio.sleep(5)
         assert process.finished == 1
     assert await client.queue("part").get(wait=0) is None
+
+
+async def test_the_revision_of_a_watch_counts_a_transaction_with_its_last_change(client: AsyncClient) -> None:
+    async with client.watch(prefix="k") as watch:
+        first = await client.txn().then(Put("k1", "v"), Put("k2", "v")).commit()
+        await client.txn().then(Put("k3", "v"), Put("k4", "v")).commit()
+        revisions = []
+        async for event in watch:
+            revisions.append(watch.revision)
+            if event.key == "k3":
+                client.stop()
+    assert revisions == [first.revision - 1, first.revision, first.revision]
+    assert watch.revision == first.revision
