@@ -106,6 +106,13 @@ def check_hello(
         return Rejection(
             CloseCode.WRONG_CLUSTER, f"{me} belongs to cluster {own.cluster_id}, not {hello.cluster_id}"
         )
+    if sender == me and hello.directory == own.directory and hello.receiver != me:
+        former = hello.receiver
+        return Rejection(
+            CloseCode.OWN_ID,
+            f"{me} has the address of the member {former}. If it replaces {former}, run: "
+            f"raftkv member remove {former}",
+        )
     if sender == me:
         return Rejection(
             CloseCode.OWN_ID, f"{me} is this node's own id: two nodes have it, or it connected to itself"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext
 from datetime import datetime
 from pathlib import Path
 from typing import Any
@@ -9,6 +11,7 @@ from typing import Any
 import click
 
 from raftkv import Client, backup
+from raftkv.backup.errors import BackupError
 from raftkv.backup.locations import location_of
 from raftkv.base.platforms import require_unix
 from raftkv.base.text import counted, size_text
@@ -16,6 +19,8 @@ from raftkv.cli.backup.reporting import backup_errors_reported, bars, group_line
 from raftkv.cli.backup.source import check_moment, existing, source_options
 from raftkv.cli.options import output_option, with_client
 from raftkv.cli.output import Failure, reported, show
+from raftkv.storage.files import is_out_of_space
+from raftkv.storage.segment import EXIT_UNUSABLE
 
 bump_revision_option = click.option(
     "--bump-revision",
@@ -57,7 +62,11 @@ Add --group NAME=URLS for each other group whose nodes have new addresses."""
 )
 @bump_revision_option
 @click.option("--dry-run", is_flag=True, help="Check everything without writing.")
-@click.option("--unless-receipt", hidden=True, help="For raftkv serve: fail if this restore was done before.")
+@click.option(
+    "--unless-receipt",
+    hidden=True,
+    help="For raftkv serve: fail if this restore was done before, and exit with 73 if the disk is full.",
+)
 @output_option
 @backup_errors_reported()
 def restore(
@@ -86,7 +95,7 @@ def restore(
         from raftkv.backup.receipts import check_no_receipt  # noqa: PLC0415 - slow
 
         check_no_receipt(source, unless_receipt)
-    with bars(output) as progress:
+    with nullcontext() if unless_receipt is None else _full_disk_reported(), bars(output) as progress:
         done = backup.restore(
             source,
             data_dir,
@@ -117,6 +126,21 @@ def restore(
     show(done | {"warnings": warnings}, output, text)
     for warning in warnings if output != "json" else ():
         warn(warning)
+
+
+class _DiskFull(click.ClickException):
+    exit_code = EXIT_UNUSABLE
+
+
+@contextmanager
+def _full_disk_reported() -> Iterator[None]:
+    """End the command with the exit code of ``raftkv serve`` if a disk is full."""
+    try:
+        yield
+    except BackupError as error:
+        if is_out_of_space(error):
+            raise _DiskFull(str(error)) from error
+        raise
 
 
 def revision_warnings(revision: int, known: int, *, dry_run: bool) -> list[str]:

@@ -41,6 +41,9 @@ MAX_NODES = 9
 MAX_PORT = 65_535 - PEER_PORT_OFFSET - MAX_GROUPS * PORTS
 LOG_TAIL_LINES = 3
 
+# A node exits with these codes if its data is lost or damaged, or differs from the cluster's.
+_UNUSABLE_DATA_CODES = (65, 76)
+
 # A secured cluster keeps its certificates and its token in this subdirectory.
 TLS_DIRECTORY = "tls"
 
@@ -343,14 +346,20 @@ def _report_deaths(children: Sequence[NodeProcess], stopping: threading.Event) -
 
                 # The system may give the ID to another process.
                 _pid_file(child).unlink(missing_ok=True)
-                command = f"cd {shlex.quote(str(Path.cwd()))} && {shlex.join(child.command)}"
-                click.secho(
-                    f"{_death(child, status)}\nTo restart it, run this in another terminal:\n  {command}",
-                    fg="red",
-                    err=True,
-                )
+                click.secho(f"{_death(child, status)}\n{_way_back(child, status)}", fg="red", err=True)
         if len(reported) == len(children):
             raise Failure("all nodes that this command started have stopped")
+
+
+def _way_back(child: NodeProcess, status: int) -> str:
+    """Return what the user can do about a node that has ended with ``status``."""
+    if status in _UNUSABLE_DATA_CODES:
+        return (
+            "A restart can't help, because its data can't be used. Replace the node as its log says, or "
+            "start a new cluster with an empty --data-dir."
+        )
+    command = f"cd {shlex.quote(str(Path.cwd()))} && {shlex.join(child.command)}"
+    return f"To restart it, run this in another terminal:\n  {command}"
 
 
 def _death(child: NodeProcess, status: int) -> str:

@@ -40,7 +40,7 @@ from raftkv.server.bootstrap.rules import (
 from raftkv.storage.bootstrap import open_identity
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, random_id, read_identity
-from raftkv.storage.segment import EXIT_UNUSABLE, NO_SPACE_ADVICE, disk_errors
+from raftkv.storage.segment import EXIT_UNUSABLE, disk_errors
 from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install, replaced_cluster_ids
 
 logger = get_logger(__name__)
@@ -56,6 +56,12 @@ class _Note(msgspec.Struct, frozen=True):
 
     mark: str
     moment: RestoredMoment
+
+
+class _ChildFailed(ChildProcessError):
+    def __init__(self, reason: str, exit_code: int) -> None:
+        super().__init__(reason)
+        self.exit_code = exit_code
 
 
 class _Reading:
@@ -90,7 +96,7 @@ async def enter(
 
 async def read_backup(config: Config, directory: Path, moment: str) -> str:
     """Fill ``directory`` from the backup at ``moment``; "" means its end. Returns the restored moment, or ""
-    if the backup has only one. Raises ``StartError`` (66).
+    if the backup has only one. Raises ``StartError``: 73 if the disk is full, else 66.
 
     It runs ``raftkv restore``, because a process can be stopped at any time, and returns all its memory.
     """
@@ -107,8 +113,9 @@ async def read_backup(config: Config, directory: Path, moment: str) -> str:
     arguments = [f"--{name}={value}" for name, value in options.items() if value is not None]
     try:
         output = await _run("raftkv", "restore", *arguments, "--", config.restore_from)
-    except ChildProcessError as error:
-        raise _refusal(str(error)) from None
+    except _ChildFailed as error:
+        is_disk_full = error.exit_code == EXIT_UNUSABLE
+        raise _refusal(str(error), EXIT_UNUSABLE if is_disk_full else EXIT_NO_BACKUP) from None
     done = msgspec.json.decode(output)
     for warning in done["warnings"]:
         text = warning.replace("--bump-revision", "--restore-bump-revision")
@@ -138,7 +145,7 @@ def _receipt_name(config: Config) -> str:
 
 
 async def _run(module: str, *arguments: str) -> bytes:
-    """Return the output of a Python module. Raises ``ChildProcessError`` with its message if it fails."""
+    """Return the output of a Python module. Raises ``_ChildFailed`` with its message if it fails."""
     command, pipe = [sys.executable, "-P", "-m", module, *arguments], asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
     try:
@@ -149,14 +156,14 @@ async def _run(module: str, *arguments: str) -> bytes:
         await child.wait()
     if child.returncode:
         reason = errors.decode(errors="replace").strip().rpartition("Error: ")[2]
-        raise ChildProcessError(reason or f"{module} ended with status {child.returncode}")
+        raise _ChildFailed(reason or f"{module} ended with status {child.returncode}", child.returncode)
     return output
 
 
-def _refusal(reason: str) -> StartError:
+def _refusal(reason: str, exit_code: int = EXIT_NO_BACKUP) -> StartError:
     return StartError(
         f"the backup can't be restored, so this node doesn't start. Its data wasn't changed. {reason}",
-        EXIT_UNUSABLE if NO_SPACE_ADVICE in reason else EXIT_NO_BACKUP,
+        exit_code,
     )
 
 

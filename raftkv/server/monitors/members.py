@@ -86,7 +86,7 @@ class MemberTracker:
 
     def start(self) -> None:
         self._link()
-        if not (self.knows_members or self._node.is_repairing):
+        if not (self.knows_members or self._node.is_repairing or self._core.config.add_self):
             me = self._node.node_id
             logger.info(
                 "Waiting to be added to the cluster", run=f"raftkv member add {me} {self._peer_address}"
@@ -174,8 +174,10 @@ class MemberTracker:
             self._registering = asyncio.create_task(self._register(RegisterRun(node.node_id, address, run)))
 
     def _maybe_warn(self) -> None:
-        """Log once that the members reject this node because its id belongs to another node."""
-        if self._has_warned or self.knows_members:
+        """Log once that the members reject this node because its id belongs to another node. With
+        ``--add-self``, the node deals with that itself.
+        """
+        if self._has_warned or self.knows_members or self._core.config.add_self:
             return
         if any(code is CloseCode.WRONG_DATA for code, _ in self._network.rejections().values()):
             me, self._has_warned = self._node.node_id, True

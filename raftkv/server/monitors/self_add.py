@@ -54,6 +54,8 @@ class SelfAdd:
     async def run(self) -> None:
         """Add this node to the cluster at ``--join``. Returns once it has data."""
         logged = ""
+        if not self._has_data:
+            logger.info("This node has no data, so it adds itself to the cluster, unless it is a member")
         while True:
             # An initial member needs no request: it gets its log as soon as there is a leader.
             await asyncio.sleep(_PAUSE_S)

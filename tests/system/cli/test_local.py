@@ -114,6 +114,19 @@ def test_a_death_is_reported_with_the_way_back_and_not_repaired(tmp_path: Path) 
         assert "all nodes that this command started have stopped" in rest
 
 
+def test_no_restart_is_advised_for_a_node_that_has_lost_its_data(tmp_path: Path) -> None:
+    with running(tmp_path) as local:
+        pids = local.pids(local.introduction())
+        [directory] = (each for each in tmp_path.rglob("n2") if each.is_dir())
+        directory.rename(tmp_path / "moved")
+        assert "ended with exit code 65" in local.stderr.readline()
+        os.kill(pids["n1"], signal.SIGKILL)
+        os.kill(pids["n3"], signal.SIGKILL)
+        _, rest = local.finish()
+        assert "A restart can't help" in rest
+        assert "--id n2" not in rest
+
+
 def test_a_node_that_cannot_start_ends_it_with_the_reason(tmp_path: Path) -> None:
     fail = "echo the disk is full: free some space; exit 74"
     with running(tmp_path, NODE_SCRIPT=f'case "$*" in *"--id n2"*) {fail};; esac; exec sleep 3600') as local:

@@ -58,6 +58,7 @@ class Process:
         *,
         at: str = "a:1",
         log: Log | None = None,
+        add_self: bool = False,
     ) -> None:
         self.node = SimpleNamespace(
             node_id=N1,
@@ -81,7 +82,7 @@ class Process:
         self.rejecting: dict[NodeId, tuple[CloseCode, str]] = {}
         self.statuses: dict[NodeId, dict[str, Any]] = {}
         core: Any = SimpleNamespace(
-            config=SimpleNamespace(peer_address=at),
+            config=SimpleNamespace(peer_address=at, add_self=add_self),
             identity=NodeIdentity(N1, DISK, "0" * 16, listed(N2), {3: START}),
             replica=self.replica,
             driver=self,
@@ -313,3 +314,12 @@ async def test_an_empty_node_under_a_member_s_id_says_how_it_is_let_in() -> None
         process.rejecting[N2] = (CloseCode.WRONG_DATA, "another data directory is registered for it")
         await process.look_for(5)
     assert [line["run"] for line in lines] == ["raftkv member remove n1; raftkv member add n1 a:1"]
+
+
+async def test_a_node_that_adds_itself_advises_no_commands() -> None:
+    process = Process(NO_MEMBERS, add_self=True)
+    process.rejecting[N2] = (CloseCode.WRONG_DATA, "another data directory is registered for it")
+    with capture_logs() as lines:
+        process.members.start()
+        await process.look_for(1)
+    assert lines == []

@@ -47,6 +47,11 @@ REFUSALS: list[tuple[dict[str, Any], CloseCode, str]] = [
         CloseCode.OWN_ID,
         "n1 is this node's own id: two nodes have it, or it connected to itself",
     ),
+    (
+        {"node": "n1", "receiver": "n2"},
+        CloseCode.OWN_ID,
+        "n1 has the address of the member n2. If it replaces n2, run: raftkv member remove n2",
+    ),
     ({"receiver": "n3"}, CloseCode.WRONG_NODE, "this is n1, not n3"),
     ({"node": "n9"}, CloseCode.UNKNOWN_NODE, "n1 doesn't accept n9"),
 ]
