@@ -31,6 +31,9 @@ class SpaceReport(TypedDict, total=False):
     # Only a node whose log waits for space has this field. A snapshot of this size would fit on its disk.
     snapshot_room_bytes: int
 
+    # Only the leader has this field, while a member's log waits. It is the size of the data, without history.
+    snapshot_data_bytes: int
+
 
 class ChecksumReport(TypedDict):
     revision: int

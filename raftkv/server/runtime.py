@@ -31,13 +31,7 @@ from raftkv.server.environment import Environment, FrontEnd, Intervals, NodeCore
 from raftkv.server.monitors.alarms import AlarmMonitor
 from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
-from raftkv.server.monitors.disk_space import (
-    DiskSpace,
-    OwnSpace,
-    lack_of_space,
-    majority_free_bytes,
-    minority_shortage,
-)
+from raftkv.server.monitors.disk_space import DiskSpace, OwnSpace, cluster_space
 from raftkv.server.monitors.eviction import RejectionMonitor
 from raftkv.server.monitors.exposure import warn_if_exposed
 from raftkv.server.monitors.handover import Handover
@@ -471,10 +465,11 @@ class NodeRuntime:
         service.own_space = own
         if self._history.archive is not None:
             self._history.archive.free_disk_bytes = own.free_bytes
-        me, views = replica.node.node_id, self._network.views()
-        free_bytes = min(majority_free_bytes(half, me, own, views) for half in replica.node.membership.halves)
-        self.database.write_space.shortage = "" if free_bytes else minority_shortage(voters, me, own, views)
-        replica.lack_of_space = lack_of_space(voters, me, own, views)
+        space = cluster_space(replica.node.membership, replica.node.node_id, own, self._network.views())
+        free_bytes = space.free_bytes
+        self.database.write_space.shortage = space.shortage
+        replica.lack_of_space = space.lack
+        self._housekeeping.trim_revision = own.trim_revision
         self._housekeeping.note_disk_space(is_short=not free_bytes)
         unwritten_bytes = replica.waiting["command_bytes"]
         self.database.write_space.renew(free_bytes, len(voters), unwritten_bytes, is_freeing=own.is_freeing)

@@ -124,6 +124,13 @@ class Disk:
             self._removable = max(self._removable, index)
             self._queue.put((index, then))
 
+    def discard_before(self, index: Index) -> None:
+        """While the log waits for space: remove the segments up to ``index``, which no snapshot covers.
+        No more entries are written until ``limit_size`` is called.
+        """
+        self._max_bytes = 0
+        self._removable = max(self._removable, index)
+
     def limit_size(self, max_bytes: float) -> None:
         """Let writes wait while their entries' data would raise ``DiskStatistics.bytes`` above ``max_bytes``.
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.storage.datadir import Reserve
 from raftkv.storage.files import Files, Space
-from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, disk_errors
+from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, disk_errors, numbered_segments
 from raftkv.storage.snapshot import DamagedSnapshotError, SnapshotReader, SnapshotWriter, snapshot_name
 
 SET_ASIDE_SUFFIX = ".damaged"
@@ -97,6 +97,18 @@ class SnapshotFiles:
         ]
         return self._remove(old)
 
+    def remove_all(self) -> int:
+        """Remove all complete snapshots, and all files that were set aside. Returns how many."""
+        return self._remove([name for name in self._names() if _is_snapshot_or_set_aside(name)])
+
+    def replaceable_bytes(self) -> int:
+        """The size of what ``remove_all`` removes, and of all segments but the last."""
+        names = self._names()
+        segments = [name for _, name in numbered_segments(names)]
+        replaceable = [*filter(_is_snapshot_or_set_aside, names), *segments[:-1]]
+        with disk_errors(self._directory, "asking for the size of a file"):
+            return sum(self._files.size_bytes(self._directory / name) for name in replaceable)
+
     def remove_temporary(self) -> int:
         """Remove incomplete files that a crash left, while nothing is being written. Returns how many."""
         return self._remove([name for name in self._names() if _TEMPORARY_NAME.fullmatch(name)])
@@ -123,6 +135,10 @@ class SnapshotFiles:
             if names:
                 self._files.sync_directory(self._directory)
         return len(names)
+
+
+def _is_snapshot_or_set_aside(name: str) -> bool:
+    return _is_snapshot(name) or name.endswith(SET_ASIDE_SUFFIX)
 
 
 def _is_snapshot(name: str) -> bool:

@@ -6,11 +6,13 @@ from typing import Any
 
 from raftkv.consensus.fitness import Fitness
 from raftkv.consensus.types import Limits
-from raftkv.kv.commands.commands import Compact, UserCommand
+from raftkv.kv.commands.commands import UserCommand
 from raftkv.kv.commands.operations import DeleteRange, Put
 from raftkv.server.monitors import disk_space as disk_space_module
 from raftkv.server.monitors.disk_space import DiskSpace
+from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.sim.node.server import SimServer
+from raftkv.sim.world.files import Tear
 from raftkv.storage.files import Space
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
@@ -18,12 +20,23 @@ from tools.mutants.mutant import Mutant, Patch
 DISK_BYTES = 1_000_000
 VALUE_BYTES = 20_000
 
+# A member recovers within this time: it discards its files after 20 s, and the history is trimmed after 10 s.
+_PATIENCE_MS = 35_000
+
+# The disk holds this many values twice, but not twice as many.
+_MANY_KEYS = 15
+
 # A follower's disk may lag behind its memory by this much.
 _WINDOW = Limits(max_inflight_bytes=2 * VALUE_BYTES)
 
 
 def execute(cluster: ScriptedCluster, command: UserCommand) -> Any:
     return cluster.call(cluster.leader, lambda db, deadline: db.execute(command, deadline=deadline))
+
+
+def _put(cluster: ScriptedCluster, number: int) -> None:
+    key = b"%03d" % number
+    execute(cluster, Put(key, key.ljust(VALUE_BYTES)))
 
 
 def overfill(cluster: ScriptedCluster) -> SimServer:
@@ -34,8 +47,7 @@ def overfill(cluster: ScriptedCluster) -> SimServer:
     small.start()
     cluster.converge(cluster.nodes)
     for number in range(DISK_BYTES // VALUE_BYTES + 10):
-        key = b"%03d" % number
-        execute(cluster, Put(key, key.ljust(VALUE_BYTES)))
+        _put(cluster, number)
         cluster.wait(50)
     cluster.wait(1_000)
     assert small.node is not None
@@ -43,13 +55,35 @@ def overfill(cluster: ScriptedCluster) -> SimServer:
     return small
 
 
-def _delete_and_recover(cluster: ScriptedCluster, kept_keys: int) -> None:
-    deleted = execute(cluster, DeleteRange(b"%03d" % kept_keys, None))
-    execute(cluster, Compact(deleted.revision))
+def overfill_while_needed(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
+    """Let a follower's log take all that it may, while the other follower is down. Returns both, in order."""
+    small = overfill(cluster)
+    [other] = (each for each in cluster.nodes if each is not small and not each.leads)
+    other.kill()
+    cluster.wait(5_000)
+    assert small.files.free_bytes < 4 * VALUE_BYTES, f"{small.name} is needed, but leaves its disk half empty"
+    other.start()
+    return small, other
+
+
+def _delete(cluster: ScriptedCluster, kept_keys: int) -> None:
+    execute(cluster, DeleteRange(b"%03d" % kept_keys, None))
+
+
+def _recover(cluster: ScriptedCluster) -> None:
+    cluster.wait(_PATIENCE_MS)
     cluster.until_healthy(lambda: cluster.nodes)
 
 
-@checked_scenario(limits=_WINDOW)
+def _until_discarded(cluster: ScriptedCluster) -> tuple[SimServer, SimServer]:
+    """Like ``overfill_while_needed``. Then delete keys, and wait until the follower discards its log."""
+    small, other = overfill_while_needed(cluster)
+    _delete(cluster, _MANY_KEYS)
+    cluster.until(_PATIENCE_MS, lambda: small.durable.lacks_snapshot, cluster.nodes, "no log is discarded")
+    return small, other
+
+
+@checked_scenario(limits=_WINDOW, repairs=True)
 def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
     """A member's own log fills its disk. It must recover, even if a fifth of the disk stays in use."""
     small = overfill(cluster)
@@ -57,24 +91,93 @@ def keys_of_a_full_member_are_deleted(cluster: ScriptedCluster) -> None:
         small.kill()
         small.start()
         cluster.wait(1_000)
-    _delete_and_recover(cluster, kept_keys=10)
+    _delete(cluster, kept_keys=10)
+    _recover(cluster)
+    assert not small.durable.discarded, f"{small.name} has discarded its log needlessly"
 
 
-@checked_scenario(limits=_WINDOW)
+@checked_scenario(limits=_WINDOW, repairs=True)
 def full_member_is_needed(cluster: ScriptedCluster) -> None:
     """The log of a member takes all that it may, because another member is down. It must still restart, and
-    recover once all keys are deleted.
+    recover once its disk can hold the remaining keys twice.
     """
-    small = overfill(cluster)
-    [other] = (each for each in cluster.nodes if each is not small and not each.leads)
-    other.kill()
-    cluster.wait(5_000)
-    assert small.files.free_bytes < 4 * VALUE_BYTES, f"{small.name} is needed, but leaves its disk half empty"
-    other.start()
+    small, _ = overfill_while_needed(cluster)
     small.kill()
     small.start()
     cluster.wait(1_000)
-    _delete_and_recover(cluster, kept_keys=0)
+    _delete(cluster, _MANY_KEYS)
+    _recover(cluster)
+
+
+@checked_scenario(repairs=True, segment_bytes=VALUE_BYTES)
+def writes_continue_beside_a_full_member(cluster: ScriptedCluster) -> None:
+    """The member's log in memory is ahead of the leader's reports. It must recover all the same."""
+    small = cluster.follower
+    for number in range(3 * _MANY_KEYS):
+        _put(cluster, number)
+    cluster.converge(cluster.nodes)
+    small.files.shrink(VALUE_BYTES // 2)
+    cluster.wait(500)
+    _put(cluster, 3 * _MANY_KEYS)
+    _delete(cluster, _MANY_KEYS)
+    for number in range(_PATIENCE_MS // 200):
+        cluster.leader.put(b"-", b"%d" % number, 1_000)
+        cluster.wait(200)
+    assert small.durable.discarded, f"{small.name} still has its log"
+    _recover(cluster)
+
+
+@checked_scenario(limits=_WINDOW, repairs=True)
+def power_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
+    """The member must start again, with its promises, and recover."""
+    small, _ = _until_discarded(cluster)
+    cluster.wait(cluster.world.random.uniform(300, 3_000))
+    small.power_cut(cluster.world.random.choice(list(Tear)))
+    small.start()
+    _recover(cluster)
+    _recover(cluster)
+
+
+@checked_scenario(limits=_WINDOW, repairs=True)
+def leader_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
+    """The member is needed before it gets a snapshot. It must acknowledge nothing until it has one."""
+    _until_discarded(cluster)
+    leader = cluster.leader
+    leader.kill()
+    cluster.wait(10_000)
+    leader.start()
+    _recover(cluster)
+    _recover(cluster)
+
+
+@checked_scenario(limits=_WINDOW, repairs=True)
+def too_many_keys_remain(cluster: ScriptedCluster) -> None:
+    """If nothing would make room, the member must keep its log, and the others their history."""
+    small, _ = overfill_while_needed(cluster)
+    _delete(cluster, kept_keys=2 * _MANY_KEYS)
+    cluster.wait(_PATIENCE_MS)
+    assert not small.durable.discarded, f"{small.name} has discarded its log in vain"
+    assert cluster.leader.machine.store.history.size_bytes > DISK_BYTES, "the history was trimmed in vain"
+
+
+@checked_scenario(limits=_WINDOW, repairs=True, segment_bytes=VALUE_BYTES)
+def majority_counts_on_a_full_member(cluster: ScriptedCluster) -> None:
+    """The other follower's disk hangs, so the last committed entries are only on the leader and the full
+    member. It must keep its log, although the data would fit without it.
+    """
+    leader = cluster.leader
+    small, other = (each for each in cluster.nodes if each is not leader)
+    for number in range(2 * _MANY_KEYS):
+        _put(cluster, number)
+    cluster.converge(cluster.nodes)
+    other.fsyncs.hang()
+    _delete(cluster, kept_keys=5)
+    small.files.shrink(VALUE_BYTES // 2)
+    cluster.wait(500)
+    leader.put(b"waits", bytes(VALUE_BYTES), _PATIENCE_MS)
+    cluster.wait(_PATIENCE_MS)
+    assert small.node is not None
+    assert small.node.service.own_space.is_log_waiting, f"the log of {small.name} doesn't wait for space"
 
 
 @checked_scenario()
@@ -89,6 +192,15 @@ def disk_is_full_for_a_moment(cluster: ScriptedCluster) -> None:
 
 def _no_room_left(self: DiskSpace, space: Space, reserve_bytes: int) -> int:
     return space.free_bytes + reserve_bytes
+
+
+def _writes_after_discarding() -> Patch:
+    original = DiskSpace._log_room_bytes
+
+    def log_room_bytes(self: DiskSpace, space: Space, reserve_bytes: int) -> int:
+        return space.free_bytes if self._snapshots.is_discarded else original(self, space, reserve_bytes)
+
+    return DiskSpace, "_log_room_bytes", log_room_bytes
 
 
 def _reasons_stay() -> Patch:
@@ -116,6 +228,36 @@ ALL = (
         "a member that is needed keeps its disk space",
         ((DiskSpace, "_is_needed", lambda self: False),),
         scenario=full_member_is_needed,
+    ),
+    Mutant(
+        "the history keeps a full member from recovering",
+        ((DiskSpace, "_maybe_trim", lambda self: None),),
+        scenario=keys_of_a_full_member_are_deleted,
+    ),
+    Mutant(
+        "a full member waits for a pause in the writes",
+        ((DiskSpace, "_was_committed_without_me", lambda self, index: index >= self._node.promised_index),),
+        scenario=writes_continue_beside_a_full_member,
+    ),
+    Mutant(
+        "a full member never discards its log",
+        ((Snapshots, "discard_log", lambda self: None),),
+        scenario=power_fails_after_the_log_was_discarded,
+    ),
+    Mutant(
+        "a full member discards entries that the majority counts on",
+        ((DiskSpace, "_was_committed_without_me", lambda self, commit_index: True),),
+        scenario=majority_counts_on_a_full_member,
+    ),
+    Mutant(
+        "a full member discards its log in vain",
+        ((disk_space_module, "_SNAPSHOTS_AT_ONCE", 1),),
+        scenario=too_many_keys_remain,
+    ),
+    Mutant(
+        "a full member acknowledges entries without its log",
+        (_writes_after_discarding(),),
+        scenario=leader_fails_after_the_log_was_discarded,
     ),
     Mutant(
         "a shortage of space never ends",

@@ -10,6 +10,8 @@
   can commit without this node, it leaves room for a snapshot of all data. Otherwise, it leaves room for a
   start and a small snapshot.
 - A member whose log waits for space doesn't get the deletes. So the leader sends it a snapshot once one fits.
+  If the history is too large for that, the leader trims it. If the member's own files are in the way, and a
+  majority has all its entries, the member discards them, and acknowledges nothing until it has a snapshot.
 """
 
 from __future__ import annotations
@@ -21,7 +23,7 @@ from typing import Final
 
 from raftkv.base.logs import get_logger
 from raftkv.consensus.quorum import majority
-from raftkv.consensus.types import Index, NodeId
+from raftkv.consensus.types import Index, Membership, NodeId
 from raftkv.database.status import SpaceReport
 from raftkv.errors import SnapshotFailed, StartError
 from raftkv.replica.interfaces import PeerView
@@ -36,6 +38,7 @@ logger = get_logger(__name__)
 _FREE: Final = "disk_free_bytes"
 _FULL: Final = "disk_full"
 _ROOM: Final = "snapshot_room_bytes"
+_DATA: Final = "snapshot_data_bytes"
 
 # The log always leaves this much space, but at most 1/128 of the disk, which is a quarter of the reserve.
 _SMALL_BYTES = 1 << 20
@@ -55,6 +58,16 @@ _FREEING_S = 5.0
 
 # A snapshot that didn't fit is tried again after this time, or earlier if data was deleted since.
 _RETRY_S = 5.0
+
+# The history is trimmed when it has kept a snapshot from fitting for this long. A short shortage costs
+# nothing, and watches and archives have read the changes by then.
+_TRIM_AFTER_S = 10.0
+
+# A member discards its files when they have been in the way for this long. Trimming gets its chance first.
+_DISCARD_AFTER_S = 2 * _TRIM_AFTER_S
+
+# A member's disk must hold this many snapshots, because the next one is written beside the newest.
+_SNAPSHOTS_AT_ONCE = 2
 
 _MAX_MIN_FREE_BYTES = 1 << 30
 
@@ -83,6 +96,12 @@ class OwnSpace:
     # The size of the largest snapshot that would fit, or None unless the log waits for space.
     snapshot_room_bytes: int | None = None
 
+    # The size of a snapshot without history, or None unless this node leads and a member's log waits.
+    snapshot_data_bytes: int | None = None
+
+    # The history up to this revision keeps a snapshot from fitting on a member's disk, or 0.
+    trim_revision: int = 0
+
     @property
     def is_log_waiting(self) -> bool:
         return self.snapshot_room_bytes is not None
@@ -100,7 +119,30 @@ class OwnSpace:
             report[_FULL] = True
         if self.snapshot_room_bytes is not None:
             report[_ROOM] = self.snapshot_room_bytes
+        if self.snapshot_data_bytes is not None:
+            report[_DATA] = self.snapshot_data_bytes
         return report
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterSpace:
+    """The results of ``majority_free_bytes``, ``minority_shortage`` and ``lack_of_space`` for a cluster."""
+
+    free_bytes: float
+    shortage: str
+    lack: str
+
+
+def cluster_space(
+    membership: Membership, me: NodeId, own: OwnSpace, views: Sequence[PeerView]
+) -> ClusterSpace:
+    """Judge the space of the voters. A joint membership needs a majority of each half."""
+    halves = membership.halves
+    tightest = min(halves, key=lambda half: majority_free_bytes(half, me, own, views))
+    free_bytes = majority_free_bytes(tightest, me, own, views)
+    shortage = "" if free_bytes else minority_shortage(tightest, me, own, views)
+    lacks = [lack_of_space(half, me, own, views) for half in halves]
+    return ClusterSpace(free_bytes, shortage, next(filter(None, lacks), ""))
 
 
 def majority_free_bytes(
@@ -198,6 +240,19 @@ class DiskSpace:
         self._started_s = asyncio.get_running_loop().time()
         self._needed_until_s = 0.0
         self._next_sending_s = 0.0
+        self._own = OwnSpace()
+
+        # Since this time and revision, the history keeps a snapshot from fitting on a member's disk.
+        self._history_blocks_since: tuple[float, int] | None = None
+
+        self._trim_revision = 0
+
+        # Since this time, this node's files keep a snapshot from fitting.
+        self._files_block_since_s: float | None = None
+
+        # This node had acknowledged no later entry when its log had written ``_bound_at_bytes``.
+        self._max_acknowledged = 0
+        self._bound_at_bytes: int | None = None
 
     async def repeat(self, work: Callable[[], Awaitable[None]], interval_s: float) -> None:
         """Repeat ``measure`` or ``make_room``, until cancelled."""
@@ -228,11 +283,108 @@ class DiskSpace:
             except DamagedSnapshotError as error:
                 # The next snapshot replaces the damaged one, so this must not prevent it.
                 logger.warning("Can't free disk space, retrying", reason=str(error))
-        if self.is_short:
+        if self._snapshots.is_discarded:
+            await self._replace_discarded()
+        elif self.is_short:
             await self._take_smaller()
         elif not self._snapshots.is_short_of_space:
             await self._worker.do(self._files.reserve.hold)
+        await self._maybe_discard()
+        self._maybe_trim()
         await self._relieve_members()
+
+    async def _maybe_discard(self) -> None:
+        """Discard the log and the snapshots if only that makes room for a snapshot. Raises ``StartError``."""
+        snapshots, now_s = self._snapshots, asyncio.get_running_loop().time()
+        if not await self._are_files_in_the_way():
+            self._files_block_since_s = None
+        elif self._files_block_since_s is None:
+            self._files_block_since_s = now_s
+        elif now_s - self._files_block_since_s >= _DISCARD_AFTER_S and not snapshots.is_writing:
+            logger.warning(
+                "Discarding the log to make room for a snapshot: a majority has all its entries",
+                last_index=self._node.log.last_index,
+            )
+            snapshots.discard_log()
+
+    async def _are_files_in_the_way(self) -> bool:
+        """Whether the disk holds the cluster's data only without the log and the snapshots, and they may be
+        discarded. Raises ``StartError``.
+        """
+        if self._snapshots.is_discarded or not self._is_repairable or self._leaders_data_bytes() is None:
+            return False
+        files_bytes = await self._worker.do(self._files.replaceable_bytes)
+        room_bytes, data_bytes = self._own.snapshot_room_bytes, self._leaders_data_bytes()
+        if room_bytes is None or data_bytes is None:
+            return False
+        return room_bytes <= _SNAPSHOTS_AT_ONCE * data_bytes < room_bytes + files_bytes
+
+    @property
+    def _is_repairable(self) -> bool:
+        """Whether a start without the log would get it from the others (``storage/repair.py``)."""
+        knows_others = any(node != self._node.node_id for node in self._core.identity.contacts)
+        return self._core.config.repair and knows_others
+
+    def _leaders_data_bytes(self) -> int | None:
+        """Return the size of the leader's data, or None unless this node's log waits and is dispensable."""
+        views = self._core.network.views()
+        reports = [view.status or {} for view in views if view.node == self._node.leader and view.connected]
+        if not self._own.is_log_waiting or not reports or not self._do_others_suffice():
+            return None
+        data_bytes, commit_index = reports[0].get(_DATA), reports[0].get("commit_index")
+        if type(data_bytes) is not int or type(commit_index) is not int:
+            return None
+        return data_bytes if self._was_committed_without_me(commit_index) else None
+
+    def _was_committed_without_me(self, commit_index: int) -> bool:
+        """Whether this node hasn't acknowledged the committed entry at ``commit_index``. Then a majority
+        without it has that entry, and all before it.
+        """
+        statistics = self._disk.statistics()
+
+        # The log in memory may be ahead of every report, so the bound is kept until the disk writes.
+        if self._bound_at_bytes != statistics.bytes:
+            self._bound_at_bytes = statistics.bytes
+
+            # If entries wait at the limit, the last entry is among them or behind them.
+            self._max_acknowledged = self._node.promised_index - bool(statistics.limited_bytes)
+        return commit_index > self._max_acknowledged
+
+    async def _replace_discarded(self) -> None:
+        """Finish discarding, and take a snapshot unless the leader sends one. Raises ``StartError`` or
+        ``SnapshotFailed``.
+        """
+        await self._snapshots.remove_discarded()
+        views = [view for view in self._core.network.views() if view.node == self._node.leader]
+        is_behind = any(
+            (view.status or {}).get("commit_index", 0) > self._node.log.last_index for view in views
+        )
+        data_bytes, room_bytes = self._leaders_data_bytes(), self._own.snapshot_room_bytes or 0
+        is_sent = is_behind and data_bytes is not None and data_bytes < room_bytes
+        if not is_sent and not self._snapshots.is_writing:
+            await self._take_if_it_fits()
+
+    def _maybe_trim(self) -> None:
+        """On the leader, trim the history that has long kept a snapshot from fitting on a member's disk."""
+        now_s = asyncio.get_running_loop().time()
+
+        # The estimate lacks the values that old changes have replaced, so the last real size counts, too.
+        snapshot_bytes = max(self._next_snapshot_bytes, self._snapshots.newest.size_bytes)
+        if not any(self._store.size_bytes < room_bytes <= snapshot_bytes for room_bytes in self._rooms()):
+            self._history_blocks_since, self._trim_revision = None, 0
+            return
+        since_s, revision = self._history_blocks_since or (now_s, self._store.revision)
+        if now_s - since_s >= _TRIM_AFTER_S:
+            self._trim_revision = revision
+            since_s, revision = now_s, self._store.revision
+        self._history_blocks_since = since_s, revision
+
+    def _rooms(self) -> list[int]:
+        """On the leader, return the room for a snapshot of each member whose log waits for space."""
+        if self._node.leader != self._node.node_id:
+            return []
+        rooms = [(view.status or {}).get(_ROOM) for view in self._core.network.views() if view.connected]
+        return [room_bytes for room_bytes in rooms if type(room_bytes) is int]
 
     async def _relieve_members(self) -> None:
         """On the leader, send a new snapshot to the members whose logs wait for space, if it fits there.
@@ -259,6 +411,9 @@ class DiskSpace:
     def _log_room_bytes(self, space: Space, reserve_bytes: int) -> int:
         """Return by how much the log may grow."""
         snapshots = self._snapshots
+        if snapshots.is_discarded:
+            # A start couldn't use new entries, so they must not be acknowledged.
+            return 0
         room_bytes = space.free_bytes + reserve_bytes - min(_SMALL_BYTES, space.total_bytes // _SMALL_SHARE)
         if room_bytes <= 0 or self._is_needed():
             return max(0, room_bytes)
@@ -277,20 +432,25 @@ class DiskSpace:
 
     def _is_needed(self) -> bool:
         """Whether the cluster may be unable to commit without this node's log."""
-        node, views = self._node, self._core.network.views()
+        views = self._core.network.views()
         now_s = asyncio.get_running_loop().time()
 
         # Another member may have a problem that it doesn't report, such as a disk that hangs.
         if any(view.connected and (view.status or {}).get("log_stuck") for view in views):
             self._needed_until_s = now_s + _NEEDED_S
-        if node.leader == node.node_id or node.membership.is_joint or now_s < self._needed_until_s:
-            return True
-        is_starting = now_s < self._started_s + _RECENT_S
+        return now_s < self._needed_until_s or not self._do_others_suffice()
+
+    def _do_others_suffice(self) -> bool:
+        """Whether another node may lead, and a majority without this node reports that it takes entries."""
+        node, views = self._node, self._core.network.views()
+        if node.leader == node.node_id or node.membership.is_joint:
+            return False
+        is_starting = asyncio.get_running_loop().time() < self._started_s + _RECENT_S
         voters = node.membership.voters
         able = [
             view for view in views if view.node in voters and _takes_entries(view, is_starting=is_starting)
         ]
-        return len(able) < majority(len(voters))
+        return len(able) >= majority(len(voters))
 
     @property
     def _next_snapshot_bytes(self) -> int:
@@ -330,7 +490,14 @@ class DiskSpace:
             self._freeing_until_s = now_s + _FREEING_S
         free_bytes = 0 if is_short else max(1, space.free_bytes - needed)
         is_freeing = now_s < self._freeing_until_s
-        self._on_measured(OwnSpace(free_bytes, is_freeing, snapshot_room_bytes if is_log_waiting else None))
+        self._own = OwnSpace(
+            free_bytes,
+            is_freeing,
+            snapshot_room_bytes=snapshot_room_bytes if is_log_waiting else None,
+            snapshot_data_bytes=self._store.size_bytes if self._rooms() else None,
+            trim_revision=self._trim_revision,
+        )
+        self._on_measured(self._own)
 
     def _freed_bytes(self, next_bytes: int) -> int:
         """Return the space that a snapshot of ``next_bytes`` frees."""
@@ -343,11 +510,14 @@ class DiskSpace:
 
     async def _take_smaller(self) -> None:
         """Take a snapshot if that frees enough space."""
+        if self._freed_bytes(self._next_snapshot_bytes) >= self._min_gain_bytes:
+            await self._take_if_it_fits()
+
+    async def _take_if_it_fits(self) -> None:
         next_bytes = self._next_snapshot_bytes
-        is_worth_it = self._freed_bytes(next_bytes) >= self._min_gain_bytes
         now_s = asyncio.get_running_loop().time()
         has_shrunk = next_bytes < self._too_large_bytes * (1 - 1 / _MIN_GAIN_SHARE)
-        if is_worth_it and self._snapshots.has_room and (has_shrunk or now_s >= self._retry_s):
+        if self._snapshots.has_room and (has_shrunk or now_s >= self._retry_s):
             self._too_large_bytes, self._retry_s = next_bytes, now_s + _RETRY_S
             self._freeing_until_s = now_s + _FREEING_S
             await self._snapshots.take()

@@ -44,6 +44,9 @@ class Housekeeping:
 
         self._short_since_s: float | None = None
 
+        # The history up to this revision is trimmed, so that a snapshot fits on a member's full disk.
+        self.trim_revision = 0
+
         # Each time the level is raised, this event is set and replaced by a new event.
         self._level_raised = asyncio.Event()
 
@@ -130,6 +133,7 @@ class Housekeeping:
             # The whole history is needed to compare the imported copy with etcd.
             return None
         upto = history.compactable(config.history_changes, now_ms - config.history_ms, self.max_history_bytes)
+        upto = max(upto, self.trim_revision)
         return Trim(upto) if upto > history.compacted else None
 
 

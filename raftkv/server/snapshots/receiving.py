@@ -64,6 +64,7 @@ class SnapshotReceiver:
             current.ended_by = f"{sender} is sending a newer one, or this one again"
         self._snapshots.abort()
         logger.info("Receiving snapshot", sender=sender, index=meta.index, term=offer.term)
+        self._snapshots.is_receiving = True
         self._current = _IncomingSnapshot(
             receiver=self,
             sender=sender,
@@ -111,6 +112,7 @@ class SnapshotReceiver:
     def ended(self, incoming: _IncomingSnapshot) -> None:
         if self._current is incoming:
             self._current = None
+            self._snapshots.is_receiving = False
 
     def stop(self) -> None:
         self._stopped = True

@@ -122,6 +122,12 @@ class Snapshots:
         # Whether the disk has room for the next snapshot.
         self.has_room = True
 
+        # Whether a snapshot from the leader is being written.
+        self.is_receiving = False
+
+        # Whether the log on disk was discarded, and no snapshot has replaced it yet.
+        self.is_discarded = False
+
         # The index of the newest snapshot when all others were last removed.
         self._only_kept = Index(0)
 
@@ -319,6 +325,7 @@ class Snapshots:
         """Record the durable snapshot ``taken``. Can be called repeatedly."""
         if taken is not self.newest and taken.meta.index >= self.newest.meta.index:
             self.older_bytes, self.newest = self.newest.size_bytes, taken
+            self.is_discarded = False
             self._due_bytes = self._interval_bytes
 
     async def keep(self, taken: Taken) -> None:
@@ -341,6 +348,19 @@ class Snapshots:
         meta = (await self.take()).meta
         await self._worker.do(lambda: self.files.check(meta))
         await self._forget(1, min(meta.index, self._replica.last_applied))
+
+    def discard_log(self) -> None:
+        """Remove the applied log from a full disk, although no snapshot covers it (decision 114). The term,
+        the vote and the log's end stay in the last segment. So until the next snapshot, a start is a repair.
+        """
+        self.is_discarded = True
+        self.newest, self.older_bytes = NOTHING_TAKEN, 0
+        self._core.disk.discard_before(self._replica.last_applied)
+
+    async def remove_discarded(self) -> None:
+        """Remove the snapshots from before ``discard_log``. Raises ``StartError``."""
+        if self.is_discarded and not self.is_writing:
+            await self._worker.do(self.files.remove_all)
 
     async def _keep_only_newest(self) -> None:
         newest = self.newest.meta
@@ -428,6 +448,11 @@ class Snapshots:
     @property
     def is_taking(self) -> bool:
         return self._task is not None
+
+    @property
+    def is_writing(self) -> bool:
+        """Whether a snapshot is being taken or received."""
+        return self.is_taking or self.is_receiving
 
     def status(self) -> dict[str, Any]:
         """Return the state of the snapshots as JSON types. ``age_ms`` is the cluster time between the last

@@ -68,6 +68,11 @@ class SimDisk:
         self._removable = max(self._removable, index)
         self._put(index, then)
 
+    def discard_before(self, index: Index) -> None:
+        self._durable.discard_log_before(index)
+        self._max_bytes = 0
+        self._removable = max(self._removable, index)
+
     def limit_size(self, max_bytes: float) -> None:
         self._max_bytes = max_bytes
 

@@ -54,6 +54,12 @@ class DurableState:
     # Log segments up to this index may have been removed.
     dropped: Index = Index(0)
 
+    # The log and the snapshots up to this index were given up for lack of space.
+    discarded: Index = Index(0)
+
+    # No snapshot has replaced them yet, and no start has repaired that.
+    lacks_snapshot: bool = False
+
     # The node has installed a snapshot from another node.
     has_installed: bool = False
 
@@ -90,7 +96,7 @@ class DurableState:
 
     @property
     def is_repairing(self) -> bool:
-        return self.is_being_repaired or end_of(self.entries) < self.lost_end
+        return self.is_being_repaired or self.lacks_snapshot or end_of(self.entries) < self.lost_end
 
     @property
     def is_blank(self) -> bool:
@@ -119,6 +125,8 @@ class DurableState:
                     self.entries = self.committed[: write.boundary.index]
                 self.floor = max(self.floor, write.boundary.index)
                 self.has_installed = True
+            if write.entries and self.lacks_snapshot:
+                raise InvariantBroken("durability: entries are written after a log that was discarded")
             if write.entries:
                 keep = write.entries[0].index - 1
                 was_cut = was_cut or keep < len(self.entries)
@@ -144,6 +152,7 @@ class DurableState:
     def add_snapshot(self, meta: SnapshotMeta) -> None:
         self.snapshots.add(snapshot_name(meta))
         self.covered = max(self.covered, meta.index)
+        self.lacks_snapshot = False
 
     def is_backed(self, write: Write) -> bool:
         """Whether the installed snapshot after which ``write`` begins the log is durable."""
@@ -155,7 +164,9 @@ class DurableState:
         A damaged snapshot may have been renamed.
         """
         renamed = {name.removesuffix(SET_ASIDE_SUFFIX) for name in names}
-        gone = set(sorted(self.snapshots)[-number:]) - renamed
+        gone = {
+            name for name in sorted(self.snapshots)[-number:] if index_of(name) > self.discarded
+        } - renamed
         if gone:
             raise InvariantBroken(f"durability: {sorted(gone)} removed, of the newest {number} snapshots")
         self.snapshots = {name for name in names if name.endswith(".snap")}
@@ -171,9 +182,16 @@ class DurableState:
             self.floor = max(self.floor, index)
         newest = [index_of(name) for name in sorted(self.snapshots)[-2:]]
         needed = min((each for each in newest if each >= self.floor), default=Index(0))
-        if index > needed:
+        if index > max(needed, self.discarded):
             raise InvariantBroken(f"durability: the log is removed up to {index}, but needed from {needed}")
         self.dropped = max(self.dropped, index)
+
+    def discard_log_before(self, index: Index) -> None:
+        """Checks that the others have committed beyond this log, and records that it is given up."""
+        if len(self.committed) <= len(self.entries) and self.holds(self.committed[-1]):
+            raise InvariantBroken("durability: a log is discarded, although the majority may count on it")
+        self.discarded, self.lacks_snapshot = index, True
+        self.floor, self.dropped = max(self.floor, index), max(self.dropped, index)
 
     def can_start(self, names: Sequence[str], damaged: Sequence[str]) -> bool:
         """Whether a start must succeed with the files ``names``, of which some are ``damaged``."""
@@ -194,10 +212,10 @@ class DurableState:
     def check_start(self, names: Sequence[str], damaged: Sequence[str], used: SnapshotMeta | None) -> None:
         """Checks that a start has used the newest snapshot that isn't damaged."""
         newest = max((index_of(name) for name in self.snapshots if name not in damaged), default=0)
-        if newest > (used.index if used else 0):
+        if newest > max(used.index if used else 0, self.discarded):
             raise InvariantBroken(f"durability: a start uses snapshot {used}, one at {newest} was durable")
         self.snapshots = {name for name in names if name.endswith(".snap")}
-        self.is_being_repaired = False
+        self.is_being_repaired = self.lacks_snapshot = False
 
 
 @dataclass(frozen=True, slots=True)

@@ -88,6 +88,9 @@ class MemoryDisk:
     def drop_before(self, index: Index, then: Callable[[], None]) -> None:
         self._put(partial(self._wal.drop_before, index), then)
 
+    def discard_before(self, index: Index) -> None:
+        raise AssertionError("this disk is never full")
+
     def limit_size(self, max_bytes: float) -> None:
         """This disk is never full."""
 

@@ -76,7 +76,7 @@ class Lone:
         identity = open_identity(files, directory, config.node_id)
         if not identity.cluster_id:
             identity = begin_log(files, directory, identity, NewCluster("0" * 16, {}))
-        begin = start.read(config, files, identity)
+        begin = self.begin = start.read(config, files, identity)
         self.sent: list[Message] = []
         self.machine = begin.machine
         self.files = begin.snapshots

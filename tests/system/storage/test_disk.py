@@ -357,6 +357,24 @@ def test_a_log_at_its_limit_takes_a_vote_but_no_entry_until_the_limit_rises() ->
     owner.disk.close()
 
 
+def test_a_waiting_log_is_discarded_except_for_its_last_segment() -> None:
+    files = FaultyFiles()
+    owner = Owner(files, segment_bytes=1_024)
+    for index in range(1, 6):
+        owner.write(index, bytes(1_000))
+        owner.run_one()
+
+    def segments() -> int:
+        return sum(name.endswith(".log") for name in files.names(DIRECTORY))
+
+    assert segments() > 1
+    owner.disk.discard_before(Index(5))
+    owner.write(6)
+    block_until(lambda: segments() == 1)
+    assert owner.posted.empty()
+    owner.disk.close()
+
+
 def test_a_log_at_its_limit_stops_without_the_waiting_writes() -> None:
     files = FaultyFiles()
     owner = Owner(files)

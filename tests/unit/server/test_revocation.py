@@ -33,7 +33,7 @@ async def enter(state: str, node: Node, monkeypatch: pytest.MonkeyPatch) -> None
     elif state == "quota":
         monkeypatch.setattr(database.quota, "limit_bytes", 1)
     elif state == "disk":
-        monkeypatch.setattr("raftkv.server.runtime.majority_free_bytes", lambda *_: 0)
+        monkeypatch.setattr("raftkv.server.monitors.disk_space.majority_free_bytes", lambda *_: 0)
         database.write_space.renew(0, 1, 0, is_freeing=False)
     else:
         await database.etcd.prepare(deadline())

@@ -5,16 +5,18 @@ from __future__ import annotations
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
 
-from raftkv.consensus.types import NodeId
+from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import SnapshotFailed
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.disk_space import (
     DiskSpace,
     OwnSpace,
+    cluster_space,
     lack_of_space,
     majority_free_bytes,
     minority_shortage,
@@ -92,6 +94,37 @@ def test_a_full_disk_is_named_if_it_holds_up_requests(n1: str, n2: str, n3: str,
     assert bool(cause) == bool(named)
 
 
+# n4 and n5 replace n2 and n3.
+JOINT = Membership((NodeId("n1"), NodeId("n4"), NodeId("n5")), outgoing=tuple(VOTERS))
+
+
+def joint_views(**states: str) -> list[PeerView]:
+    """Return views of the other members of ``JOINT``. They have space unless they are named."""
+    reports = {"waits": OwnSpace(0, snapshot_room_bytes=10).report(), "fine": OwnSpace(100).report()}
+    return [
+        PeerView(node, "", states.get(node) != "away", None, reports.get(states.get(node, "fine")), None)
+        for node in JOINT.members[1:]
+    ]
+
+
+@pytest.mark.parametrize(("first", "second"), [("n2", "n3"), ("n4", "n5")])
+def test_a_joint_membership_needs_space_in_each_half(first: str, second: str) -> None:
+    me, own = NodeId("n1"), OwnSpace(100)
+    both = cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "waits"}))
+    assert (both.free_bytes, both.shortage) == (0, "")
+    assert f"full disk of {first} and {second}" in both.lack
+
+    one = cluster_space(JOINT, me, own, joint_views(**{first: "waits", second: "away"}))
+    assert one.free_bytes == 0
+    assert f"on {first}, which the majority needs while this node can't reach {second}" in one.shortage
+    assert f"full disk of {first}:" in one.lack
+
+
+def test_a_joint_membership_tolerates_one_full_disk_in_each_half() -> None:
+    space = cluster_space(JOINT, NodeId("n1"), OwnSpace(100), joint_views(n2="waits", n4="waits"))
+    assert (space.free_bytes, space.shortage, space.lack) == (100, "", "")
+
+
 class Volume(Reluctant):
     """Says that so much is free."""
 
@@ -107,6 +140,29 @@ class Volume(Reluctant):
 def watched(node: Lone, looks: list[bool]) -> DiskSpace:
     core = replace(node.core, config=replace(node.core.config, min_free_disk=500_000))
     return DiskSpace(core, node.snapshots, node.worker, lambda own: looks.append(own.is_short))
+
+
+@pytest.mark.parametrize("is_joint", [False, True])
+async def test_the_log_takes_the_room_of_a_snapshot_while_the_membership_is_joint(
+    tmp_path: Path, is_joint: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files, limits = Volume(), list[float]()
+    async with lone(tmp_path, files) as node:
+        await node.fill(1, 100, value_bytes=1_000)
+        follower = SimpleNamespace(
+            node_id="n1",
+            leader="n4",
+            membership=JOINT if is_joint else Membership(JOINT.voters),
+            log=node.replica.node.log,
+        )
+        replica: Any = SimpleNamespace(node=follower, last_applied=node.replica.last_applied)
+        monkeypatch.setattr(node, "views", joint_views)
+        monkeypatch.setattr(node.disk, "limit_size", limits.append)
+        files.free_bytes = 100_000
+        await DiskSpace(
+            replace(node.core, replica=replica), node.snapshots, node.worker, lambda _: None
+        ).measure()
+        assert (limits[0] > node.disk.statistics().bytes) == is_joint
 
 
 async def look(space: DiskSpace) -> None:

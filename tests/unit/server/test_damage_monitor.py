@@ -1,0 +1,43 @@
+"""The removal of the log that a repair has replaced."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+from pathlib import Path
+
+from raftkv.server.monitors.damage import DamageMonitor
+from raftkv.storage.segment import segment_name
+from raftkv.storage.snapshot_files import SET_ASIDE_SUFFIX
+from tests.support.server.lone import Reluctant, lone
+from tests.support.virtual_time import advance
+
+
+class Stubborn(Reluctant):
+    """Can't remove files that were set aside, until it is told to."""
+
+    refuses = True
+
+    def unlink(self, path: Path) -> None:
+        if self.refuses and path.suffix == SET_ASIDE_SUFFIX:
+            raise OSError(errno.EBUSY, os.strerror(errno.EBUSY))
+        super().unlink(path)
+
+
+async def test_a_replaced_log_that_cannot_be_removed_goes_with_a_later_pass(tmp_path: Path) -> None:
+    files = Stubborn()
+    async with lone(tmp_path, files, scrub_interval_s=1.0) as node:
+        replaced = tmp_path / (segment_name(1, 1) + SET_ASIDE_SUFFIX)
+        replaced.touch()
+        monitor = DamageMonitor(node.core, node.begin, node.snapshots, node.worker)
+        scrubbing = asyncio.create_task(monitor.run())
+        try:
+            await advance(2_500)
+            assert monitor.status()["scrubs"] == 2
+            assert replaced.name in node.names("*")
+            files.refuses = False
+            await advance(1_000)
+            assert replaced.name not in node.names("*")
+        finally:
+            scrubbing.cancel()
