@@ -58,7 +58,7 @@ _BACKPRESSURE_BYTES = 8 << 20
 _OWN_SHARE = 64
 # Writes, snapshots and a stop wait at most this long for the archive.
 _MAX_WAIT_S = 10.0
-# Snapshots and a stop don't wait for a thread that has made no progress for this long.
+# They don't wait for a thread that has made no progress for this long.
 _STALLED_S = 2.0
 # A commit shows no progress, so the thread also gets the time of this many of the log's fsyncs.
 _COMMIT_FSYNCS = 5
@@ -205,8 +205,13 @@ class Archive:
         return (
             _BACKPRESSURE_BYTES < self._added_bytes < _OWN_SHARE * self.accepted_bytes
             and self._guard.blocked is None
+            and not self._thread.is_quiet_for(self._stalled_after_s)
             and asyncio.get_running_loop().time() < self._flushed_s + _MAX_WAIT_S
         )
+
+    @property
+    def _stalled_after_s(self) -> float:
+        return min(_STALLED_S + _COMMIT_FSYNCS * self._log_fsync_s(), _MAX_WAIT_S)
 
     def note_snapshot(self) -> None:
         self._skip(Cause.MISSED)
@@ -263,9 +268,8 @@ class Archive:
 
         A thread that is stalled gets no work, because changes would escape the limit of their memory there.
         """
-        quiet_s = _STALLED_S + _COMMIT_FSYNCS * self._log_fsync_s()
         try:
-            async with asyncio.timeout(_MAX_WAIT_S), self._thread.timeout(min(quiet_s, _MAX_WAIT_S)):
+            async with asyncio.timeout(_MAX_WAIT_S), self._thread.timeout(self._stalled_after_s):
                 await work()
         except TimeoutError:
             return False

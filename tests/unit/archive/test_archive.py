@@ -22,6 +22,7 @@ from tests.support.api.node import FakeService
 from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived, fetching
 from tests.support.kv.driven import restored
 from tests.support.scale import spread
+from tests.support.server.in_memory import MemoryWorker
 from tests.support.virtual_time import advance, after
 
 
@@ -264,6 +265,26 @@ async def test_writes_wait_while_the_archive_is_behind(
     await (advance(5_000) if is_stalled else node.archive.flush())
     await advance(200)
     assert waiting.done()
+
+
+async def test_a_bulk_load_does_not_wait_for_a_stalled_archive(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(archive, "_BACKPRESSURE_BYTES", 10_000)
+    thread = MemoryWorker()
+    node = Archived(tmp_path / "archive", thread=thread)
+    await node.archive.flush()
+    thread.pause()
+    flushing = asyncio.create_task(node.archive.flush())
+    await advance(1_000)
+    node.run(*[Put(b"k", bytes(1000))] * 20)
+    node.archive.accepted_bytes = 20_000
+    held_back = [node.archive.is_behind]
+    await advance(2_000)
+    assert [*held_back, node.archive.is_behind] == [True, False]
+    thread.resume()
+    await flushing
+    node.file.close()
 
 
 @pytest.mark.parametrize("are_keys_new", [False, True])
