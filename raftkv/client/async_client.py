@@ -108,7 +108,7 @@ from raftkv.client.results import (
     read_txn,
 )
 from raftkv.client.runtime.interface import Runtime, Task
-from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, RaftkvError, TooCostly
+from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, Outcome, RaftkvError, TooCostly
 from raftkv.kv.store.locks import MAX_LIMIT
 
 DEFAULT_TIMEOUT_S = 10.0
@@ -623,18 +623,22 @@ class AsyncClient(BaseClient):
 
         Raises:
             NotReplicated: With ``replicated="all"``, the write was applied, but a member hasn't confirmed it.
-            RaftkvError: A page failed. Earlier pages stay deleted, so repeat the call to continue.
+            RaftkvError: A page failed. Earlier pages stay deleted, and make its ``outcome`` ``unknown``.
+                Repeat the call to continue.
         """
         keys, limit, deleted = requests.key_range(prefix), None, 0
         while True:
             request = requests.replicated(requests.delete_range(keys, limit=limit), replicated)
             try:
                 document = await self._caller.json(request, timeout)
-            except TooCostly:
-                if limit is not None:
-                    raise
-                limit = requests.DELETED_KEYS
-                continue
+            except RaftkvError as error:
+                if isinstance(error, TooCostly) and limit is None:
+                    limit = requests.DELETED_KEYS
+                    continue
+                if deleted and error.outcome is Outcome.NOT_APPLIED:
+                    error.outcome = Outcome.UNKNOWN
+                    error.detail += f". The first {deleted} keys were deleted"
+                raise
             deleted += int(document["deleted"])
             if on_page is not None:
                 on_page(int(document["deleted"]))

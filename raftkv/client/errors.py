@@ -15,11 +15,21 @@ _KNOWN = frozenset({"type", "title", "status", "detail", "code", "outcome", "lea
 MAYBE_DONE = "The write may have happened, or may still happen"
 """Part of the error message if the outcome is unknown."""
 
+UNFIT_STATUSES = frozenset({400, 413, 414, 431})
+"""With these statuses, a server says that a request is malformed or too large."""
+
+# By their definitions (RFC 9110 and 6585), these statuses turn a request away before it is passed on.
+_TURNED_AWAY = UNFIT_STATUSES | {401, 407, 408, 429}
+
 
 class Unreachable(RaftkvError):
     """No node responded in time. ``outcome`` says whether a node may have received the request."""
 
     code, title = "unreachable", "No node answered"
+
+
+class StaleConnection(Unreachable):
+    """A connection that had been idle was closed without a response, so the node is probably fine."""
 
 
 class BadAnswer(RaftkvError):
@@ -76,16 +86,9 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
     code = str(document.get("code", ""))
     made = _classes().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
-    advice = "Check that this is the client port of a raftkv node, not its peer port"
-    if status in (502, 503, 504):
-        advice = "A proxy may have answered for it: check that the proxy reaches the nodes, and its timeouts"
-    elif status == 400:
-        advice = f"A key or a header may be far too long. {advice}"
-    elif status == 407:
-        advice = "A proxy wants credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
-    fallback = f"{sender} answered with HTTP status {status}. {advice}"
+    fallback = f"{sender} answered with HTTP status {status}"
     leader, retry_after_ms = document.get("leader"), document.get("retry_after_ms")
-    # A response without an outcome isn't from a node: it may be a proxy's 502.
+    # Some responses have no outcome, such as those of health checks and of etcd's API.
     default = Outcome.UNKNOWN if status >= 500 else Outcome.NOT_APPLIED
     outcome = document.get("outcome", default)
     error = made(
@@ -97,6 +100,29 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
     )
     if made is RaftkvError:
         error.status, error.code = status, code or "bad_answer"
+    return error
+
+
+def foreign_answer(endpoint: str, status: int) -> BadAnswer:
+    """Returns the error for a response that isn't from a node.
+
+    A proxy may have passed the request on, and then replaced the node's response or asked another server. So
+    even after a 403 or a 404, the outcome is unknown.
+    """
+    advice = (
+        "That may not be a raftkv node: check that it is the client port of a raftkv node, not its peer port"
+    )
+    if status in (502, 503, 504):
+        advice = "A proxy may have answered for it: check that the proxy reaches the nodes, and its timeouts"
+    elif status == 400:
+        advice = f"A key or a header may be far too long. {advice}"
+    elif status in UNFIT_STATUSES:
+        advice = "The request may be too large for a proxy: check the proxy's limits"
+    elif status == 407:
+        advice = "A proxy wants credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
+    outcome = Outcome.NOT_APPLIED if status in _TURNED_AWAY else Outcome.UNKNOWN
+    error = BadAnswer(f"{endpoint} answered with HTTP status {status}. {advice}", outcome=outcome)
+    error.status = status
     return error
 
 
@@ -121,9 +147,9 @@ def _classes() -> dict[str, type[RaftkvError]]:
 
 
 def is_outage(error: RaftkvError) -> bool:
-    """Whether the same request may succeed later: the cluster is unavailable or overloaded, or credentials
-    that were valid have expired (``Availability.rejected``).
+    """Whether the same request may succeed later: the cluster is unavailable or overloaded, another server
+    has answered, or credentials that were valid have expired (``Availability.rejected``).
     """
     if isinstance(error, Unauthenticated):
         return error.retry_after_ms is not None
-    return error.status >= TooManyRequests.status
+    return error.status >= TooManyRequests.status or isinstance(error, BadAnswer)

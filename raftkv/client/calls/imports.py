@@ -7,11 +7,9 @@ from dataclasses import dataclass
 from raftkv.base.durations import Duration
 from raftkv.client.errors import Unreachable
 from raftkv.client.http.caller import Calls
-from raftkv.client.http.retries import above_zero
-from raftkv.client.http.transport import NoReply, NotSent
 from raftkv.client.requests import Request
 from raftkv.client.results import Result, read
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, NoQuorum, Outcome, RaftkvError
 
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/json"}
 
@@ -68,31 +66,23 @@ class AsyncImports(Calls):
     ) -> None:
         """Add a user, role or permission through etcd's API, which also accepts hashed passwords.
 
-        Each given endpoint gets one attempt.
-
         Args:
             method: The method of etcd's ``Auth`` service, as its JSON gateway names it: ``user/add``.
             body: The request in JSON.
             may_exist: Whether it counts as a success that the user or role exists already.
-            timeout: The time limit of each attempt, in seconds. None means the client's.
+            timeout: The time limit in seconds. None means the client's.
 
         Raises:
             BadRequest: The cluster has rejected the change.
             Unreachable: No node has made the change or rejected it.
         """
-        request, failure = Request("POST", f"/v3/auth/{method}", body=body, repeatable=False), ""
-        timeout_s = self._caller.timeout_s if timeout is None else above_zero(timeout)
-        for endpoint in self._caller.endpoints.given:
-            try:
-                reply = await self._caller.exchange(request, endpoint, timeout_s)
-            except (NotSent, NoReply) as error:
-                failure, may_exist = f"no response: {error}", may_exist or isinstance(error, NoReply)
-                continue
-            if reply.status == 200:
+        try:
+            await self._caller.call(Request("POST", f"/v3/auth/{method}", body=body, timed=False), timeout)
+        except RaftkvError as error:
+            failure = str(error.extra.get("message", error.detail))
+
+            # If the outcome is unknown, an earlier attempt may have added it.
+            if (may_exist or error.outcome is Outcome.UNKNOWN) and failure.endswith("already exists"):
                 return
-            failure = str(reply.json().get("message", reply.status))
-            if may_exist and failure.endswith("already exists"):
-                return
-            if reply.status != 503:
-                raise BadRequest(failure)
-        raise Unreachable(failure)
+            is_rejected = "message" in error.extra and error.status != NoQuorum.status
+            raise (BadRequest if is_rejected else Unreachable)(failure, outcome=error.outcome) from error

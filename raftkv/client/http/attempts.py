@@ -116,7 +116,8 @@ class Running(Generic[T]):
 
     def abandon(self) -> None:
         """Cancels all attempts, and discards their results."""
-        for task in self._tasks:
+        tasks, self._tasks = self._tasks, {}
+        for task in tasks:
             if self._runtime.cancel(task):
                 task.add_done_callback(self._discard_result)
 

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, KnownCluster
 from raftkv.base.durations import Duration
 from raftkv.base.packed_headers import PREFER, PREFERENCE, unpack
-from raftkv.client.errors import MAYBE_DONE, Unreachable
+from raftkv.client.errors import MAYBE_DONE, StaleConnection, Unreachable, foreign_answer
 from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, EarlierAttempt
 from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
@@ -26,7 +26,7 @@ from raftkv.client.http.joined_calls import ALONE
 from raftkv.client.http.joining import Joiner
 from raftkv.client.http.retries import RetryingCall, above_zero
 from raftkv.client.http.tls import Tls, TlsSettings
-from raftkv.client.http.transport import NoReply, NotSent, Response, Transport
+from raftkv.client.http.transport import Foreign, NoReply, NotSent, Response, Stale, Transport
 from raftkv.client.requests import Query, Reply, Request, read_error
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import Outcome, RaftkvError, WrongCluster
@@ -71,7 +71,7 @@ class Caller:
         self.cluster = KnownCluster()
         self.availability = Availability()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.exchange, is_on=learn)
-        self._exchanges = Exchanges(runtime, transport, Tls(tls).context)
+        self._exchanges = Exchanges(runtime, transport, Tls(tls).context, only_nodes=True)
         self._keys = _write_keys() if idempotent else None
         self._joiner = Joiner(self, self._try)
 
@@ -170,11 +170,8 @@ class Caller:
         request, endpoint, asked_for = attempt.request, attempt.endpoint, self.cluster.id
         try:
             reply = await self.exchange(request, endpoint, attempt.limit_s, attempt)
-        except NotSent as error:
-            return Unreachable(f"{endpoint}: {error}")
-        except NoReply as error:
-            maybe = "" if request.method == "GET" else f". {MAYBE_DONE}"
-            return Unreachable(f"{endpoint}: {error}{maybe}", outcome=Outcome.UNKNOWN)
+        except (NotSent, NoReply) as failure:
+            return _error_of(failure, request, endpoint)
         if not asked_for and reply.status < 500 and not self.cluster.hear(reply.headers.get(_HEADER, "")):
             outcome = Outcome.NOT_APPLIED if request.method == "GET" else Outcome.UNKNOWN
             return WrongCluster(
@@ -188,10 +185,13 @@ class Caller:
     async def exchange(
         self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None = None
     ) -> Reply:
-        """Returns the response of one node, whatever its status. Raises ``NotSent`` or ``NoReply``."""
+        """Returns the response of one node, whatever its status. The request is sent once.
+
+        Raises ``NotSent`` or ``NoReply``, which includes ``Foreign``.
+        """
         try:
             status, headers, body = await self._exchanges.exchange(
-                self._addressed(request), endpoint, timeout_s, attempt
+                self._addressed(request, endpoint), endpoint, timeout_s, attempt
             )
         except (NotSent, NoReply) as error:
             self.endpoints.failed(endpoint, error)
@@ -202,12 +202,15 @@ class Caller:
             self.discovery.note_forwarded()
         return Reply(endpoint, status, headers, body)
 
-    def _addressed(self, request: Request) -> Request:
+    def _addressed(self, request: Request, endpoint: str) -> Request:
         headers = {**self.credentials.headers(), **request.headers, PREFER: PREFERENCE}
         if request.key is not None:
             headers[IDEMPOTENCY_KEY] = request.key
         if self.cluster.id:
             headers[HEADER] = self.cluster.id
+        if self.endpoints.is_foreign(endpoint):
+            # Behind a TCP load balancer, only a new connection can reach another server.
+            headers["Connection"] = "close"
         return request._replace(headers=headers)
 
     # -- endless and large responses -------------------------------------------------------------------------
@@ -221,10 +224,11 @@ class Caller:
         """
         try:
             response = await self._exchanges.open(
-                self._addressed(request), endpoint, head_s=head_s, stall_s=stall_s
+                self._addressed(request, endpoint), endpoint, head_s=head_s, stall_s=stall_s
             )
         except (NotSent, NoReply) as error:
-            raise self._unreachable(endpoint, error) from error
+            self.endpoints.failed(endpoint, error)
+            raise _error_of(error, request, endpoint) from error
         self.endpoints.answered(endpoint)
         response = response._replace(
             headers=unpack(response.headers), pieces=self._pieces(endpoint, response)
@@ -243,11 +247,8 @@ class Caller:
             async for piece in response.pieces:
                 yield piece
         except NoReply as error:
-            raise self._unreachable(endpoint, error) from error
-
-    def _unreachable(self, endpoint: str, error: NotSent | NoReply) -> Unreachable:
-        self.endpoints.failed(endpoint, error)
-        return Unreachable(f"{endpoint}: {error}")
+            self.endpoints.failed(endpoint, error)
+            raise Unreachable(f"{endpoint}: {error}") from error
 
     async def download(
         self, request: Request, *, stall_s: float, timeout: Duration | None = None
@@ -270,6 +271,16 @@ class Caller:
 
         timeout_s = self.timeout_s if timeout is None else above_zero(timeout)
         return await self.first_success(request, timeout_s, begin, discard=lambda late: late.response.close())
+
+
+def _error_of(failure: NotSent | NoReply, request: Request, endpoint: str) -> RaftkvError:
+    """Returns the error of an attempt that no node has answered."""
+    if isinstance(failure, Foreign):
+        return foreign_answer(endpoint, failure.status)
+    kind = StaleConnection if isinstance(failure, Stale) else Unreachable
+    if isinstance(failure, NotSent) or request.method == "GET":
+        return kind(f"{endpoint}: {failure}")
+    return kind(f"{endpoint}: {failure}. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)
 
 
 def _write_keys() -> WriteKeys:

@@ -11,12 +11,13 @@ forwarded again, so the client reads the table again. An outdated table costs so
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from itertools import chain
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
 from raftkv.client.http.endpoints import Endpoints
-from raftkv.client.http.transport import NoReply, NotSent
+from raftkv.client.http.transport import NoReply, NotSent, Stale
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.interface import Runtime, Task, wait_for
 from raftkv.errors import RaftkvError
@@ -85,7 +86,9 @@ class EndpointDiscovery:
         if learning is not None and not self._runtime.owns(learning):
             learning, self._read_s = None, float("-inf")
         if learning is None and self.is_on and not self._is_closed:
-            self._learning = self._runtime.spawn(self._learn())
+            # A process may be unable to start a thread. That must not fail the call which has got here.
+            with suppress(RuntimeError):
+                self._learning = self._runtime.spawn(self._learn())
 
     def refresh(self) -> None:
         """Learn the members again, because a node has failed."""
@@ -165,11 +168,15 @@ class EndpointDiscovery:
 
     async def _ask(self, endpoints: Iterable[str], path: str, read: Callable[[Any], T]) -> T | None:
         """Asks the endpoints in turn, and returns the first response that ``read`` can parse, or None."""
-        for endpoint in endpoints:
+        untried = list(endpoints)
+        while untried:
             try:
-                return read((await self._exchange(Request("GET", path), endpoint, _TIMEOUT_S)).json())
-            except (NotSent, NoReply, RaftkvError, ValueError, KeyError, TypeError, AttributeError):
+                return read((await self._exchange(Request("GET", path), untried[0], _TIMEOUT_S)).json())
+            except Stale:
+                # Only the connection has failed, so the node hasn't had its turn yet.
                 continue
+            except (NotSent, NoReply, RaftkvError, ValueError, KeyError, TypeError, AttributeError):
+                del untried[0]
         return None
 
 

@@ -8,7 +8,7 @@ from copy import copy
 from functools import lru_cache
 from urllib.parse import quote, urlsplit
 
-from raftkv.client.http.transport import Absent, NoReply, NotSent, TlsFailed
+from raftkv.client.http.transport import Absent, Foreign, NoReply, NotSent, TlsFailed
 
 DEFAULT_ENDPOINTS = "http://127.0.0.1:8001,http://127.0.0.1:8002,http://127.0.0.1:8003"
 
@@ -77,6 +77,10 @@ class Endpoints:
         # The error itself isn't stored, because its traceback would keep the request alive.
         self._failures[endpoint] = str(error), type(error)
 
+    def is_foreign(self, endpoint: str) -> bool:
+        """Whether the last response at ``endpoint`` wasn't from a node."""
+        return self._failures.get(endpoint, ("", None))[1] is Foreign
+
     def leave(self, endpoint: str) -> None:
         """Moves on from ``endpoint`` to the next endpoint, unless another task has done so already."""
         if self.current == endpoint:
@@ -86,15 +90,14 @@ class Endpoints:
         known = self.all
         return known[(known.index(endpoint) + 1) % len(known) if endpoint in known else 0]
 
-    @property
-    def are_wrong(self) -> bool:
-        """Whether nothing listens at any endpoint, and no node has ever answered.
+    def are_wrong(self, foreign: Iterable[str]) -> bool:
+        """Whether no node has ever answered, and nothing listens at any endpoint other than ``foreign``.
 
         Then the endpoints are wrong, or the cluster isn't started.
         """
         failures = self._failures.copy()
         absent = [endpoint for endpoint, (_, kind) in failures.items() if issubclass(kind, Absent)]
-        return not self._has_answered and set(absent).issuperset(self.all)
+        return not self._has_answered and {*absent, *foreign}.issuperset(self.all)
 
     @property
     def failures(self) -> str:

@@ -1,24 +1,31 @@
-"""One request to one node, over any transport: its time limits, its TLS context, and whether it was sent."""
+"""One request to one node, over any transport: its time limits, its TLS context, and whether it was sent.
+
+A request that may have arrived is never sent again here. Only the caller knows what that does to the outcome.
+"""
 
 from __future__ import annotations
 
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
+from contextlib import closing
 from math import inf
 from typing import TypeVar
 
+from raftkv.base.cluster_id import HEADER as CLUSTER
+from raftkv.base.packed_headers import PACKED
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import HEADER as CREDENTIALS
 from raftkv.client.http.endpoints import split_endpoint
 from raftkv.client.http.tls import CurrentContext
 from raftkv.client.http.transport import (
-    CLOSED,
     CertificateRejected,
     Closed,
+    Foreign,
     NoReply,
     NotSent,
     Response,
     SendProgress,
+    Stale,
     Transport,
 )
 from raftkv.client.requests import Request
@@ -30,9 +37,16 @@ T = TypeVar("T")
 # For this long, a node that has rejected a new client certificate gets the former certificate.
 _REJECTED_S = 1.0
 
+# Each response of a node has one of these headers.
+_CLUSTER, _PACKED = CLUSTER.lower(), PACKED.lower()
+
 
 class Exchanges:
-    def __init__(self, runtime: Runtime, transport: Transport, tls: CurrentContext) -> None:
+    def __init__(
+        self, runtime: Runtime, transport: Transport, tls: CurrentContext, *, only_nodes: bool = False
+    ) -> None:
+        """With ``only_nodes``, a response of another server raises ``Foreign``."""
+        self._only_nodes = only_nodes
         self._runtime = runtime
         self._transport = transport
         self._current_context = tls
@@ -99,39 +113,9 @@ class Exchanges:
         endpoint, prefix = split_endpoint(endpoint)
         if prefix:
             request = request._replace(path=prefix + request.path)
-        runtime, was_sent = self._runtime, False
-        deadline = runtime.time() + limit_s
-        while True:
-            if self._is_closed:
-                raise RuntimeError("this client is closed")
-            progress = SendProgress()
-            try:
-                left_s = deadline - runtime.time()
-                return await self._send(
-                    request, endpoint, progress, take, limit_s=left_s, connect_s=connect_s
-                )
-            except Closed:
-                if not progress.is_reused:
-                    raise
-                # Most likely, the node had just closed the idle connection, so the request is sent again.
-                was_sent = True
-            except NotSent as error:
-                # The node may have applied the earlier copy of the write, and then died.
-                if was_sent and request.method not in ("GET", "HEAD"):
-                    raise Closed(CLOSED) from error
-                raise
-
-    async def _send(
-        self,
-        request: Request,
-        endpoint: str,
-        progress: SendProgress,
-        take: Callable[[Response], Awaitable[T]],
-        *,
-        limit_s: float,
-        connect_s: float,
-    ) -> T:
-        runtime, timer = self._runtime, None
+        if self._is_closed:
+            raise RuntimeError("this client is closed")
+        runtime, progress, timer = self._runtime, SendProgress(), None
 
         def check_connection() -> None:
             if not progress.is_connected:
@@ -142,8 +126,16 @@ class Exchanges:
                 if connect_s < limit_s:
                     timer = runtime.call_at(runtime.time() + connect_s, check_connection)
                 if endpoint.startswith("https:"):
-                    return await take(await self._send_with_tls(request, endpoint, progress))
-                return await take(await self._transport.send(request, endpoint, None, progress))
+                    response = await self._send_with_tls(request, endpoint, progress)
+                else:
+                    response = await self._transport.send(request, endpoint, None, progress)
+                if self._only_nodes and _PACKED not in response.headers and _CLUSTER not in response.headers:
+                    response = await _unless_foreign(response)
+                return await take(response)
+        except Closed as error:
+            if progress.is_reused:
+                raise Stale(str(error)) from error
+            raise
         except TimeoutError:
             if progress.is_connected:
                 raise NoReply("no response in time") from None
@@ -184,6 +176,23 @@ class Exchanges:
             if piece is None:
                 return
             yield piece
+
+
+async def _unless_foreign(response: Response) -> Response:
+    """Raises ``Foreign`` for a response without the headers of a node. Its body may be endless.
+
+    A node sends only one such response, which is returned: that its port expects TLS.
+    """
+    with closing(response):
+        is_problem = response.headers.get("content-type") == "application/problem+json"
+        body = await response.read() if is_problem and response.status == BadRequest.status else b""
+    if b"urn:raftkv:error:" not in body:
+        raise Foreign(response.status)
+
+    async def pieces() -> AsyncGenerator[bytes]:
+        yield body
+
+    return response._replace(pieces=pieces())
 
 
 def _check_headers(headers: Mapping[str, str]) -> None:

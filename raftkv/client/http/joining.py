@@ -306,8 +306,8 @@ class Joiner:
         if isinstance(response, Reply):
             self._caller.discovery.begin()
         answers = joined_calls.split(response, requests)
-        if all(each is ALONE for each in answers):
-            is_unsupported = response.status in _UNKNOWN_ROUTE
+        is_unsupported = response.status in _UNKNOWN_ROUTE
+        if is_unsupported or all(each is ALONE for each in answers):
             lane.paused_until = now + (_UNSUPPORTED_S if is_unsupported else _JOIN_PAUSE_S)
         return answers
 

@@ -1,10 +1,12 @@
 """Chooses the node for a request, retries, and decides which error is raised. It does no I/O itself.
 
-Rules:
+No other layer repeats a request that may have arrived, so only this one knows the outcome. Rules:
 
 - Reads, and writes with an idempotency key, are retried at the next node until there is a response or the
   timeout is over. Writes without a key are retried only if they were certainly not applied.
 - An error that every node would return (400, 404, 409, 412 ...) is raised at once.
+- A response that isn't from a node is a failure of its endpoint, whatever its status.
+- If an idle connection turns out to be closed, the same node is asked again at once.
 - While a token's file is being replaced, a rejected request is retried with its other tokens.
 - No attempt is given up before the timeout: a slow node can't be told from one that hangs. If a node is
   silent for half of the remaining time (at first only for seconds), the request is hedged: the next node is
@@ -12,7 +14,9 @@ Rules:
 - A request that waits on purpose has its timeout after the wait. Until then, every attempt has the whole
   timeout. A node waits only for seconds: the caller repeats a request whose response is "not yet".
 - A write isn't sent again just before the timeout: a late response would make its outcome unknown.
-- An error's outcome is ``unknown`` if any node may have received the write.
+- An error's outcome is ``unknown`` if any node may have received the write, unless it is the result of all
+  attempts, as one that is recorded for the idempotency key.
+- A success is returned, whatever happens to other attempts. Without threads, requests just aren't hedged.
 - An error with the outcome ``applied`` is raised at once, whatever other attempts have reported.
 - A write that waits for all members is hedged, too. But its node may be fine, so other calls stay there.
 - The cluster counts as unavailable once a call has failed at every node for a second, or has given up.
@@ -30,7 +34,7 @@ from typing import Any, Generic, Protocol, TypeVar
 
 from raftkv.base.cluster_id import REFUSED, KnownCluster
 from raftkv.base.durations import Duration, seconds
-from raftkv.client.errors import BadAnswer, Unreachable, other_cluster
+from raftkv.client.errors import UNFIT_STATUSES, BadAnswer, StaleConnection, Unreachable, other_cluster
 from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, EarlierAttempt, Running, plan
 from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
@@ -40,13 +44,16 @@ from raftkv.client.logs import logger
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.interface import Runtime, Signal, Task, Timer, cut_short, wait_for
 from raftkv.errors import (
-    CrossShard,
+    LockHeld,
     NoQuorum,
     NoSuccessor,
+    NoSuchLease,
+    NotFound,
     Outcome,
     RaftkvError,
     ShuttingDown,
     TimedOut,
+    TooCostly,
     TooManyKeys,
     TooManyLeases,
     TooManyLogins,
@@ -62,13 +69,16 @@ _LAST_WRITE_S = 0.25
 # These are the pauses after each round of all nodes. The last pause repeats.
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4)
 
-# If nothing listens at any endpoint for this many rounds, the endpoints count as wrong.
+# After this many rounds, a call gives up if its endpoints are wrong, or if no server accepts its request.
 _MAX_REFUSED_ROUNDS = 4
 
 # After these statuses, another node may succeed, or the same node later.
 _RETRYABLE_STATUSES = frozenset({REFUSED, 408, 429, 502, 503, 504})
 
-# These errors have such a status, but every node would return them.
+# Errors with these statuses are results of the state machine.
+_RESULT_STATUSES = frozenset({404, 409, 410, 412, 422})
+
+# These errors have a retryable status, but every node would return them.
 _CLUSTER_WIDE_ERRORS = (TooManyKeys, TooManyLeases, TooManyLogins, NoSuccessor)
 _UNAVAILABLE = (Unreachable, NoQuorum, TimedOut, ShuttingDown, WrongCluster)
 
@@ -124,7 +134,9 @@ class RetryingCall(Generic[T]):
         # This call goes on at this endpoint, while other calls stay at the current one.
         self._detour: str | None = None
         # These endpoints belong to other clusters.
-        self._foreign: set[str] = set()
+        self._other_clusters: set[str] = set()
+        # At these endpoints, another server has answered with a status that doesn't suggest a retry.
+        self._foreign: dict[str, int] = {}
         self._unknown: RaftkvError | None = None
         # An error that a node has sent is kept, because it says more than that the last node is unreachable.
         self._answered: RaftkvError | None = None
@@ -170,8 +182,8 @@ class RetryingCall(Generic[T]):
         try:
             while self._running or self._next_at < inf:
                 if self._time() >= self._next_at:
-                    attempt = self._begin()
-                    self._running.start(attempt, self._send(attempt))
+                    self._start(self._begin())
+                    continue
                 latest = self._latest if self._request.repeatable else None
                 until = latest.overdue_at if latest else self._next_at
                 ended = await self._running.next(until - self._time())
@@ -185,9 +197,16 @@ class RetryingCall(Generic[T]):
                     if self._detour is not None:
                         self._endpoints.current = ended[0].endpoint
                     return await self._most_complete(result)
-            raise self._unknown or self._answered or Unreachable(self._failures)
+            raise self._final_error()
         finally:
             self._running.abandon()
+
+    def _start(self, attempt: Attempt) -> None:
+        try:
+            self._running.start(attempt, self._send(attempt))
+        except RuntimeError as error:
+            # The process can't start another thread, but the running attempts may still succeed.
+            self._failed(attempt, Unreachable(f"{attempt.endpoint}: {error}"))
 
     async def _send_here(self, attempt: Attempt) -> T | RaftkvError:
         """Make the attempt in the caller's thread, so that an ordinary call needs no other one.
@@ -211,8 +230,13 @@ class RetryingCall(Generic[T]):
             if self._time() < attempt.overdue_at:
                 timer = runtime.call_at(attempt.overdue_at, race_if_overdue)
                 return
-            self._running.start(attempt, own_result())
-            race = runtime.spawn(self._race())
+            try:
+                self._running.start(attempt, own_result())
+                race = runtime.spawn(self._race())
+            except RuntimeError:
+                # The process can't start another thread, so the attempt goes on alone.
+                self._running.abandon()
+                return
             race.add_done_callback(lambda _: cut_short(until_decided))
 
         try:
@@ -227,6 +251,9 @@ class RetryingCall(Generic[T]):
                 return results[0]
             ended.notify()
             await wait_for(runtime, race)
+            if results and not isinstance(results[0], RaftkvError) and race.exception() is not None:
+                # The response has arrived just as another attempt ended the race.
+                return results[0]
             if results and (race.exception() is not None or race.result() is not results[0]):
                 self._discard(results[0])
             return race.result()
@@ -269,7 +296,7 @@ class RetryingCall(Generic[T]):
 
     def _failed(self, attempt: Attempt, error: RaftkvError) -> None:
         """Handles a failed attempt: raises an error if that ends the call, or else plans the next attempt."""
-        caller, asked_for = self._caller, self._asked_for.pop(attempt)
+        asked_for = self._asked_for.pop(attempt)
         if error.outcome == Outcome.APPLIED:
             raise error
         if self._request.method == "GET":
@@ -277,28 +304,18 @@ class RetryingCall(Generic[T]):
             error.outcome = Outcome.NOT_APPLIED
         elif error.outcome == Outcome.UNKNOWN:
             self._unknown = error
-        is_rejected = isinstance(error, Unauthenticated) and attempt is self._latest
-        if is_rejected and (other := next(self._other_tokens, None)):
-            self._request = self._request._replace(headers={**self._request.headers, **other})
-            self._latest, self._next_at = None, self._time()
-            return
-        if error.status == REFUSED:
-            if caller.cluster.follow(asked_for, error.extra):
-                caller.discovery.refresh()
-                if attempt is self._latest:
-                    self._latest, self._next_at = None, self._time()
+        if isinstance(error, BadAnswer):
+            if error.status < RaftkvError.status and error.status not in _RETRYABLE_STATUSES:
+                self._foreign[attempt.endpoint] = error.status
+        elif isinstance(error, StaleConnection):
+            if attempt is self._latest and self._time() < min(self._deadline, self._last_repeat_at):
+                self._repeat_now()
                 return
-            self._foreign.add(attempt.endpoint)
-            error = other_cluster(attempt.endpoint, caller.cluster.id, error)
-            if self._foreign.issuperset(self._endpoints.all):
-                error.outcome = Outcome.UNKNOWN if self._may_be_applied else error.outcome
-                raise self._unknown or error
-        may_help = error.status in _RETRYABLE_STATUSES and not isinstance(error, _CLUSTER_WIDE_ERRORS)
-        if not may_help and not isinstance(error, Unreachable):
-            if self._may_be_applied and _is_attempt_specific(error):
-                error.outcome = Outcome.UNKNOWN
-            raise error
-        if not isinstance(error, Unreachable if self._answered is None else Unreachable | WrongCluster):
+        elif not isinstance(error, Unreachable):
+            if (refusal := self._refused(attempt, asked_for, error)) is None:
+                return
+            error = refusal
+        if _weight(error) >= (1 if self._answered is None else _weight(self._answered)):
             self._answered = error
         # A late and short attempt may just have had no time, so it doesn't replace the earlier reasons.
         if (
@@ -310,6 +327,59 @@ class RetryingCall(Generic[T]):
         if attempt is self._latest:
             self._move_on(attempt, error)
 
+    def _refused(self, attempt: Attempt, asked_for: str, error: RaftkvError) -> RaftkvError | None:
+        """Handles the error of a node. Raises it if that ends the call.
+
+        Returns the error to keep if another node may succeed, or None if this node is to be asked again.
+        """
+        caller = self._caller
+        is_rejected = isinstance(error, Unauthenticated) and attempt is self._latest
+        if is_rejected and (other := next(self._other_tokens, None)):
+            self._request = self._request._replace(headers={**self._request.headers, **other})
+            self._repeat_now()
+            return None
+        if error.status == REFUSED:
+            if caller.cluster.follow(asked_for, error.extra):
+                caller.discovery.refresh()
+                if attempt is self._latest:
+                    self._repeat_now()
+                return None
+            self._other_clusters.add(attempt.endpoint)
+            error = other_cluster(attempt.endpoint, caller.cluster.id, error)
+            if self._other_clusters.issuperset(self._endpoints.all):
+                error.outcome = Outcome.UNKNOWN if self._may_be_applied else error.outcome
+                raise self._unknown or error
+        if error.status not in _RETRYABLE_STATUSES or isinstance(error, _CLUSTER_WIDE_ERRORS):
+            if self._may_be_applied and not _holds_for_all_attempts(error, self._request):
+                error.outcome = Outcome.UNKNOWN
+            raise error
+        return error
+
+    def _repeat_now(self) -> None:
+        """Plans the next attempt without a pause, and without leaving the endpoint."""
+        self._latest, self._next_at = None, self._time()
+
+    @property
+    def _last_repeat_at(self) -> float:
+        """The time from which the request must not be sent again."""
+        return self._repeatable_until if self._may_be_applied else inf
+
+    @property
+    def _is_hopeless(self) -> bool:
+        """Whether the endpoints are wrong, or all of them find the request malformed or too large."""
+        request, endpoints = self._request, self._endpoints
+        if request.waits_for_start or self._tried < _MAX_REFUSED_ROUNDS * len(endpoints):
+            return False
+        is_unfit = all(self._foreign.get(each) in UNFIT_STATUSES for each in endpoints.all)
+        return (is_unfit and not request.wait_s) or endpoints.are_wrong(self._foreign)
+
+    def _final_error(self) -> RaftkvError:
+        """Returns the error of a call whose attempts have all failed."""
+        unknown, answered = self._unknown, self._answered
+        if isinstance(unknown, BadAnswer) and answered is not None and not isinstance(answered, BadAnswer):
+            unknown.detail += f". A node has answered: {answered.detail}"
+        return unknown or answered or Unreachable(self._failures)
+
     @property
     def _may_be_applied(self) -> bool:
         return self._unknown is not None or (self._request.method != "GET" and len(self._running) > 0)
@@ -319,7 +389,10 @@ class RetryingCall(Generic[T]):
         self._latest = None
         request = self._request
         endpoints = self._endpoints
-        if self._may_be_applied and self._time() >= self._repeatable_until:
+        if self._time() >= self._last_repeat_at:
+            # This call ends, but the next one shouldn't fail at the same endpoint.
+            if isinstance(error, Unreachable | BadAnswer):
+                endpoints.leave(attempt.endpoint)
             return
         self._tried += 1
         if request.waits_for_members and (error is None or self._detour is not None):
@@ -333,8 +406,7 @@ class RetryingCall(Generic[T]):
         )
         is_unapplied_write = request.method != "GET" and self._unknown is None
         needed_s = min(_LAST_WRITE_S, self._timeout_s / 10) if is_unapplied_write else 0.0
-        is_hopeless = self._tried >= _MAX_REFUSED_ROUNDS * len(endpoints) and endpoints.are_wrong
-        if next_at + needed_s < self._deadline and (request.waits_for_start or not is_hopeless):
+        if next_at + needed_s < self._deadline and not self._is_hopeless:
             self._next_at = next_at
 
     def _report(self, attempt: Attempt, error: RaftkvError | None) -> None:
@@ -354,13 +426,27 @@ def above_zero(timeout: Duration) -> float:
 
 
 def _is_unavailable(error: RaftkvError) -> bool:
-    """Whether the cluster has not answered the request. The error of a proxy has no class of its own."""
+    """Whether the cluster has not answered the request. A failed health check has no class of its own."""
     return isinstance(error, _UNAVAILABLE) or error.code == BadAnswer.code
 
 
-def _is_attempt_specific(error: RaftkvError) -> bool:
-    """Whether the error isn't recorded for the idempotency key, so another attempt may have succeeded."""
-    return error.status in (401, 403, 500, 507) or isinstance(error, CrossShard | TooManyKeys | TooManyLogins)
+def _weight(error: RaftkvError) -> int:
+    """How much an error says: that of a node says most, then that of another server, then no response."""
+    if isinstance(error, Unreachable):
+        return 0
+    return 1 if isinstance(error, BadAnswer | WrongCluster) else 2
+
+
+def _holds_for_all_attempts(error: RaftkvError, request: Request) -> bool:
+    """Whether the error shows that no other attempt has succeeded, either.
+
+    That is so for a result of the state machine that is recorded for the idempotency key. Other errors depend
+    on the node's limits or release, or on the moment. A request for a lock finds the entry of an earlier one.
+    """
+    if request.key is None:
+        return isinstance(error, LockHeld | NoSuchLease)
+    is_result = error.status in _RESULT_STATUSES and not isinstance(error, NotFound)
+    return is_result or isinstance(error, TooCostly | TooManyLeases)
 
 
 def _pause_s(retry_after_ms: int | None, tried: int, nodes: int) -> float:

@@ -119,7 +119,7 @@ async def follow(
             response = await caller.open(attempt.endpoint, request, head_s=head_s, stall_s=_STALL_S)
         except RaftkvError as error:
             # After an internal error of this node, another node may succeed.
-            return Unreachable(error.detail) if error.status == RaftkvError.status else error
+            return Unreachable(error.detail) if error.code == RaftkvError.code else error
         # NB: Another request may have switched the client to a restored cluster in the meantime.
         return _Opened(attempt.endpoint, response, asked_for or caller.cluster.id, after)
 

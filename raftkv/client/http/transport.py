@@ -64,6 +64,21 @@ class Closed(NoReply):
     """The connection was closed without a response."""
 
 
+class Stale(Closed):
+    """The connection had been idle, so the node has most likely just closed it, and is fine.
+
+    But the node may also have executed the request, and died.
+    """
+
+
+class Foreign(NoReply):
+    """The response isn't from a node. If it is from a proxy, a node may have executed the request."""
+
+    def __init__(self, status: int) -> None:
+        super().__init__(f"the response, with HTTP status {status}, isn't from a raftkv node")
+        self.status = status
+
+
 class Response(NamedTuple):
     """A response whose body may still be arriving. The receiver must call ``close``.
 

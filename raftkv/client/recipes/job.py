@@ -359,10 +359,16 @@ class AsyncJob:
         try:
             async with self._recording():
                 result = await self._source.calls.commit(choices[0], idempotency_key=key, timeout=timeout)
-        except (QuotaExceeded, TooCostly):
+        except (QuotaExceeded, TooCostly) as refusal:
             if len(choices) == 1:
                 raise
-            return await self._commit(choices[1:], key, timeout)
+            try:
+                return await self._commit(choices[1:], key, timeout)
+            except RaftkvError as error:
+                # An attempt with the first choice may have ended the delivery.
+                if refusal.outcome is Outcome.UNKNOWN and error.outcome is Outcome.NOT_APPLIED:
+                    raise refusal from error
+                raise
         if not result.succeeded:
             raise JobLost(
                 f"{self!r} was cancelled, or given back to the queue as its lease ended. Nothing was changed"

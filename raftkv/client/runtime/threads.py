@@ -322,8 +322,14 @@ class ThreadRuntime:
         return _Event()
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> ThreadTask[T]:
+        """Raises ``RuntimeError`` if the process can't start another thread."""
         task = ThreadTask(work)
-        self.start(task)
+        try:
+            self.start(task)
+        except RuntimeError:
+            self._tasks.discard(task)
+            work.close()
+            raise
         return task
 
     def start(self, task: ThreadTask[Any]) -> None:

@@ -18,7 +18,7 @@ from __future__ import annotations
 import asyncio
 import ssl
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from http import HTTPStatus
 from itertools import chain, count
@@ -31,7 +31,7 @@ from raftkv.base.cluster_id import FORWARDED, MOVED, NODE_TOKEN, RECEIVER, REFUS
 from raftkv.client.errors import MAYBE_DONE
 from raftkv.client.http.credentials import HEADER as AUTHORIZATION
 from raftkv.client.http.credentials import Credentials
-from raftkv.client.http.transport import NoReply, NotSent, Response
+from raftkv.client.http.transport import NoReply, NotSent, Response, Stale
 from raftkv.client.requests import Reply, read_error
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.database.types import GroupApi
@@ -155,7 +155,11 @@ class HttpGroups:
             except Overloaded as error:
                 raise unknown or error from None
             except NoReply as error:
-                node.fail(error)
+                if isinstance(error, Stale):
+                    # Only the connection has failed, so the node keeps its turn.
+                    untried.insert(0, node)
+                else:
+                    node.fail(error)
                 failure: RaftkvError = TimedOut(f"{node.url}: {error}. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)
             else:
                 if answer.error is not None and answer.error.outcome is Outcome.APPLIED:
@@ -282,7 +286,10 @@ class HttpGroups:
 
     async def _check(self, node: _Node) -> None:
         try:
-            response = await self._open(node, self._for_checks, _HEALTH_CHECK, _CHECK_S)
+            response = None
+            while response is None:
+                with suppress(Stale):
+                    response = await self._open(node, self._for_checks, _HEALTH_CHECK, _CHECK_S)
             with closing(response):
                 await response.read()
         except (NotSent, NoReply, Overloaded) as error:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import re
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -29,6 +30,11 @@ def page(status: int, body: bytes, *, missing_bytes: int = 0) -> bytes:
     """A response of another server, such as a proxy."""
     head = f"HTTP/1.1 {status} -\r\nConnection: close\r\nContent-Length: {len(body) + missing_bytes}\r\n\r\n"
     return head.encode() + body
+
+
+def answer(document: object) -> bytes:
+    """A node's successful response."""
+    return page(200, json.dumps(document).encode()).replace(b"\r\n", b"\r\nRaftkv-Cluster:\r\n", 1)
 
 
 class FaultyNode:

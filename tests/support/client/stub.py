@@ -21,6 +21,7 @@ class Answer:
     status: int = 200
     content_type: str = "application/json"
     headers: Mapping[str, str] = field(default_factory=dict)
+    is_from_node: bool = True
 
 
 @dataclass(frozen=True)
@@ -44,6 +45,11 @@ LOST = "lost"  # the connection is closed without an answer
 HANGS = "hangs"  # until the client gives up
 
 Step = Answer | Slow | Stream | str
+
+
+def foreign(status: int) -> Answer:
+    """The response of a proxy or another server. It is JSON, as a node's would be."""
+    return Answer({}, status, is_from_node=False)
 
 
 def problem(status: int, code: str, outcome: str = "not_applied", **extra: Any) -> Answer:
@@ -70,6 +76,7 @@ class Stub:
     members: list[str] = field(default_factory=list)
     leader: str = ""
     shards: Mapping[str, Any] = field(default_factory=dict)
+    is_node: bool = True  # else its members are those of another program
     lists_shards: bool = True  # else the script answers /v1/shards
     requests: list[Request] = field(default_factory=list)
     asked: list[str] = field(default_factory=list)  # the paths of other requests
@@ -100,7 +107,8 @@ class Stub:
             self.asked.append(request.path)
             members = {"members": [{"url": url} for url in self.members], "leader_url": self.leader or None}
             return web.Response(
-                body=msgspec.json.encode(members if request.path == "/v1/cluster" else self.shards)
+                body=msgspec.json.encode(members if request.path == "/v1/cluster" else self.shards),
+                headers={"Raftkv-Cluster": ""} if self.is_node else {},
             )
         if request.headers.get("Raftkv-Cluster", self.cluster) != self.cluster:
             refusal = {"cluster_id": self.cluster, "previous_cluster_ids": self.previous}
@@ -125,15 +133,15 @@ class Stub:
 
     def _response(self, answer: Answer) -> web.Response:
         headers = {"Content-Type": answer.content_type, **answer.headers}
-        if self.cluster:
-            headers["Raftkv-Cluster"] = self.cluster
+        if answer.is_from_node:
+            headers["Raftkv-Cluster"] = self.cluster or headers.get("Raftkv-Cluster", "")
         return web.Response(body=msgspec.json.encode(answer.document), status=answer.status, headers=headers)
 
 
 async def _slowly(request: web.BaseRequest, slow: Slow) -> web.StreamResponse:
     await advance(slow.head_s * 1000)
     response = web.StreamResponse(
-        status=slow.answer.status, headers={"Content-Type": slow.answer.content_type}
+        status=slow.answer.status, headers={"Content-Type": slow.answer.content_type, "Raftkv-Cluster": ""}
     )
     body = msgspec.json.encode(slow.answer.document)
     with suppress(ConnectionError):

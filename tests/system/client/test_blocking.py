@@ -136,7 +136,7 @@ async def test_the_command_line_keeps_waiting_for_results_too(monkeypatch: pytes
         async def answer_last(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
             await reader.readuntil(b"{}")
             await until(lambda: bool(second.requests))
-            writer.write(b'HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{"results": []}')
+            writer.write(b'HTTP/1.1 200 OK\r\nRaftkv-Cluster: a\r\nConnection: close\r\n\r\n{"results": []}')
             writer.close()
 
         async with await asyncio.start_server(answer_last, "127.0.0.1", 0) as first:

@@ -114,7 +114,7 @@ async def tunnel(tls: ssl.SSLContext) -> AsyncGenerator[tuple[str, list[bytes]]]
             await writer.start_tls(tls)
             while True:
                 heads.append(await reader.readuntil(b"\r\n\r\n"))
-                writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+                writer.write(b"HTTP/1.1 200 OK\r\nRaftkv-Cluster: a\r\nContent-Length: 2\r\n\r\n{}")
         writer.transport.abort()
 
     async with await asyncio.start_server(serve, "127.0.0.1", 0) as listening:

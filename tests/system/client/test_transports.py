@@ -14,7 +14,7 @@ import pytest
 from raftkv.client.http import urllib3_transport
 from raftkv.client.http.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.exchanges import Exchanges
-from raftkv.client.http.transport import Absent, NoReply, NotSent
+from raftkv.client.http.transport import Absent, NoReply, NotSent, Stale
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.threads import ThreadRuntime
@@ -282,6 +282,9 @@ async def test_repeatable_requests_reuse_a_connection() -> None:
         url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
         connections = on_aiohttp()
         for expected in ([1], [2], [3, 1], [3, 1, 1]):
+            if expected == [3, 1]:
+                with pytest.raises(Stale):
+                    await connections.exchange(GET, url, DEADLINE_S)
             assert (await connections.exchange(GET, url, DEADLINE_S))[::2] == (200, b"ok")
             assert served == expected
         once = GET._replace(repeatable=False)
@@ -313,9 +316,9 @@ async def test_an_idle_connection_is_closed_when_the_node_closes_it() -> None:
         await asyncio.wait_for(closed.wait(), DEADLINE_S)
 
 
-@pytest.mark.parametrize(("method", "error"), [("PUT", NoReply), ("GET", NotSent)])
-async def test_a_node_that_dies_on_a_reused_connection(method: str, error: type[Exception]) -> None:
-    """It may have applied the write, although the next connection is refused."""
+@pytest.mark.parametrize("method", ["PUT", "GET"])
+async def test_a_node_that_dies_on_a_reused_connection(method: str) -> None:
+    """It may have applied a write, so the request isn't sent again here."""
 
     async def answer_once(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         listening.close()
@@ -327,7 +330,7 @@ async def test_a_node_that_dies_on_a_reused_connection(method: str, error: type[
     listening, connections = await asyncio.start_server(answer_once, "127.0.0.1", 0), on_aiohttp()
     url = f"http://127.0.0.1:{listening.sockets[0].getsockname()[1]}"
     await connections.exchange(GET, url, DEADLINE_S)
-    with pytest.raises(error):
+    with pytest.raises(Stale):
         await connections.exchange(GET._replace(method=method), url, DEADLINE_S)
     await connections.close()
 

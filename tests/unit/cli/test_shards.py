@@ -21,7 +21,7 @@ from raftkv.cli.options import connect
 from raftkv.database.sharding.mover import Mover
 from raftkv.kv.store.ring import shard_of
 from tests.support.api.groups import Groups
-from tests.support.cli.faults import StartNode, page
+from tests.support.cli.faults import StartNode, answer, page
 from tests.support.cli.run_commands import run
 from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import DEADLINE_S
@@ -177,7 +177,7 @@ def test_earlier_tables_of_other_nodes_do_not_count(monkeypatch: pytest.MonkeyPa
 def test_a_wait_outlasts_an_outage_and_a_node_that_is_cut_off(
     loop: MemoryLoop, start_node: StartNode
 ) -> None:
-    moves, has_moved = (page(200, json.dumps(each).encode()) for each in (listed(5, "g2"), listed(6, None)))
+    moves, has_moved = (answer(each) for each in (listed(5, "g2"), listed(6, None)))
     cut_off, other = start_node(page(502, b"")), start_node(page(502, b""))
     for at_s, node, response in ((5, cut_off, moves), (8, other, moves), (10, other, has_moved)):
         loop.call_later(at_s, setattr, node, "fault", response)

@@ -13,7 +13,7 @@ import pytest
 
 from raftkv.kv.commands.cost import OPERATION, RANGE
 from tests.support.api.node import RestNode
-from tests.support.cli.faults import StartNode, page
+from tests.support.cli.faults import StartNode, answer
 from tests.support.cli.run_commands import run, run_at
 
 LOOSE = {"if": [{"key": "k", "value": "old"}], "then": [{"put": {"key": "k", "value": "new"}}]}
@@ -37,7 +37,7 @@ def test_a_transaction_from_a_file_and_from_a_pipe(node: RestNode, tmp_path: Pat
 @pytest.mark.parametrize(("command", "exit_code"), [("txn", 0), ("batch", 3)])
 def test_results_that_were_not_kept(start_node: StartNode, command: str, exit_code: int) -> None:
     response = {"revision": 7, "succeeded": True, "results": None, "detail": "the results were too large"}
-    node = start_node(page(200, json.dumps(response).encode()))
+    node = start_node(answer(response))
     done = run_at(node.url, command, "-", stdin="{}")
     assert (done.exit_code, done.stderr) == (exit_code, "the results were too large\n")
     assert "revision 7" in done.stdout

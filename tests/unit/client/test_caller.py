@@ -20,7 +20,7 @@ from raftkv.client.http.streams import follow
 from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NoQuorum
-from tests.support.client.stub import HANGS, LOST, Answer, Stub, problem
+from tests.support.client.stub import HANGS, LOST, Answer, Stub, foreign, problem
 from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 
@@ -127,7 +127,7 @@ async def test_when_the_time_is_up_any_attempt_that_is_open_counts(
 @pytest.mark.parametrize("status", [500, 502, 503])
 async def test_a_read_that_a_proxy_answers_is_not_of_unknown_outcome(status: int) -> None:
     async with (
-        Stub([Answer({}, status, "text/html")]) as proxy,
+        Stub([foreign(status)]) as proxy,
         AsyncClient(proxy.url, timeout=0.3) as client,
     ):
         for read in (client.get("k"), client.snapshots.download()):
@@ -229,7 +229,7 @@ async def test_who_is_no_node_is_said_to_be_none() -> None:
     async with Stub([html]) as node, AsyncClient(node.url) as client:
         with pytest.raises(BadAnswer, match="may not be from a raftkv node"):
             await client.put("k", "v")
-    async with Stub([Answer({}, 500, "text/html")]) as node, AsyncClient(node.url) as client:
+    async with Stub([foreign(500)]) as node, AsyncClient(node.url) as client:
         with pytest.raises(RaftkvError, match="client port of a raftkv node") as caught:
             await client.get("k")
         assert caught.value.code == "bad_answer"

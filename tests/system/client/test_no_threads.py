@@ -1,0 +1,38 @@
+"""A blocking client in a process that can't start another thread, as at its container's limit."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import count
+from typing import Any
+
+import pytest
+
+from raftkv.client.http import attempts, retries
+from raftkv.client.runtime import threads
+from raftkv.testing import LocalCluster
+
+
+def plan_overdue(*arguments: Any, **options: Any) -> attempts.Attempt:
+    attempt = attempts.plan(*arguments, **options)
+    attempt.overdue_at = attempt.clock()
+    return attempt
+
+
+@pytest.mark.parametrize("spare_threads", [0, 1, 2])
+def test_a_write_succeeds_although_it_cannot_be_hedged(
+    raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch, spare_threads: int
+) -> None:
+    """Hedging needs three threads, and learning the members another one."""
+    start_thread, started = threads.start_thread, count()
+
+    def start_if_spare(run: Callable[[], object]) -> None:
+        if next(started) >= spare_threads:
+            raise RuntimeError("can't start new thread")
+        start_thread(run)
+
+    key = f"without threads/{spare_threads}"
+    with raftkv_cluster.client(timeout=60) as client:
+        monkeypatch.setattr(threads, "start_thread", start_if_spare)
+        monkeypatch.setattr(retries, "plan", plan_overdue)
+        assert [client.increment(key).value for _ in range(2)] == [1, 2]

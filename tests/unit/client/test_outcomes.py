@@ -1,0 +1,190 @@
+"""Responses of other servers and broken connections: where a call goes on, and which outcome it reports."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv import AsyncClient, BadAnswer, Outcome, RaftkvError
+from raftkv.client.errors import is_outage
+from raftkv.client.http.streams import follow
+from raftkv.client.requests import Request
+from raftkv.errors import BadRequest
+from tests.support.client.stub import LOST, Answer, Step, Stream, Stub, foreign, problem
+from tests.support.waiting import until
+
+PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
+EVENT = Stream("id: 1\nevent: put\ndata: {}\n\n")
+STATUSES = (200, 204, 302, 304, 400, 401, 403, 404, 421, 500, 502)
+NOBODY = "http://127.0.0.1:1"  # nobody listens there
+
+
+# -- responses that aren't from a node -----------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("status", STATUSES)
+@pytest.mark.parametrize("kind", ["write", "read", "download", "watch"])
+async def test_a_call_goes_on_at_the_next_node(kind: str, status: int) -> None:
+    async with (
+        Stub([foreign(status)]) as other,
+        Stub([EVENT if kind == "watch" else PUT]) as node,
+        AsyncClient([other.url, node.url]) as client,
+    ):
+        if kind == "write":
+            assert (await client.put("k", "v")).revision == 7
+        elif kind == "read":
+            assert (await client._caller.call(Request("GET", "/v1/kv/k", absent_ok=True))).status == 201
+        elif kind == "download":
+            assert b"revision" in b"".join([piece async for piece in client.backup()])
+        else:
+            assert (await anext(follow(client._caller, "/v1/watch"))).id == "1"
+        assert (len(other.requests), len(node.requests)) == (1, 1)
+
+
+@pytest.mark.parametrize("status", [200, 403, 404, 502])
+async def test_a_write_without_a_key_is_not_repeated_but_the_next_one_goes_elsewhere(status: int) -> None:
+    async with (
+        Stub([foreign(status)]) as other,
+        Stub([PUT]) as node,
+        AsyncClient([other.url, node.url], idempotent=False) as client,
+    ):
+        with pytest.raises(BadAnswer, match=f"{other.url} answered with HTTP status {status}") as caught:
+            await client.put("k", "v")
+        assert (caught.value.outcome, node.requests) == (Outcome.UNKNOWN, [])
+        assert is_outage(caught.value)
+        assert (await client.put("k", "v")).revision == 7
+
+
+@pytest.mark.parametrize("status", [407, 413, 429])
+async def test_a_write_without_a_key_is_repeated_if_it_was_turned_away(status: int) -> None:
+    async with (
+        Stub([foreign(status)]) as other,
+        Stub([PUT]) as node,
+        AsyncClient([other.url, node.url], idempotent=False) as client,
+    ):
+        assert (await client.put("k", "v")).revision == 7
+
+
+@pytest.mark.parametrize(
+    ("steps", "gives_up_early"),
+    [
+        ([foreign(404)], True),
+        ([foreign(502)], False),
+        ([PUT, foreign(404)], False),
+        ([PUT, foreign(413)], True),
+    ],
+    ids=["wrong endpoints", "a proxy without nodes", "a node was there", "too large for a proxy"],
+)
+async def test_a_call_only_waits_if_that_may_help(steps: list[Step], gives_up_early: bool) -> None:
+    time = asyncio.get_running_loop().time
+    async with Stub(list(steps)) as other, AsyncClient(other.url, timeout=10, learn=False) as client:
+        for _ in steps[1:]:
+            await client.put("k", "v")
+        began_s = time()
+        with pytest.raises(BadAnswer):
+            await client.put("k", "v")
+        assert (time() - began_s < 5) == gives_up_early
+
+
+async def test_the_error_says_what_the_other_server_and_the_nodes_have_answered() -> None:
+    async with (
+        Stub([foreign(404)]) as other,
+        Stub([problem(503, "no_quorum")]) as node,
+        AsyncClient([other.url, node.url, NOBODY], timeout=1) as client,
+    ):
+        with pytest.raises(BadAnswer, match=r"status 404.*it is no_quorum"):
+            await client.put("k", "v")
+        with pytest.raises(RaftkvError, match=r"^it is no_quorum"):
+            await client.get("k")
+
+
+async def test_a_connection_to_another_server_is_not_kept() -> None:
+    """Behind a TCP load balancer, it would never reach a node."""
+    async with Stub([foreign(404), PUT]) as balancer, AsyncClient(balancer.url, learn=False) as client:
+        await client.put("k", "v")
+        await client.put("k", "v")
+        assert [each.headers.get("Connection") for each in balancer.requests] == [None, "close", None]
+
+
+async def test_members_are_not_learned_from_another_server() -> None:
+    async with (
+        Stub([foreign(200)], members=[NOBODY], is_node=False) as other,
+        Stub([PUT]) as node,
+        AsyncClient([other.url, node.url]) as client,
+    ):
+        node.members = ["http://127.0.0.1:2"]
+        await client.put("k", "v")
+        await until(lambda: len(client.endpoints) == 3)
+        assert client.endpoints[2] == node.members[0]
+
+
+async def test_another_server_is_not_healthy() -> None:
+    async with Stub([foreign(200)]) as other, AsyncClient(other.url) as client:
+        assert not (await client.nodes.health(other.url)).ok
+
+
+# -- attempts that may have been applied ---------------------------------------------------------------------
+
+
+async def test_a_write_on_an_idle_connection_may_have_been_applied() -> None:
+    async with (
+        Stub([PUT, LOST, problem(503, "no_quorum")]) as balancer,
+        AsyncClient(balancer.url, timeout=1, learn=False) as client,
+    ):
+        await client.put("k", "v")
+        with pytest.raises(RaftkvError) as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == Outcome.UNKNOWN
+
+
+async def test_a_closed_idle_connection_is_no_reason_to_leave_a_node() -> None:
+    async with (
+        Stub([PUT, LOST, PUT]) as one,
+        Stub([PUT]) as two,
+        AsyncClient([one.url, two.url], learn=False) as client,
+    ):
+        await client.put("k", "v")
+        await client.put("k", "v")
+        assert (len(one.requests), len(two.requests)) == (3, 0)
+
+
+@pytest.mark.parametrize(
+    ("refusal", "outcome"),
+    [
+        (problem(412, "condition_failed"), Outcome.NOT_APPLIED),
+        (problem(404, "no_such_lease"), Outcome.NOT_APPLIED),
+        (problem(413, "too_large"), Outcome.UNKNOWN),
+        (problem(400, "bad_request"), Outcome.UNKNOWN),
+        (problem(404, "not_found"), Outcome.UNKNOWN),
+    ],
+)
+async def test_only_a_recorded_result_holds_for_an_earlier_attempt(refusal: Answer, outcome: Outcome) -> None:
+    """The other errors may come from a node with another limit, or of an earlier release."""
+    async with Stub([LOST, refusal]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError) as caught:
+            await client.put("k", "v")
+        assert caught.value.outcome == outcome
+
+
+async def test_a_change_without_a_key_may_be_refused_because_it_was_applied() -> None:
+    async with Stub([LOST, problem(409, "change_refused")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError) as caught:
+            await client.shards.remove_group("g2")
+        assert caught.value.outcome == Outcome.UNKNOWN
+
+
+async def test_deleted_pages_count_for_the_outcome() -> None:
+    page = Answer({"deleted": 3, "revision": 7, "more": True})
+    async with Stub([page, problem(403, "permission_denied")]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(RaftkvError, match="first 3 keys were deleted") as caught:
+            await client.delete_prefix("k")
+        assert caught.value.outcome == Outcome.UNKNOWN
+
+
+async def test_an_imported_account_may_exist_only_after_a_lost_response() -> None:
+    exists = Answer({"code": 9, "message": "etcdserver: user name already exists"}, 400)
+    async with Stub([LOST, exists]) as node, AsyncClient(node.url) as client:
+        await client.imports.change_account("user/add", b"{}")
+        with pytest.raises(BadRequest, match="already exists"):
+            await client.imports.change_account("user/add", b"{}")
