@@ -50,6 +50,7 @@ from raftkv.api.rest import (
 )
 from raftkv.api.sharding.forwarding import Forwarding
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, MEMBERS, SENDER
+from raftkv.base.named_paths import NAMED, plain_path, without_names
 from raftkv.consensus.types import NodeId
 from raftkv.database import Database
 from raftkv.errors import (
@@ -146,10 +147,14 @@ class Dispatcher:
         """Return the response to a request, and record it in the metrics and logs."""
         traffic, http, connection = self._traffic, exchange.http, exchange.connection
         traffic.begun += 1
-        began_s, path = perf_counter(), http.rel_url.raw_path
+        began_s, path = perf_counter(), exchange.path
         connection.handling = asyncio.current_task()
         match = self._router.find(path)
-        extension = None if match.methods else self._extension_for(path)
+        extension = None
+        if not match.methods:
+            if path.startswith(NAMED):
+                match = self._find_named(exchange) or match
+            extension = self._extension_for(path)
         response: web.StreamResponse | None = None
         try:
             response = await self._respond(exchange, match, extension)
@@ -169,8 +174,16 @@ class Dispatcher:
         # Streams have no meaningful duration.
         if extension is None and not response.prepared:
             traffic.timed(http.method if http.method in _METHODS else "other", match.label, began_s)
-        traffic.log(http.method, path, response.status)
+        traffic.log(http.method, exchange.path, response.status)
         return response
+
+    def _find_named(self, exchange: Exchange) -> Match | None:
+        """Find the routes of a path that has its keys and names in the query."""
+        path = plain_path(exchange.path, exchange.http.rel_url.raw_query_string)
+        if path is None or not (match := self._router.find(path)).arguments:
+            return None
+        exchange.path = exchange.record.path = path
+        return match
 
     def _extension_for(self, path: str) -> Extension | None:
         return self._extension if self._extension is not None and self._extension.has_path(path) else None
@@ -299,6 +312,8 @@ class Dispatcher:
         if route.group.are_large:
             self._budget.check()
         query = "" if route.ignores_query else http.rel_url.raw_query_string
+        if query and exchange.path != http.rel_url.raw_path:
+            query = without_names(query)
         request = Request(self._context, database, exchange, route.signature, match.arguments, query=query)
         exchange.record.query = query
         if (
@@ -391,6 +406,7 @@ def _lacks_certificate(exchange: Exchange) -> bool:
 
 
 def _not_found(http: web.BaseRequest) -> NotFound:
+    # NB: clients read the path from this message, to find out whether a proxy has changed it.
     return NotFound(
         f"unknown path {http.rel_url.raw_path}. Keys are at /v1/kv/KEY, and the dashboard is at /ui. "
         "/openapi.json lists all paths"

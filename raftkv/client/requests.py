@@ -47,7 +47,10 @@ class ReadOptions(TypedDict, total=False):
 
 
 class Request(NamedTuple):
-    """An HTTP request, and how to retry it. ``path`` is percent-encoded already, but ``query`` isn't."""
+    """An HTTP request, and how to retry it.
+
+    ``path`` is percent-encoded already, and may end with the first part of a query. ``query`` isn't encoded.
+    """
 
     method: str
     path: str

@@ -31,6 +31,7 @@ class Exchange:
         "error",
         "extra_headers",
         "http",
+        "path",
         "record",
     )
 
@@ -38,6 +39,9 @@ class Exchange:
         self, http: web.BaseRequest, connection: Connection, budget: ByteBudget, record: AuditRecord
     ) -> None:
         self.http = http
+
+        # This is the percent-encoded path. A named path is replaced with the one that it stands for.
+        self.path = record.path
         self.connection = connection
         self.allowance = Allowance(budget, is_forwarded=FORWARDED in http.headers)
 

@@ -30,6 +30,9 @@ A replicated key-value store. Any node accepts any request.
 **Bytes.** Values are sent and returned as raw bytes. In JSON, bytes that aren't UTF-8 are in fields named
 `NAME_base64`. In msgpack, they are bytes. Keys in a path are percent-encoded, except `/`.
 
+**Proxies.** A proxy may change a path. To be safe from that, begin the path with `/v1/named/`, write `-` for
+each key or name, and give these in the query, in order: `/v1/named/kv/-?name=/config/db`.
+
 **Errors.** `outcome` says whether a write was applied: `not_applied`, or `unknown` if it may have been
 applied or may still be. It is `applied` if only a confirmation that `replicated=all` asks for is missing.
 Unknown query parameters are errors. A request that isn't valid HTTP, or whose URL or headers are too long,

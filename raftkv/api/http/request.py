@@ -40,6 +40,7 @@ from raftkv.api.http.parameters import (
 from raftkv.api.http.response import Headers, common_headers
 from raftkv.api.http.traffic import Traffic
 from raftkv.base.cluster_id import FORWARDED, REQUEST_ID
+from raftkv.base.named_paths import NAME
 from raftkv.base.text import over_limit, size_text
 from raftkv.database import Consistency, Database, Freshness
 from raftkv.database.history.moments import Moment
@@ -247,7 +248,7 @@ class Request:
     @property
     def remaining_query(self) -> str:
         """The query to send to another group. See ``Forwarded.path``."""
-        left_out = {TIMEOUT.name, REDIRECT.name, *self._overridden, _WAIT if self.wait_until else ""}
+        left_out = {NAME, TIMEOUT.name, REDIRECT.name, *self._overridden, _WAIT if self.wait_until else ""}
         given = filter(None, self.http.rel_url.raw_query_string.split("&"))
         kept = [part for part in given if part.partition("=")[0] not in left_out]
         added = [f"{name}={value}" for name, value in self._overridden.items() if value is not None]

@@ -234,7 +234,7 @@ class Forwarding:
 
         If the removal fails, too, the entry ends with its lease.
         """
-        path = f"{request.http.rel_url.raw_path}?lease={entry['lease']}&if_revision={entry['mod_revision']}"
+        path = f"{request.exchange.path}?lease={entry['lease']}&if_revision={entry['mod_revision']}"
         leave = Forwarded("DELETE", path, user, b"", is_repeatable=True)
         shard = shard_of(client_key(request[request.signature.in_path[0]]))
 
@@ -364,7 +364,7 @@ async def _forwarded(request: Request, body: bytes | None = None) -> Forwarded:
     query = request.remaining_query
     return Forwarded(
         http.method,
-        f"{http.rel_url.raw_path}{'?' if query else ''}{query}",
+        f"{request.exchange.path}{'?' if query else ''}{query}",
         headers | _user_of(request),
         body,
         is_repeatable=_declared_method(request) == "GET"

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine
 from contextlib import closing
+from copy import copy
 from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
@@ -22,8 +23,9 @@ from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.http.exchanges import Exchanges
-from raftkv.client.http.joined_calls import ALONE
+from raftkv.client.http.joined_calls import ALONE, fits, join, split
 from raftkv.client.http.joining import Joiner
+from raftkv.client.http.paths import PathChanged
 from raftkv.client.http.retries import RetryingCall, above_zero
 from raftkv.client.http.tls import Tls, TlsSettings
 from raftkv.client.http.transport import Foreign, NoReply, NotSent, Response, Stale, Transport
@@ -170,6 +172,8 @@ class Caller:
         request, endpoint, asked_for = attempt.request, attempt.endpoint, self.cluster.id
         try:
             reply = await self.exchange(request, endpoint, attempt.limit_s, attempt)
+        except PathChanged as failure:
+            return await self._try_with_key_in_body(attempt) or _error_of(failure, request, endpoint)
         except (NotSent, NoReply) as failure:
             return _error_of(failure, request, endpoint)
         if not asked_for and reply.status < 500 and not self.cluster.hear(reply.headers.get(_HEADER, "")):
@@ -181,6 +185,17 @@ class Caller:
             self.discovery.note_members(endpoint, reply.headers.get(_MEMBERS))
             return reply
         return read_error(reply)
+
+    async def _try_with_key_in_body(self, attempt: Attempt) -> Reply | RaftkvError | None:
+        """Sends a get, put or delete in a form that a node of 0.1.0 knows. Returns None if there is none."""
+        request, other = attempt.request, copy(attempt)
+
+        # The call shares its request with no other, so it doesn't have to be repeatable.
+        if not fits(request._replace(repeatable=True)):
+            return None
+        other.request = join([request])._replace(repeatable=request.repeatable)
+        (answer,) = split(await self._try(other), [request])
+        return None if answer is ALONE else answer
 
     async def exchange(
         self, request: Request, endpoint: str, timeout_s: float, attempt: Attempt | None = None

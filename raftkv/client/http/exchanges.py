@@ -12,10 +12,12 @@ from math import inf
 from typing import TypeVar
 
 from raftkv.base.cluster_id import HEADER as CLUSTER
+from raftkv.base.named_paths import is_stable
 from raftkv.base.packed_headers import PACKED
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import HEADER as CREDENTIALS
 from raftkv.client.http.endpoints import split_endpoint
+from raftkv.client.http.paths import send_by_name
 from raftkv.client.http.tls import CurrentContext
 from raftkv.client.http.transport import (
     CertificateRejected,
@@ -33,6 +35,7 @@ from raftkv.client.runtime.interface import Runtime, cut_short
 from raftkv.errors import BadRequest
 
 T = TypeVar("T")
+U = TypeVar("U")
 
 # For this long, a node that has rejected a new client certificate gets the former certificate.
 _REJECTED_S = 1.0
@@ -75,7 +78,8 @@ class Exchanges:
             return response.status, response.headers, b"".join(pieces)
 
         connect_s = inf if attempt is None else attempt.connect_s
-        return await self._request(request, endpoint, read, timeout_s, connect_s)
+        send = self._request if is_stable(request.path) else self._request_by_name
+        return await send(request, endpoint, read, timeout_s, connect_s)
 
     async def open(
         self, request: Request, endpoint: str, *, head_s: float, connect_s: float = inf, stall_s: float = inf
@@ -91,7 +95,8 @@ class Exchanges:
                 return response
             return response._replace(pieces=self._unless_stalled(response, stall_s))
 
-        return await self._request(request, endpoint, keep, head_s, connect_s)
+        send = self._request if is_stable(request.path) else self._request_by_name
+        return await send(request, endpoint, keep, head_s, connect_s)
 
     def reopen(self) -> None:
         self._is_closed = False
@@ -99,6 +104,22 @@ class Exchanges:
     async def close(self) -> None:
         self._is_closed = True
         await self._transport.close()
+
+    async def _request_by_name(
+        self,
+        request: Request,
+        endpoint: str,
+        take: Callable[[Response], Awaitable[T]],
+        limit_s: float,
+        connect_s: float,
+    ) -> T:
+        """Like ``_request``, for a path that a proxy might change."""
+        deadline = self._runtime.time() + limit_s
+
+        async def send(request: Request, take: Callable[[Response], Awaitable[U]]) -> U:
+            return await self._request(request, endpoint, take, deadline - self._runtime.time(), connect_s)
+
+        return await send_by_name(request, send, take)
 
     async def _request(
         self,

@@ -97,7 +97,7 @@ def _call_of(request: Request) -> dict[str, Any]:
     call[request.method.lower()] = operation
     if request.method == "PUT":
         operation |= field("value", request.body or b"")
-        if request.headers:
+        if "Content-Type" in request.headers:
             operation["content_type"] = request.headers["Content-Type"]
     for name, value in request.query:
         match name:

@@ -125,7 +125,9 @@ def target_of(request: Request) -> str:
     if "/." in path:
         path = _DOT_SEGMENT.sub(lambda dots: "%2E" * len(dots[0]), path)
     query = "&".join([f"{name}={quote(value, safe='')}" for name, value in request.query])
-    return f"{path}?{query}" if query else path
+    if not query:
+        return path
+    return f"{path}{'&' if '?' in path else '?'}{query}"
 
 
 def not_connected(error: BaseException) -> NotSent:

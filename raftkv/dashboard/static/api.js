@@ -8,14 +8,31 @@ import { cluster, nodeUrls } from "./model.js";
 // A read that no node responds to is retried for this long.
 const RETRY_MS = 10_000;
 
+/**
+ * Returns the path and the query of a request. Proxies and browsers may change an unusual key or name in a
+ * path, so it is moved to the query. Each one must be a single, percent-encoded segment of `path`.
+ */
+function targetOf(path, query) {
+  const isStable = (segment) => /^[\w.~-]*[\w~-]$/.test(segment);
+  const segments = path.split("/").slice(2);
+  if (segments.every(isStable)) return `${path}?${queryOf(query)}`;
+  const isMoved = (segment) => segment === "-" || !isStable(segment);
+  const names = segments.filter(isMoved).map((name) => `name=${name}`);
+  const rest = segments.map((segment) => (isMoved(segment) ? "-" : segment));
+  return `/v1/named/${rest.join("/")}?${names.join("&")}&${queryOf(query)}`;
+}
+
 export async function request(path, query = {}, options = {}) {
   let failure = new Failure({ detail: "No node is known" });
   for await (const url of nodeUrls()) {
     try {
-      return await send(`${url}${path}?${queryOf(query)}`, options);
+      return await send(url + targetOf(path, query), options);
     } catch (error) {
-      const hasLeft = !error.status || error.code === "shutting_down";
-      if (failure.outcome !== "unknown" || (error.status >= 400 && error.status < 500)) failure = error;
+      // A node of 0.1.0 doesn't know named paths.
+      const isOld = error.message.startsWith("Unknown path /v1/named/");
+      const hasLeft = !error.status || error.code === "shutting_down" || isOld;
+      const isFinal = error.status >= 400 && error.status < 500 && !isOld;
+      if (failure.outcome !== "unknown" || isFinal) failure = error;
       if (!hasLeft || (error.outcome === "unknown" && !options.headers?.["Idempotency-Key"])) break;
     }
   }

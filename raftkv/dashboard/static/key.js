@@ -27,11 +27,7 @@ const TERRAFORM = /^terraform\/\{.*\}\/(lock$|state$|parts\/)/s;
 // These are the unsaved edits, by user and key. They outlast the view, for example when a token expires.
 const drafts = new Map();
 
-function pathOf(key) {
-  if (key === "." || key === "..")
-    throw new Error(`Browsers can't address the key "${key}". Use raftkv get or put.`);
-  return `/v1/kv/${toUrl(key)}`;
-}
+const pathOf = (key) => `/v1/kv/${toUrl(key)}`;
 const textArea = (label, text) =>
   field(label, h("textarea", { name: "value", rows: 10, spellcheck: "false" }, text), { class: "wide" });
 

@@ -86,6 +86,11 @@ class Connections:
         except TlsFailed as error:
             # The options of the user's client have no effect on what this node trusts.
             raise TlsFailed(str(error).removesuffix(CA_ADVICE)) from None
+        except RuntimeError:
+            # A node of 0.1.0 has rejected a named path, and ``close`` has prevented the next request.
+            if self._is_closed:
+                raise NotSent(_STOPPING) from None
+            raise
 
     async def _acquire(self, url: str, deadline: float, *, may_keep: bool) -> bool:
         """Wait for a permit. Returns whether it is for a connection that is kept alive."""

@@ -76,9 +76,9 @@ async def test_a_plain_request_is_forwarded_as_it_is(
 ) -> None:
     async with server(OK) as (url, heads):
         monkeypatch.setenv("HTTP_PROXY", url.replace("//", "//me:s%40cret@"))
-        request = Request("GET", "/v1/kv/a/../%FF", (("x", "/"),))
+        request = Request("GET", "/any/a/../%FF", (("x", "/"),))
         assert (await exchange(request, "http://node.test:8001/kv", DEADLINE_S))[2] == b"ok"
-    assert heads[0].startswith(b"GET http://node.test:8001/kv/v1/kv/a/%2E%2E/%FF?x=%2F HTTP/1.1\r\n")
+    assert heads[0].startswith(b"GET http://node.test:8001/kv/any/a/%2E%2E/%FF?x=%2F HTTP/1.1\r\n")
     assert b"\r\nHost: node.test:8001\r\n" in heads[0]
     assert CREDENTIALS in heads[0]
 

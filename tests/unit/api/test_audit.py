@@ -50,6 +50,7 @@ def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[st
         for _ in range(3):
             assert client.request("PUT", "/v1/kv/k", writer, VALUE).status < 300
         assert client.request("PUT", "/v1/kv/x%2Fy", writer, VALUE).status == 403
+        assert client.request("PUT", "/v1/named/kv/-?name=%2Fx+y", writer, VALUE).status == 403
         assert client.request("GET", "/v1/kv/k", bearer("wrong secret")).status == 401
         assert client.request("GET", "/v1/kv?prefix=a&limit=5", basic("admin", PASSWORD)).status == 200
         assert client.request("GET", "/v1/kv?password=secret", admin).status == 400
@@ -64,6 +65,7 @@ def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[st
     assert [(each["user"], each["method"], each["path"], each["status"], each["code"]) for each in found] == [
         *[("writer", "PUT", "/v1/kv/k", status, None) for status in (201, 200, 200)],
         ("writer", "PUT", "/v1/kv/x%2Fy", 403, "permission_denied"),
+        ("writer", "PUT", "/v1/kv//x%20y", 403, "permission_denied"),
         (None, "GET", "/v1/kv/k", 401, "unauthenticated"),
         ("admin", "GET", "/v1/kv", 200, None),
         ("admin", "GET", "/v1/kv", 400, "bad_request"),

@@ -295,3 +295,21 @@ def test_timeout(node: RestNode, client: Connection, text: str, timeout_ms: floa
     assert node.service.timeouts_ms == [round(inside_ms)] * 4
     client.request("DELETE", "/v1/kv/a")
     assert node.service.timeouts_ms[-1] == 4750
+
+
+@pytest.mark.parametrize(
+    ("target", "status"),
+    [
+        ("/v1/named/kv/-", 404),
+        ("/v1/named/kv/-?name=a&name=b", 404),
+        ("/v1/named/kv/a?name=b", 404),
+        ("/v1/named/-?name=credentials", 404),
+        ("/v1/named/kv/-?name=", 400),
+        ("/v1/named/kv/-?name=%zz", 400),
+        ("/v1/named/kv/-?name=a#b", 400),
+        ("/v1/kv/-?name=a", 400),
+    ],
+)
+def test_a_wrong_named_path_changes_nothing(client: Connection, target: str, status: int) -> None:
+    assert client.request("PUT", target, body=b"v").status == status
+    assert client.request("GET", "/v1/kv").json["items"] == []

@@ -79,7 +79,7 @@ async def test_a_lock_goes_with_a_lease_of_its_own() -> None:
                 await lock.acquire()
         assert lock.lost
         grant, acquire, release = node.requests
-        assert acquire.path == "/v1/locks/a/b"  # as it is decoded; on its way it was a%2Fb
+        assert (acquire.path, acquire.query["name"]) == ("/v1/named/locks/-", "a/b")
         assert acquire.query["wait"] == "2000ms"
         assert acquire.body == b'{"lease":7,"value":"me"}'
         assert (release.method, release.path) == ("DELETE", "/v1/leases/7")

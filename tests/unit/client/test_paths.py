@@ -1,0 +1,195 @@
+"""Calls reach the keys and names that they were given, behind proxies that change paths."""
+
+from __future__ import annotations
+
+import posixpath
+import re
+import ssl
+from collections.abc import Callable, Iterator
+from contextlib import closing
+from urllib.parse import quote, unquote_to_bytes
+
+import pytest
+
+from raftkv import AsyncClient, Unreachable
+from raftkv.api.app import Dispatcher
+from raftkv.client.encoding import key_text, read_field
+from raftkv.client.http.transport import Response, SendProgress, target_of
+from raftkv.client.requests import Request
+from raftkv.errors import ConditionFailed, Outcome
+from raftkv.kv.store.ring import shard_of
+from raftkv.sim.world.transport import SimulatedTransport
+from tests.support.api.groups import SHARD, Groups
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+UNUSUAL = ["/a", "a/", "a//b", "a/../b", "./a", "..", "a.", "a;b", "a%2Fb", "a\\b", "a+b c&name=d?", "\udcff"]
+
+
+def tidy(path: str) -> str:
+    """All that proxies are known to do to a path."""
+    decoded = unquote_to_bytes(unquote_to_bytes(path)).decode("latin-1").replace("\\", "/")
+    return quote(posixpath.normpath(re.sub(";[^/]*", "", decoded)).rstrip("."), encoding="latin-1")
+
+
+class Proxy:
+    """Stands before all nodes, also between groups. ``targets`` are those that it has received."""
+
+    def __init__(self) -> None:
+        self.change: Callable[[str], str] = tidy
+        self.keeps_query = True
+        self.targets: list[str] = []
+
+    def pass_on(self, request: Request) -> Request:
+        self.targets.append(target_of(request))
+        path, _, query = self.targets[-1].partition("?")
+        rest = f"?{query}" if query and self.keeps_query else ""
+        return request._replace(path=self.change(path) + rest, query=())
+
+
+@pytest.fixture(autouse=True)
+def proxy(monkeypatch: pytest.MonkeyPatch) -> Proxy:
+    proxy, send = Proxy(), SimulatedTransport.send
+
+    async def send_through_proxy(
+        self: SimulatedTransport,
+        request: Request,
+        endpoint: str,
+        tls: ssl.SSLContext | None,
+        progress: SendProgress,
+    ) -> Response:
+        return await send(self, proxy.pass_on(request), endpoint, tls, progress)
+
+    monkeypatch.setattr(SimulatedTransport, "send", send_through_proxy)
+    return proxy
+
+
+@pytest.fixture
+def old_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Like those of 0.1.0, the nodes don't know named paths."""
+    monkeypatch.setattr(Dispatcher, "_find_named", lambda self, exchange: None)
+
+
+async def keys_of(client: AsyncClient) -> list[str]:
+    return [item.key for item in (await client.page()).items]
+
+
+async def locks_of(client: AsyncClient) -> list[str]:
+    listed = (await client._caller.look("/v1/locks"))["locks"]
+    return [key_text(read_field(each, "name")) for each in listed]
+
+
+async def check_key(client: AsyncClient, key: str) -> None:
+    assert await client.get(key) is None
+    await client.put(key, "value", content_type="text/plain")
+    assert await keys_of(client) == [key]
+    item = await client.get(key)
+    assert (item.key, item.text, item.content_type) == (key, "value", "text/plain")
+    with pytest.raises(ConditionFailed):
+        await client.put(key, "other", if_absent=True)
+    await client.delete(key)
+    assert await keys_of(client) == []
+
+
+async def check_lock(client: AsyncClient, name: str) -> None:
+    async with client.lock(name):
+        assert await locks_of(client) == [name]
+    assert await locks_of(client) == []
+
+
+@pytest.mark.parametrize("name", UNUSUAL)
+async def test_calls_succeed_behind_a_proxy(client: AsyncClient, name: str) -> None:
+    await check_key(client, name)
+    await check_lock(client, name)
+
+
+@pytest.mark.parametrize(("service", "instance"), [("a/b", "c"), ("a", ".."), ("-", "a/b"), ("..", "-")])
+async def test_a_path_may_have_two_names(client: AsyncClient, service: str, instance: str) -> None:
+    async with client.register(service, "10.0.0.1:80", id=instance):
+        assert [each.id for each in await client.instances(service)] == [instance]
+        await client.deregister(service, instance)
+        assert not await client.instances(service)
+
+
+async def test_a_stream_follows_its_own_name(client: AsyncClient) -> None:
+    async with client.campaign("/a", "right"), client.campaign("a", "wrong"):
+        async for leader in client.observe("/a"):
+            assert leader.value == b"right"
+            break
+
+
+async def test_a_name_does_not_lead_to_another_route(client: AsyncClient) -> None:
+    await client.put("a", "kept")
+    await client.roles.delete("../kv/a")
+    assert await keys_of(client) == ["a"]
+
+
+async def test_plain_keys_stay_in_the_path(client: AsyncClient, proxy: Proxy) -> None:
+    await client.put("users/ada@example.com:1/.profile", "")
+    assert [each.partition("?")[0] for each in proxy.targets] == [
+        "/v1/kv/users/ada%40example.com%3A1/.profile"
+    ]
+
+
+async def test_a_proxy_that_drops_the_query_changes_no_other_key(client: AsyncClient, proxy: Proxy) -> None:
+    proxy.keeps_query = False
+    await client.put("/a", "value")
+    assert await keys_of(client) == ["/a"]
+
+
+@pytest.mark.usefixtures("old_nodes")
+class TestOldNodes:
+    @pytest.mark.parametrize("name", UNUSUAL)
+    async def test_calls_succeed_without_a_proxy(self, client: AsyncClient, proxy: Proxy, name: str) -> None:
+        proxy.change = str
+        await check_key(client, name)
+        await check_lock(client, name)
+        assert not any(each.startswith("/v1/calls") for each in proxy.targets)
+
+    @pytest.mark.parametrize("idempotent", [True, False])
+    @pytest.mark.parametrize("key", UNUSUAL)
+    async def test_keys_work_behind_a_proxy(self, node: RestNode, key: str, idempotent: bool) -> None:
+        async with AsyncClient(node.url, learn=False, idempotent=idempotent) as client:
+            await check_key(client, key)
+
+    async def test_other_calls_fail_before_they_write(self, client: AsyncClient) -> None:
+        with pytest.raises(Unreachable, match="a proxy may change its path") as raised:
+            await client.put("/a", "value", replicated="all")
+        assert raised.value.outcome is Outcome.NOT_APPLIED
+        assert await keys_of(client) == []
+        async with client.register("web", "10.0.0.1:80", id="a"):
+            with pytest.raises(Unreachable, match="a proxy may change its path"):
+                await client.deregister("web", "/a")
+            assert len(await client.instances("web")) == 1
+
+
+class TestGroups:
+    # This key belongs to the group g2.
+    KEY = "/{k}//a"
+
+    @pytest.fixture
+    def groups(self, loop: MemoryLoop) -> Iterator[Groups]:
+        assert shard_of(self.KEY.encode()) == SHARD
+        with closing(Groups(loop)) as groups:
+            groups.move("g2")
+            yield groups
+
+    def check_forwarding(self, groups: Groups, target: str) -> None:
+        assert groups.ask(groups.home, "HEAD", target).status == 404
+        assert groups.ask(groups.home, "PUT", target, b"value").status == 201
+        assert groups.ask(groups.other, "GET", f"/v1/kv/{quote(self.KEY)}").body == b"value"
+        assert groups.ask(groups.home, "HEAD", target).status == 200
+
+    @pytest.mark.parametrize("start", ["/v1/kv/", "/v1/named/kv/-?name="])
+    def test_a_forwarded_request_keeps_its_key(self, groups: Groups, start: str) -> None:
+        self.check_forwarding(groups, start + quote(self.KEY))
+
+    @pytest.mark.usefixtures("old_nodes")
+    def test_an_old_group_gets_a_path_only_if_it_arrives(self, groups: Groups, proxy: Proxy) -> None:
+        target = f"/v1/kv/{quote(self.KEY)}"
+        refusal = groups.ask(groups.home, "PUT", target, b"value").json
+        assert refusal["outcome"] == "not_applied"
+        assert "a proxy may change its path" in refusal["detail"]
+        assert groups.ask(groups.home, "GET", "/v1/kv").json["items"] == []
+        proxy.change = str
+        self.check_forwarding(groups, target)
