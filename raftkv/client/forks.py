@@ -1,4 +1,4 @@
-"""Clients in forked processes: ``os.fork``, multiprocessing, gunicorn --preload, Celery.
+"""Clients in forked processes: ``os.fork``, multiprocessing, gunicorn --preload, Celery, uWSGI.
 
 A fork copies a client, but not its threads, and both processes share its sockets. So the child process
 disconnects its copies first, and opens new connections when it needs them. The parent process isn't affected.
@@ -6,6 +6,9 @@ disconnects its copies first, and opens new connections when it needs them. The 
 A fork also copies the locks that other threads hold, and nothing ever releases those copies: if a callback is
 just writing to a stream, the child hangs at its first output. So a fork waits until the clients' threads are
 idle, and they stay idle until it is done.
+
+A program in C, such as uWSGI, can fork without Python's hooks. So each use of a client or a view begins with
+``notice_fork``. A copy from a memory snapshot even keeps its process id: see ``http/idempotency.py``.
 """
 
 from __future__ import annotations
@@ -18,11 +21,11 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from typing import Protocol
 from weakref import WeakSet
 
-from raftkv.client.native import native
+from raftkv.client.native import native, native_lock
 
 # A fork is delayed for at most this long, because a callback may block, or wait for the forking thread.
 _LONGEST_DELAY_S = 1.0
@@ -31,11 +34,18 @@ _POLL_S = 0.001
 
 class Forked(Protocol):
     def after_fork(self) -> None:
-        """Called in the child process, while no other thread runs."""
+        """Called in the child process, before any thread uses a client there."""
         ...
 
 
 _KNOWN: WeakSet[Forked] = WeakSet()
+_functions: list[Callable[[], object]] = []
+
+# The state of all clients belongs to ``_process``. The process ``_noticed`` has begun to take it over.
+_process = _noticed = os.getpid()
+# Each process has its own lock for ``notice_fork``, because an inherited one may be held for good.
+_noticing: dict[int, AbstractContextManager[object]] = {}
+
 # No lock protects these two, because gevent may replace the lock classes at any time.
 _busy_threads: set[int] = set()
 
@@ -45,7 +55,35 @@ _forks: list[None] = []
 
 def notify_after_fork(thing: Forked) -> None:
     """Call ``thing.after_fork()`` in each forked child process, as long as ``thing`` exists."""
+    # An object of the child must not be taken for an inherited one later.
+    notice_fork()
     _KNOWN.add(thing)
+
+
+def call_after_fork(function: Callable[[], object]) -> None:
+    """Call ``function`` in each forked child process: after all ``after_fork`` methods, and after the
+    functions that were added earlier. It may start threads, but must not wait for them.
+    """
+    _functions.append(function)
+
+
+def notice_fork() -> None:
+    """Makes all clients forget their parent's state, if this process is a child that hasn't done so yet."""
+    global _process, _noticed  # noqa: PLW0603 - they describe the whole process
+    if (process := os.getpid()) == _process:
+        return
+    with _noticing.setdefault(process, native_lock()):
+        if process == _noticed:
+            return
+        _noticed = process
+        _busy_threads.clear()
+        _forks.clear()
+        for each in list(_KNOWN):
+            each.after_fork()
+        for function in _functions:
+            function()
+        # NB: This comes last, so that other threads wait for the lock until now.
+        _process = process
 
 
 def disconnect(files: Iterable[int]) -> None:
@@ -109,15 +147,8 @@ def _after_fork_in_parent() -> None:
     del _forks[-1:]
 
 
-def _after_fork() -> None:
-    _busy_threads.clear()
-    _forks.clear()
-    for each in list(_KNOWN):
-        each.after_fork()
-
-
 # Windows has no forks.
 if hasattr(os, "register_at_fork"):
     os.register_at_fork(
-        before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=_after_fork
+        before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=notice_fork
     )

@@ -16,7 +16,7 @@ from typing import Any
 import aiohttp
 from yarl import URL
 
-from raftkv.client.forks import disconnect, notify_after_fork
+from raftkv.client.forks import disconnect, notice_fork, notify_after_fork
 from raftkv.client.http.proxies import Proxy, not_connected_by, proxy_for
 from raftkv.client.http.transport import (
     CUT_SHORT,
@@ -189,6 +189,8 @@ async def _close_at_end(sessions: _Sessions, sockets: weakref.WeakSet[socket.soc
     try:
         yield
     finally:
+        # A child must not shut down the connections of its parent.
+        notice_fork()
         while sessions:
             await sessions.popitem()[1].close()
         # A TLS connection that aiohttp has closed earlier waits for the node to confirm that. The event loop

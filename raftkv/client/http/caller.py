@@ -17,6 +17,7 @@ from raftkv.base.cluster_id import FORWARDED, HEADER, MEMBERS, KnownCluster
 from raftkv.base.durations import Duration
 from raftkv.base.packed_headers import PREFER, PREFERENCE, unpack
 from raftkv.client.errors import MAYBE_DONE, StaleConnection, Unreachable, foreign_answer
+from raftkv.client.forks import notice_fork
 from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, EarlierAttempt
 from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
@@ -31,7 +32,7 @@ from raftkv.client.http.tls import Tls, TlsSettings
 from raftkv.client.http.transport import Foreign, NoReply, NotSent, Response, Stale, Transport
 from raftkv.client.requests import Query, Reply, Request, read_error
 from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import Outcome, RaftkvError, WrongCluster
+from raftkv.errors import KeyReleased, Outcome, RaftkvError, WrongCluster
 
 if TYPE_CHECKING:
     from raftkv.client.http.idempotency import WriteKeys
@@ -39,6 +40,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 IDEMPOTENCY_KEY = "Idempotency-Key"
+_COPIED = "the write has no result, because a copy of this process has used the same client id"
 _HEADER, _FORWARDED, _MEMBERS = HEADER.lower(), FORWARDED.lower(), MEMBERS.lower()
 
 
@@ -98,10 +100,20 @@ class Caller:
 
         Success means status 2xx or 304, or 404 if the request allows that.
         """
+        notice_fork()
         timeout_s = self.timeout_s if timeout is None else above_zero(timeout)
-        if request.is_write and request.key is None and self._keys is not None:
-            with self._keys.one() as key:
-                return await self._call(request._replace(key=key), timeout_s, self._keys.max_retry_s)
+        while request.is_write and request.key is None and self._keys is not None:
+            deadline = self.runtime.time() + timeout_s
+            try:
+                with self._keys.one() as key:
+                    return await self._call(request._replace(key=key), timeout_s, self._keys.max_retry_s)
+            except KeyReleased as error:
+                # The next key has a new client id, so only a write that wasn't applied may be made anew.
+                timeout_s = deadline - self.runtime.time()
+                if error.outcome != Outcome.NOT_APPLIED:
+                    raise Unreachable(f"{_COPIED}. {MAYBE_DONE}", outcome=error.outcome) from error
+                if timeout_s <= 0:
+                    raise Unreachable(f"{_COPIED}. The write wasn't applied: repeat it") from error
         if request.is_write and request.key is None:
             request = request._replace(repeatable=False)
         return await self._call(request, timeout_s, inf)

@@ -2,21 +2,46 @@
 
 Nodes store them separately, and delete each key as soon as the client confirms that it has the response; the
 next key does that (see ``kv/idempotency/numbers.py``).
+
+Copies of a process from a memory snapshot have the same client id, and nothing tells them so. But they don't
+use the same numbers: a write skips a random count of numbers, unless it overlaps with another one. Nodes then
+reject the writes of the copy that is behind, which goes on under a new id (decision 121).
 """
 
 from __future__ import annotations
 
 import secrets
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from math import inf
 
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.native import native_lock
+from raftkv.errors import KeyReleased
 from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.idempotency.numbers import MAX_RETRY_MS, numbered_key
+from raftkv.kv.idempotency.numbers import MAX_NUMBER, MAX_RETRY_MS, numbered_key
 
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after the first attempt a write may be sent again with such a key."""
+
+# A write skips up to 2**36 numbers, so an id lasts for about 29,000 writes that don't overlap.
+_GAP_BITS = 36
+
+# A process that has begun no write for this long may have been copied in the meantime.
+_PAUSE_S = 1.0
+
+# That suspicion leads to a new id at most this often, so that slow writes don't fill the nodes' table.
+_SUSPICION_S = 60.0
+
+
+def _draw_gap() -> int:
+    return secrets.randbits(_GAP_BITS)
+
+
+def _now_s() -> float:
+    """Reads the wall clock, because the monotonic clock may stand still while a process is saved."""
+    return time.time()
 
 
 def _draw_id() -> str:
@@ -26,48 +51,66 @@ def _draw_id() -> str:
 class WriteKeys:
     """Numbers the writes of one client. Threads may share it."""
 
-    def __init__(self, draw_id: Callable[[], str] = _draw_id) -> None:
-        """``draw_id`` returns 32 random hexadecimal digits, different for each client and process."""
+    def __init__(
+        self,
+        draw_id: Callable[[], str] = _draw_id,
+        draw_gap: Callable[[], int] = _draw_gap,
+        now_s: Callable[[], float] = _now_s,
+    ) -> None:
+        """``draw_id`` returns 32 random hexadecimal digits, and ``draw_gap`` how many numbers to skip."""
         self.max_retry_s = MAX_RETRY_S
         self._draw_id = draw_id
-        # The lock is reentrant, because a signal handler may write, too.
-        self._lock = native_lock()
-        self._begin()
-        notify_after_fork(self)
-
-    def _begin(self) -> None:
-        self._client = self._draw_id()
+        self._draw_gap = draw_gap
+        self._now_s = now_s
+        self._client = ""
         self._next = 1
         # ``_open`` has the numbers of the writes that may still be sent again, in ascending order.
         self._open: dict[int, None] = {}
+        self._suspected_s = -inf
+        self.after_fork()
+        notify_after_fork(self)
 
     def after_fork(self) -> None:
         """The child process needs a new id: the parent continues with its own numbers."""
-        # Another thread may have held the old lock during the fork.
+        # The lock is reentrant, because a signal handler may write, too.
         self._lock = native_lock()
-        self._begin()
+        # This is when the last write began. With ``-inf``, the next write draws a new id.
+        self._used_s = -inf
 
     def one(self) -> AbstractContextManager[str]:
         """Returns a context manager with the key for one write. The key must not be sent after the block."""
         with self._lock:
-            # If one write hangs and thousands have overtaken it, continue under a new client id.
-            if self._next - self._lowest_unsettled >= MAX_SPAN:
-                self._begin()
+            now_s = self._now_s()
+            pause_s = abs(now_s - self._used_s)
+            self._used_s = now_s
+            if not self._open:
+                self._next += self._draw_gap()
+                needs_id = False
+            elif pause_s >= _PAUSE_S and abs(now_s - self._suspected_s) >= _SUSPICION_S:
+                # No numbers can be skipped while a write is open, so copies would go on with the same ones.
+                self._suspected_s = now_s
+                needs_id = True
+            else:
+                # One write may hang while thousands overtake it.
+                needs_id = self._next - next(iter(self._open)) >= MAX_SPAN
+
+            # After a long pause, a new id costs the nodes little, and spares copies a rejection.
+            if needs_id or pause_s >= MAX_RETRY_S or self._next > MAX_NUMBER:
+                self._client = self._draw_id()
+                self._next = 1
+                self._open = {}
             client, number = self._client, self._next
             self._next += 1
             self._open[number] = None
-            return _OpenKey(numbered_key(client, number, self._lowest_unsettled), self, client, number)
+            return _OpenKey(numbered_key(client, number, next(iter(self._open))), self, client, number)
 
-    def settle(self, client: str, number: int) -> None:
-        """Records that a write will never be sent again."""
+    def settle(self, client: str, number: int, *, is_shared: bool) -> None:
+        """Records that a write will never be sent again, and whether another process has used its id."""
         with self._lock:
             if client == self._client:
                 del self._open[number]
-
-    @property
-    def _lowest_unsettled(self) -> int:
-        """The lowest number that isn't settled yet."""
-        return next(iter(self._open), self._next)
+                if is_shared:
+                    self._used_s = -inf
 
 
 class _OpenKey:
@@ -81,5 +124,6 @@ class _OpenKey:
     def __enter__(self) -> str:
         return self._key
 
-    def __exit__(self, *_: object) -> None:
-        self._keys.settle(self._client, self._number)
+    def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
+        # This process hasn't released the key of an open write, so a copy of it has.
+        self._keys.settle(self._client, self._number, is_shared=kind is KeyReleased)

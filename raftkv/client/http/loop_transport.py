@@ -7,6 +7,7 @@ import os
 import ssl
 from typing import Protocol, runtime_checkable
 
+from raftkv.client.forks import notice_fork
 from raftkv.client.http.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.transport import Response, SendProgress, Transport
 from raftkv.client.requests import Request
@@ -34,6 +35,7 @@ class LoopTransport:
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
+        notice_fork()
         loop = asyncio.get_running_loop()
         if self._transport is None or loop is not self._loop:
             if self._loop not in (None, loop) and self._is_in_use():

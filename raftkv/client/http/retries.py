@@ -44,6 +44,7 @@ from raftkv.client.logs import logger
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.interface import Runtime, Signal, Task, Timer, cut_short, wait_for
 from raftkv.errors import (
+    KeyReleased,
     LockHeld,
     NoQuorum,
     NoSuccessor,
@@ -445,7 +446,7 @@ def _holds_for_all_attempts(error: RaftkvError, request: Request) -> bool:
     """
     if request.key is None:
         return isinstance(error, LockHeld | NoSuchLease)
-    is_result = error.status in _RESULT_STATUSES and not isinstance(error, NotFound)
+    is_result = error.status in _RESULT_STATUSES and not isinstance(error, NotFound | KeyReleased)
     return is_result or isinstance(error, TooCostly | TooManyLeases)
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.encoding import duration_text, key_bytes
-from raftkv.client.forks import notify_after_fork
+from raftkv.client.forks import notice_fork, notify_after_fork
 from raftkv.client.http.caller import Caller
 from raftkv.client.native import native_lock
 from raftkv.client.requests import Request, query_of
@@ -81,6 +81,7 @@ class SpareLeases:
 
     def take(self, name: str, ttl_s: float) -> Spare | None:
         """Removes and returns a recent spare lease for this lock and TTL, if there is one."""
+        notice_fork()
         with self._lock:
             for spare in self._spares:
                 if (spare.name, spare.ttl_s) == (name, round(ttl_s, 3)) and spare.is_recent:

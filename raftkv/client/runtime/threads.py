@@ -21,7 +21,7 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast
 from weakref import WeakSet
 
-from raftkv.client.forks import busy, call_idle, notify_after_fork
+from raftkv.client.forks import busy, call_after_fork, call_idle, notice_fork, notify_after_fork
 from raftkv.client.native import gevent_monkey, native
 from raftkv.client.runtime.interface import Signal, Task, wait_for
 
@@ -254,6 +254,7 @@ class ThreadRuntime:
 
     def run(self, work: Coroutine[Any, Any, T]) -> T:
         """Runs ``work`` in this thread, and returns its result. Raises ``RuntimeError`` after ``close``."""
+        notice_fork()
         waiter = Waiter()
         try:
             self._calls.add(waiter)
@@ -270,6 +271,7 @@ class ThreadRuntime:
     def end_calls(self) -> None:
         """Interrupts the calls of other threads, and waits for cleanups such as leaving a lock's queue."""
         was_closed, self.is_closed = self.is_closed, True
+        notice_fork()
         others, waiter = self._calls - {current_waiter.get(None)}, Waiter()
         # A second cancellation would interrupt their cleanups.
         if not was_closed:
@@ -297,7 +299,7 @@ class ThreadRuntime:
     def join(self) -> None:
         """Waits briefly until the tasks have ended, after ``close`` or ``end_tasks``."""
         waiter, deadline = Waiter(), time.monotonic() + _GRACE_S
-        for task in self._tasks.copy():
+        for task in filter(self.owns, self._tasks.copy()):
             task.add_done_callback(waiter.wake)
             waiter.wait(task.done, deadline)
 
@@ -405,8 +407,7 @@ _runtimes: WeakSet[ThreadRuntime] = WeakSet()
 
 # Each idle thread is represented by the queue on which it waits for work.
 _idle_threads: list[Any] = []
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_idle_threads.clear)
+call_after_fork(_idle_threads.clear)
 
 
 def start_thread(run: Callable[[], object]) -> None:

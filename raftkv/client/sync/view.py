@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import inspect
-import os
 import weakref
 from collections.abc import Iterator, Mapping
 from types import TracebackType
@@ -11,6 +10,7 @@ from typing import Self, TypeVar, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
+from raftkv.client.forks import call_after_fork, notice_fork
 from raftkv.client.recipes.view import AsyncView, OnChange
 from raftkv.client.results import Item
 from raftkv.client.sync.iterators import Steps
@@ -36,6 +36,7 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
     """
 
     def __init__(self, runner: Runner, inner: AsyncView) -> None:
+        notice_fork()
         super().__init__(runner, inner)
         self._must_start = True
         self._is_closed = False
@@ -44,6 +45,7 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
 
     @property
     def _inner(self) -> AsyncView:
+        notice_fork()
         if self._must_start:
             self.start()
         return self._unchecked
@@ -181,5 +183,4 @@ def _restart_all_views() -> None:
 
 
 # NB: This is registered after the imported modules' handlers, so their threads and sockets are reset first.
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_restart_all_views)
+call_after_fork(_restart_all_views)

@@ -38,6 +38,9 @@ _PLAIN_BYTES = 300
 _HEX = frozenset("0123456789abcdef")
 _MAX_DIGITS = 15
 
+MAX_NUMBER: int = 10**_MAX_DIGITS - 1
+"""The highest sequence number. A client may skip numbers."""
+
 
 class NumberedKey(NamedTuple):
     """An idempotency key that a client has generated."""

@@ -36,6 +36,7 @@ from raftkv.client.requests import Reply, read_error
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.database.types import GroupApi
 from raftkv.errors import (
+    KeyReleased,
     NoQuorum,
     Outcome,
     Overloaded,
@@ -165,7 +166,7 @@ class HttpGroups:
                 if answer.error is not None and answer.error.outcome is Outcome.APPLIED:
                     return answer
                 if answer.error is None or not _is_node_specific(answer.error):
-                    if unknown is not None and (answer.status >= 500 or answer.status in _NOT_FINAL):
+                    if unknown is not None and not _is_final(answer):
                         raise unknown
                     return answer
                 node.failed_s, refusal, failure = _now(), answer, answer.error
@@ -329,6 +330,15 @@ class _HttpGroup:
         if answer.error is not None:
             raise answer.error
         return msgpack.unpackb(await answer.read(deadline), strict_map_key=False)
+
+
+def _is_final(answer: Answer) -> bool:
+    """Whether the answer to a repeated write also holds for its earlier attempts.
+
+    A key that was released may have been applied before. A copy of the client's process can release it.
+    """
+    is_released = isinstance(answer.error, KeyReleased)
+    return answer.status < 500 and answer.status not in _NOT_FINAL and not is_released
 
 
 def _is_node_specific(error: RaftkvError) -> bool:

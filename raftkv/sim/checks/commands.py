@@ -103,10 +103,15 @@ class CommandGenerator:
         self._retries: deque[Command] = deque()
         self._released: deque[Command] = deque(maxlen=20)
         # There are two client programs, each with several writes at a time.
-        self._programs = [WriteKeys(lambda: world.random.randbytes(16).hex()) for _ in range(2)]
+        self._programs = [self._new_program() for _ in range(2)]
 
         # This counter makes values and keys unique.
         self._count = 0
+
+    def _new_program(self) -> WriteKeys:
+        """Returns the keys of a program that keeps its id, and skips no numbers."""
+        client = self._world.random.randbytes(16).hex()
+        return WriteKeys(lambda: client, draw_gap=lambda: 0, now_s=lambda: 0.0)
 
     def draw(self, floor: int, known: dict[bytes, int]) -> Command:
         """Returns a new command, a retry or a late copy.
@@ -152,11 +157,11 @@ class CommandGenerator:
         command.value = None
         users = [key for key in self.results if not key.startswith("client:")]
         if random.random() < 0.6:
-            program = random.choice(self._programs)
+            at = random.randrange(len(self._programs))
             if random.random() < 0.05:
                 # The program acts as if it had ended, and another program had begun.
-                program.after_fork()
-            write = program.one()
+                self._programs[at] = self._new_program()
+            write = self._programs[at].one()
             key = command.idempotency_key = write.__enter__()
             command.release = partial(write.__exit__, None, None, None)
         elif users and random.random() < 0.2:

@@ -27,6 +27,7 @@ from types import BuiltinMethodType, FunctionType, ModuleType
 from typing import Any
 
 import raftkv
+from raftkv.client import forks
 from raftkv.sim.programs.host import USE_A_FAKE, USE_TASKS, HostLoop, ProgramLoop
 from raftkv.sim.programs.run import run_of
 from raftkv.sim.world.internals import LOOP_LOOKUP, running_loop
@@ -184,8 +185,10 @@ def _pid(loop: HostLoop) -> int:
     """Returns a simulated process id.
 
     Libraries get the real id, because they would conclude from a changed id that the process has forked.
+    So would the client's module ``forks``.
     """
-    is_shown = is_users(_caller()) or _caller().startswith(_PACKAGE)
+    caller = _caller()
+    is_shown = caller != forks.__file__ and (is_users(caller) or caller.startswith(_PACKAGE))
     return 100 + run_of(loop).loops.index(loop) if is_shown else _real_pid()
 
 

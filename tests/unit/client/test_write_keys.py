@@ -23,7 +23,7 @@ def parsed(key: str) -> NumberedKey:
 
 
 def test_a_key_says_which_writes_are_settled() -> None:
-    keys = WriteKeys()
+    keys = WriteKeys(draw_gap=lambda: 100, now_s=lambda: 0.0)
     with keys.one() as first, keys.one() as second:
         pass
     with keys.one() as third:
@@ -32,7 +32,7 @@ def test_a_key_says_which_writes_are_settled() -> None:
         with keys.one() as fifth:
             pass
     said = [(parsed(each).seq, parsed(each).low) for each in (first, second, third, fourth, fifth)]
-    assert said == [(1, 1), (2, 1), (3, 3), (4, 3), (5, 3)]
+    assert said == [(1, 1), (2, 1), (103, 103), (104, 103), (105, 103)]
     assert len({parsed(each).client for each in (first, fifth)}) == 1
 
 
@@ -62,7 +62,7 @@ async def test_what_was_given_up_is_settled_too() -> None:
         node.script = [PUT]
         await client.put("k", "v")
         last = parsed(node.requests[-1].headers["Idempotency-Key"])
-        assert (last.seq, last.low) == (2, 2)
+        assert last.seq == last.low > 1
 
 
 async def test_a_write_is_not_sent_again_when_its_key_may_be_forgotten(

@@ -1,0 +1,177 @@
+"""Copies of a process that Python knows nothing of: forks in C, and instances from a memory snapshot."""
+
+from __future__ import annotations
+
+import subprocess
+import sys
+from collections.abc import Iterator
+from textwrap import dedent
+
+import pytest
+
+from tests.support.api.node import RestNode
+from tests.support.loop_thread import LoopThread
+from tests.support.waiting import DEADLINE_S
+
+BEGINNING = """
+import asyncio, ctypes, os, queue, socket, sys, threading, time, traceback
+import raftkv
+
+URL = sys.argv[1]
+
+# A thread that asks for the GIL during such a fork would block the child for good.
+sys.setswitchinterval(1000)
+
+def start(work, keeps_id=False):
+    '''Runs work in a copy of this process, without Python's fork hooks.'''
+    process = os.getpid()
+    if child := ctypes.PyDLL(None).fork():
+        return child
+    if keeps_id:
+        os.getpid = lambda: process
+    try:
+        work()
+    except BaseException:
+        traceback.print_exc()
+    finally:
+        sys.stderr.flush()
+        os._exit(0)
+
+def join(*children):
+    for child in children:
+        assert os.waitpid(child, 0)[1] == 0
+
+def from_snapshot(work):
+    join(start(work, keeps_id=True))
+
+def connections():
+    found = set()
+    for file in range(3, 64):
+        try:
+            with socket.socket(fileno=os.dup(file)) as copy:
+                found |= {copy.getsockname()} if copy.family == socket.AF_INET else set()
+        except OSError:
+            pass
+    return found
+
+def blocking(kind):
+    '''Returns a function that makes a call of a new client, and waits for it.'''
+    client, loop = getattr(raftkv, kind)(URL, timeout=600, learn=False), asyncio.new_event_loop()
+    first = os.getpid()
+
+    def call(name, *arguments):
+        nonlocal loop, first
+        if kind == "Client":
+            return getattr(client, name)(*arguments)
+        if first != os.getpid():
+            loop, first = asyncio.new_event_loop(), os.getpid()
+        return loop.run_until_complete(getattr(client, name)(*arguments))
+
+    return call
+"""
+
+CLIENTS = pytest.mark.parametrize("kind", ["Client", "AsyncClient"])
+
+
+@pytest.fixture
+def url() -> Iterator[str]:
+    thread = LoopThread()
+    node = RestNode(thread)
+    yield f"http://127.0.0.1:{node.port}"
+    node.close()
+    thread.close()
+
+
+def run(url: str, program: str) -> None:
+    """It must end with nothing to say."""
+    command = [sys.executable, "-c", f"{BEGINNING}{dedent(program)}\nos._exit(0)", url]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), done.stderr
+
+
+@CLIENTS
+def test_workers_of_a_fork_in_c_get_their_own_answers(url: str, kind: str) -> None:
+    program = f"""
+        call = blocking("{kind}")
+        call("increment", "orders")
+        inherited = connections()
+
+        def work():
+            name = str(os.getpid())
+            call("put", name, name)
+            assert not inherited & connections()
+            for _ in range(10):
+                call("increment", "orders")
+                assert call("get", name).text == name
+
+        join(*[start(work) for _ in range(3)])
+        assert call("get", "orders").text == "31"
+        assert inherited
+        """
+    run(url, program)
+
+
+@pytest.mark.parametrize("first_use", ["len(read)", "client.get('other')", "raftkv.Client(URL)"])
+def test_views_go_on_from_the_first_use_after_a_fork_in_c(url: str, first_use: str) -> None:
+    program = f"""
+        client, seen = raftkv.Client(URL, timeout=600, learn=False), queue.SimpleQueue()
+        read = client.view("config/")
+        client.view("config/").on_change(lambda items: seen.put((os.getpid(), len(items))))
+        assert (len(read), seen.get()) == (0, (os.getpid(), 0))
+
+        def work():
+            {first_use}
+            assert seen.get() == (os.getpid(), 0)
+            read.wait_for(client.put("config/colour", "blue").revision)
+            assert read.is_current
+            assert seen.get() == (os.getpid(), 1)
+
+        join(start(work))
+        assert seen.get() == (os.getpid(), 1)
+        """
+    run(url, program)
+
+
+def test_threads_of_a_child_may_all_be_the_first_to_use_a_client(url: str) -> None:
+    program = """
+        from raftkv.client import forks
+
+        client, resets = raftkv.Client(URL, timeout=600, learn=False), []
+        client.increment("orders")
+        forks.call_after_fork(lambda: (time.sleep(0.01), resets.append(None)))
+
+        def count():
+            client.increment("orders")
+            assert len(resets) == 1
+
+        def work():
+            threads = [threading.Thread(target=count) for _ in range(4)]
+            for thread in threads:
+                thread.start()
+            for thread in threads:
+                thread.join()
+
+        join(start(work))
+        assert client.get("orders").text == "5"
+        """
+    run(url, program)
+
+
+@CLIENTS
+@pytest.mark.parametrize("earlier", [0, 2])
+def test_no_copy_from_a_snapshot_loses_a_write(url: str, kind: str, earlier: int) -> None:
+    program = f"""
+        call = blocking("{kind}")
+        for _ in range({earlier}):
+            call("increment", "orders")
+
+        def work():
+            assert call("increment", "orders").value == {earlier} + number + 1
+
+        # The copies run in turn, because unlike real ones, they share a connection.
+        for number in range(12):
+            from_snapshot(work)
+        from_snapshot(lambda: call("put", "greeting", "hello"))
+        assert call("increment", "orders").value == {earlier} + 13
+        """
+    run(url, program)
