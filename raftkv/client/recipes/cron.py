@@ -6,8 +6,10 @@ rules are those of Debian's cron:
 
 | expression | a time that is skipped | a time that is repeated |
 |---|---|---|
-| a time of day: five fields, and neither minute nor hour begins with ``*`` | runs at the change | runs once |
+| a time of day: neither minute nor hour begins with ``*`` | runs at the change | runs once |
 | any other, which is an interval | doesn't run | runs twice |
+
+A field of seconds has no part in that. Skipped times that are due at one change make one run.
 """
 
 from __future__ import annotations
@@ -50,8 +52,8 @@ class Cron:
                 f"{expression!r} is not a cron expression ({error}): give minute, hour, day, month and "
                 "weekday, like '*/5 * * * *'"
             ) from None
-        fields = self.expression.split()
-        self._is_interval = len(fields) != 5 or fields[0].startswith("*") or fields[1].startswith("*")
+        *_, minute, hour, _day, _month, _weekday = self.expression.split()
+        self._is_interval = minute.startswith("*") or hour.startswith("*")
 
     def local(self, instant: float) -> datetime:
         return datetime.fromtimestamp(instant, self._zone)

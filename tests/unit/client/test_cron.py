@@ -13,12 +13,18 @@ from typing import NamedTuple
 from zoneinfo import ZoneInfo, available_timezones
 
 import pytest
+from hypothesis import example, given
+from hypothesis import strategies as st
 
 from raftkv.client.recipes.cron import Cron
 
 MINUTE = timedelta(minutes=1)
 WINDOW_S = 3 * 3600  # on each side of a change
 HOURS, MINUTES = range(24), range(60)
+ZONES = [
+    *("Europe/Berlin", "Europe/Dublin", "America/New_York", "America/Santiago", "America/Havana"),
+    *("Australia/Lord_Howe", "Pacific/Chatham", "Pacific/Apia", "Africa/Casablanca", "Antarctica/Troll"),
+]
 
 
 class Times(NamedTuple):
@@ -39,7 +45,9 @@ TIMES = [
     Times("15 */2", HOURS[::2], [15], True),
     Times("*/30 1", [1], [0, 30], True),
     Times("*/20 0-3,22-23", [0, 1, 2, 3, 22, 23], [0, 20, 40], True),
-    Times("0,59 0,59 1-2,23", [1, 2, 23], [0, 59], True, [0, 59]),
+    Times("0,59 0,59 1-2,23", [1, 2, 23], [0, 59], False, [0, 59]),
+    Times("0 30 2", [2], [30], False),
+    Times("*/20 15 0,2", [0, 2], [15], False, [0, 20, 40]),
     Times("*/30 30 *", HOURS, [30], True, [0, 30]),
 ]
 NAMES: dict[str, tuple[Times, Callable[[date], bool]]] = {
@@ -115,7 +123,7 @@ def check(zone: ZoneInfo, change: int) -> None:
     for expression, (times, is_day) in expressions.items():
         due = sorted(
             {
-                instant + second
+                instant + (second if each == shown else 0)
                 for instant, shown, new in minutes
                 for each in ([shown] if times.is_interval else new)
                 if each.minute in times.minutes and each.hour in times.hours and is_day(each.date())
@@ -158,6 +166,51 @@ def test_the_changes_of_all_zones() -> None:
     assert len(kinds) > 20
     for zone, change in kinds.values():
         check(zone, change)
+
+
+def field_of(values: range) -> st.SearchStrategy[str]:
+    number = st.sampled_from(values)
+    lists = st.lists(number, min_size=1, max_size=3).map(lambda chosen: ",".join(map(str, chosen)))
+    return st.one_of(
+        lists, st.just("*"), number.map("{}/7".format), number.map("0-{}".format), st.just("*/5")
+    )
+
+
+@given(
+    name=st.sampled_from(ZONES),
+    year=st.integers(2010, 2035),
+    minute=field_of(MINUTES),
+    hour=field_of(range(4)) | field_of(HOURS),
+    offset_s=st.integers(-WINDOW_S, WINDOW_S),
+)
+@example(name="Europe/Berlin", year=2027, minute="30", hour="2", offset_s=-WINDOW_S)
+def test_a_second_of_zero_changes_nothing(
+    name: str, year: int, minute: str, hour: str, offset_s: int
+) -> None:
+    five, six = (Cron(f"{second}{minute} {hour} * * *", name) for second in ("", "0 "))
+    for change in changes(ZoneInfo(name), range(year, year + 1)):
+        instant: float = change + offset_s
+        for _ in range(3):
+            assert six.after(instant) == five.after(instant)
+            instant = five.after(instant)
+
+
+@pytest.mark.parametrize(
+    ("last", "following"),
+    [
+        pytest.param("2027-03-27T02:30+01:00", "2027-03-28T03:00+02:00", id="before the skipped run"),
+        pytest.param("2027-10-31T02:30+02:00", "2027-11-01T02:30+01:00", id="after the first of two runs"),
+        pytest.param("2027-10-31T02:30+01:00", "2027-11-01T02:30+01:00", id="after the second of two runs"),
+    ],
+)
+def test_a_schedule_goes_on_from_the_last_run_of_a_worker_of_0_1_0(last: str, following: str) -> None:
+    """Such a worker takes six fields for an interval. It starts anew if the stored expression differs."""
+    cron = Cron("0 30 2 * * *", "Europe/Berlin")
+    assert cron.expression == "0 30 2 * * *"
+    assert (
+        cron.local(cron.after(datetime.fromisoformat(last).timestamp())).isoformat("T", "minutes")
+        == following
+    )
 
 
 def test_an_interval_that_the_clocks_always_skip_is_never_due() -> None:
