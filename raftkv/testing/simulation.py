@@ -18,6 +18,7 @@ from typing import Any, overload
 from rich.console import Console
 
 from raftkv.base.durations import Duration, seconds
+from raftkv.base.signatures import signature_of
 from raftkv.sim.explain.diagram import as_text
 from raftkv.sim.programs.calls import observed
 from raftkv.sim.programs.host import NotSimulated
@@ -132,7 +133,7 @@ def simulate(
 
 def _parameters(function: Function) -> tuple[str, inspect.Signature]:
     """Returns the name of the test's parameter for the ``Sim``, and the signature without it."""
-    parameters = dict(inspect.signature(function).parameters) if inspect.iscoroutinefunction(function) else {}
+    parameters = dict(signature_of(function).parameters) if inspect.iscoroutinefunction(function) else {}
     name = "sim" if "sim" in parameters else next((each for each in parameters if each != "self"), None)
     if name is None:
         raise TypeError("@simulate needs an async function with a parameter: async def test_name(sim)")

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Try raftkv at both ends of what it supports, each in a new virtual environment: the oldest Python with the lowest
-# versions that pyproject.toml allows, and the newest Python with the locked ones. Both run the smoke test and the tests
-# of HTTP. Exits with 3 if one of these Pythons can't be installed.
+# versions that pyproject.toml allows, and the newest Python with the locked ones. Both run the smoke test, the tests
+# of HTTP, and those of lazy annotations. Exits with 3 if one of these Pythons can't be installed.
 . "$(dirname "$0")/../../scripts/venv.sh"
 ensure_venv dev
 
@@ -32,7 +32,8 @@ try() {
   uv pip install --python "$python" --editable . --requirements pyproject.toml --extra etcd --extra cert "${@:2}"
   uv pip install --python "$python" --constraints requirements.lock hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
   echo "== $("$python" --version), aiohttp $("$python" -c 'import aiohttp; print(aiohttp.__version__)')"
-  RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 -m "not deep" tests/system/test_smoke.py "${http_tests[@]}" ||
+  RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 -m "not deep" tests/system/test_smoke.py "${http_tests[@]}" \
+    tests/unit/client/test_lazy_annotations.py ||
     die "the tests failed with Python $1" # not pytest's exit code, which may be 3
 }
 

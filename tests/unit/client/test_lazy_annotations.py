@@ -1,0 +1,68 @@
+"""Functions whose annotations can't be evaluated. ``./scripts/e2e versions`` runs this with a new Python."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+from functools import partial
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.testing import simulate
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy since Python 3.14")
+
+PROGRAM = """
+import functools
+
+calls = []
+
+async def function(argument: Missing) -> missing.Result:
+    calls.append(argument)
+
+async def with_more(more: Missing, argument: Missing):
+    calls.append(argument)
+
+@functools.wraps(function)
+async def decorated(*arguments):
+    await function(*arguments)
+
+class Worker:
+    async def __call__(self, argument: Missing):
+        calls.append(argument)
+"""
+
+
+def program() -> dict[str, Any]:
+    names: dict[str, Any] = {}
+    exec(compile(PROGRAM, "program.py", "exec", dont_inherit=True), names)  # noqa: S102
+    return names
+
+
+@pytest.mark.parametrize("form", ["function", "decorated", "partial", "object", "method"])
+@pytest.mark.parametrize("call", ["work", "run_as_leader", "on_change"])
+async def test_the_function_is_called(loop: MemoryLoop, call: str, form: str) -> None:
+    names = program()
+    worker = names["Worker"]()
+    forms = names | {"partial": partial(names["with_more"], 1), "object": worker, "method": worker.__call__}
+    async with RestNode(loop) as node, AsyncClient(node.url) as client, client.view("a") as view:
+        await client.queue("mail").put("one")
+        asyncio.get_running_loop().call_later(5, client.stop)
+        if call == "work":
+            await client.queue("mail").work(forms[form])
+        elif call == "run_as_leader":
+            await client.run_as_leader("compactor", forms[form])
+        else:
+            view.on_change(forms[form])
+            await asyncio.sleep(1)
+    assert names["calls"]
+
+
+def test_a_simulated_test_runs() -> None:
+    names = program()
+    simulate(seeds=1)(names["function"])()
+    assert names["calls"]
