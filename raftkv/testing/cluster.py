@@ -13,6 +13,7 @@ from typing import Any, Self
 from raftkv.client.async_client import AsyncClient
 from raftkv.client.sync.client import Client
 from raftkv.launcher import NodeProcess, kill_all
+from raftkv.testing import isolation
 
 _START_DEADLINE_S = 60.0
 _ELECTION_DEADLINE_S = 10.0
@@ -74,6 +75,7 @@ class LocalCluster:
             RuntimeError: A node has exited, or wasn't ready within 60 seconds. The message has the logs.
         """
         atexit.register(self._kill)
+        isolation.add_cluster(self.endpoints)
         for node in self.nodes:
             node.start()
         self.wait_ready()
@@ -155,6 +157,7 @@ class LocalCluster:
         """Kill all nodes, and delete the directory if it is a temporary one. This may be repeated."""
         self._kill()
         atexit.unregister(self._kill)
+        isolation.remove_cluster(self.endpoints)
         if self._temporary:
             shutil.rmtree(self.directory, ignore_errors=True)
 

@@ -1,5 +1,5 @@
-"""The pytest plugin: options of simulated tests, and fixtures ``raftkv_cluster``, ``raftkv_endpoints`` and
-``raftkv_client``.
+"""The pytest plugin: options of simulated tests, the fixtures ``raftkv_cluster``, ``raftkv_endpoints`` and
+``raftkv_client``, and the isolation of tests from real clusters.
 
 Every run of pytest loads this module if raftkv is installed, so it must not import anything slow.
 """
@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Generator, Iterator
+from contextlib import ExitStack
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 
@@ -19,9 +20,26 @@ if TYPE_CHECKING:
     from raftkv.client.sync.client import Client
     from raftkv.testing.cluster import LocalCluster
 
+_ISOLATIONS = ("fixtures", "session", "off")
+_NOT_ISOLATED = "raftkv_not_isolated"
+
+# This is the environment with which pytest was started.
+_INHERITED = pytest.StashKey[dict[str, str]]()
+# This is the latest value of the fixture ``raftkv_cluster``, or else the cluster of an isolated session.
+_CLUSTER = pytest.StashKey["LocalCluster"]()
+_SESSION_CLUSTER = pytest.StashKey["LocalCluster"]()
+# This ends with the running test. It is None if that test must not be isolated.
+_TEST = pytest.StashKey[ExitStack | None]()
+
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addini("raftkv_nodes", "Number of nodes in the cluster of the raftkv fixtures.", default="3")
+    parser.addini(
+        "raftkv_isolation",
+        "When clients can only reach the tests' own clusters: in tests that use raftkv's fixtures "
+        "('fixtures'), from before the first import on ('session'), or never ('off').",
+        default="fixtures",
+    )
     group = parser.getgroup("raftkv", "tests with raftkv's @simulate")
     group.addoption("--raftkv-seeds", type=int, metavar="N", help="Run each of them with N seeds.")
     group.addoption(
@@ -34,7 +52,48 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     )
 
 
+@pytest.hookimpl(hookwrapper=True, tryfirst=True)
+def pytest_load_initial_conftests(early_config: pytest.Config) -> Generator[None]:
+    """Isolate a session before any conftest or other plugin imports the program."""
+    _begin_session(early_config)
+    yield
+
+
+def _begin_session(config: pytest.Config) -> None:
+    if _INHERITED in config.stash:
+        return
+    config.stash[_INHERITED] = dict(os.environ)
+    if config.getini("raftkv_isolation") == "session":
+        session = ExitStack()
+        config.add_cleanup(session.close)
+        _isolate(config, session)
+        config.stash[_SESSION_CLUSTER] = config.stash[_CLUSTER] = session.enter_context(_new_cluster(config))
+        _isolate(config, session)
+
+
+def _isolate(config: pytest.Config, stack: ExitStack) -> None:
+    """Isolate all clients until ``stack`` ends. New ones use the fixtures' cluster, if it exists already."""
+    from raftkv.testing.isolation import isolated  # noqa: PLC0415 - slow
+
+    endpoints = getattr(config.stash.get(_CLUSTER, None), "endpoints", None)
+    stack.enter_context(isolated(endpoints, config.stash[_INHERITED]))
+
+
+def _new_cluster(config: pytest.Config) -> LocalCluster:
+    from raftkv.testing.cluster import LocalCluster  # noqa: PLC0415 - slow
+
+    return LocalCluster(int(config.getini("raftkv_nodes")))
+
+
 def pytest_configure(config: pytest.Config) -> None:
+    if (isolation := config.getini("raftkv_isolation")) not in _ISOLATIONS:
+        raise pytest.UsageError(
+            f"raftkv_isolation must be one of {', '.join(_ISOLATIONS)}, got {isolation!r}"
+        )
+    config.addinivalue_line("markers", f"{_NOT_ISOLATED}: the test's clients of raftkv may use any endpoint")
+
+    # The earlier hook isn't called if a conftest loads this plugin.
+    _begin_session(config)
     seeds, replay, record = (config.getoption(f"--raftkv-{name}") for name in ("seeds", "replay", "record"))
     if seeds is not None and seeds < 1:
         raise pytest.UsageError(f"--raftkv-seeds must be at least 1, got {seeds}")
@@ -48,10 +107,46 @@ def pytest_configure(config: pytest.Config) -> None:
     config.add_cleanup(lambda: setattr(options, "current", before))
 
 
+@pytest.hookimpl(hookwrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None]:
+    """Isolate a test that uses the cluster, from before its first fixture until after its last one."""
+    config = item.config
+    isolation = config.getini("raftkv_isolation")
+
+    # The endpoints of a simulated test are simulated, too.
+    is_exempt = isolation == "off" or item.get_closest_marker(_NOT_ISOLATED) or _is_simulated(item)
+    with ExitStack() as test:
+        config.stash[_TEST] = None if is_exempt else test
+        if is_exempt and isolation == "session":
+            from raftkv.testing.isolation import not_isolated  # noqa: PLC0415 - slow
+
+            test.enter_context(not_isolated())
+        elif not is_exempt and "raftkv_cluster" in getattr(item, "fixturenames", ()):
+            _isolate(config, test)
+        yield
+
+
+@pytest.hookimpl(hookwrapper=True)
+def pytest_fixture_setup(request: pytest.FixtureRequest) -> Generator[None, Any, None]:
+    """Lead new clients to the cluster once it exists, also if a project has its own ``raftkv_cluster``.
+
+    This also isolates a test that asks for a fixture only while it runs.
+    """
+    outcome = yield
+    if request.fixturename in ("raftkv_cluster", "raftkv_endpoints") and outcome.excinfo is None:
+        if request.fixturename == "raftkv_cluster":
+            request.config.stash[_CLUSTER] = outcome.get_result()
+        if (test := request.config.stash.get(_TEST, None)) is not None:
+            _isolate(request.config, test)
+
+
+def _is_simulated(item: pytest.Item) -> bool:
+    return hasattr(getattr(item, "function", None), "is_simulated")
+
+
 def pytest_runtest_setup(item: pytest.Item) -> None:
-    is_simulated = hasattr(getattr(item, "function", None), "is_simulated")
     options.current.test = ""
-    if is_simulated:
+    if _is_simulated(item):
         path = os.path.relpath(item.path, item.config.invocation_params.dir)
         options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
 
@@ -70,9 +165,10 @@ def pytest_runtest_makereport(call: pytest.CallInfo[None]) -> Generator[None, An
 @pytest.fixture(scope="session")
 def raftkv_cluster(pytestconfig: pytest.Config) -> Iterator[LocalCluster]:
     """A cluster of real processes, shared by all tests. A test that kills a node must start it again."""
-    from raftkv.testing.cluster import LocalCluster  # noqa: PLC0415 - slow
-
-    with LocalCluster(int(pytestconfig.getini("raftkv_nodes"))) as cluster:
+    if _SESSION_CLUSTER in pytestconfig.stash:
+        yield pytestconfig.stash[_SESSION_CLUSTER]
+        return
+    with _new_cluster(pytestconfig) as cluster:
         yield cluster
 
 

@@ -18,6 +18,7 @@ from raftkv.base.durations import Duration
 from raftkv.base.packed_headers import PREFER, PREFERENCE, unpack
 from raftkv.client.errors import MAYBE_DONE, StaleConnection, Unreachable, foreign_answer
 from raftkv.client.forks import notice_fork
+from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.attempts import MIN_HEDGE_AFTER_S, Attempt, EarlierAttempt
 from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
@@ -230,6 +231,8 @@ class Caller:
         return Reply(endpoint, status, headers, body)
 
     def _addressed(self, request: Request, endpoint: str) -> Request:
+        if allowed_endpoints.current is not None:
+            allowed_endpoints.check(endpoint)
         headers = {**self.credentials.headers(), **request.headers, PREFER: PREFERENCE}
         if request.key is not None:
             headers[IDEMPOTENCY_KEY] = request.key

@@ -39,7 +39,7 @@ class Worker:
 
 def program() -> dict[str, Any]:
     names: dict[str, Any] = {}
-    exec(compile(PROGRAM, "program.py", "exec", dont_inherit=True), names)  # noqa: S102
+    exec(compile(PROGRAM, "program.py", "exec", dont_inherit=True), names)
     return names
 
 

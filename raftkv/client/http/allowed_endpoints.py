@@ -1,0 +1,25 @@
+"""The only endpoints that the clients of this process may use, which keeps tests away from real clusters.
+
+``raftkv.testing.isolation`` sets them, and passes them on to child processes in the environment.
+"""
+
+from __future__ import annotations
+
+import os
+
+from raftkv.client.http.transport import Absent
+
+VARIABLE = "RAFTKV_TEST_ENDPOINTS"
+
+# This has the endpoints, separated by commas. It is None outside of tests, where all are allowed.
+current = os.environ.get(VARIABLE)
+
+
+def check(endpoint: str) -> None:
+    """Raises ``Absent`` unless ``endpoint`` is allowed."""
+    if current is not None and endpoint not in current.split(","):
+        raise Absent(
+            "nothing was sent, because a test with raftkv's fixtures may only use its own clusters. Give "
+            "this client the fixture raftkv_endpoints. If it is created on import, set 'raftkv_isolation = "
+            "session' in pytest's configuration. To allow other endpoints, mark the test raftkv_not_isolated"
+        )
