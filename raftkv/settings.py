@@ -51,11 +51,12 @@ class RaftkvSettingsSource(PydanticBaseSettingsSource):
         """Return the values of the fields.
 
         Raises:
-            ValueError: A key has a value, and there are also keys below it.
+            ValueError: A key has a value, and there are also keys below it. Or the keys of one field differ
+                only in their case.
             RaftkvError: The view couldn't start.
         """
         tree: dict[str, Any] = {}
-        for key, item in self._keys.copy().items():
+        for key, item in sorted(self._keys.items()):
             if key.startswith(self._prefix) and key != self._prefix and not key.endswith("/"):
                 _insert(tree, key.removeprefix(self._prefix).split("/"), item.value)
         return self._fields(self.settings_cls, tree, self.current_state)[0]
@@ -70,11 +71,13 @@ class RaftkvSettingsSource(PydanticBaseSettingsSource):
         same reason, a field that the ``earlier`` sources have set keeps the alias that they have used.
         """
         fold = str if self.config.get("case_sensitive") else str.lower
-        spelled = {fold(name): name for name in given}
+        spelled: dict[str, list[str]] = {}
+        for each in given:
+            spelled.setdefault(fold(each), []).append(each)
         values, known = dict[str, Any](), set[str]()
         for name, field in model.model_fields.items():
             paths = list(_paths(model, name, field))
-            found = [(path, spelled[fold(path[0])]) for path in paths if fold(path[0]) in spelled]
+            found = [(path, self._only(spelled[fold(path[0])])) for path in paths if fold(path[0]) in spelled]
             known.update(each for _, each in found)
             for path, each in found:
                 # pydantic looks up the rest of the path.
@@ -86,6 +89,13 @@ class RaftkvSettingsSource(PydanticBaseSettingsSource):
                 values[alias] = self._value(field.annotation, given[each], earlier.get(alias), name, field)
                 break
         return values, known
+
+    def _only(self, spellings: list[str]) -> str:
+        """Returns the one name under which a field is given. Raises ``ValueError`` if there are several."""
+        if len(spellings) > 1:
+            names = " and ".join(map(repr, spellings))
+            raise ValueError(f"{names} under {self._prefix!r} are the same setting: keep only one of them")
+        return spellings[0]
 
     def _value(self, annotation: Any, given: Any, earlier: Any, name: str, field: FieldInfo) -> Any:
         """Converts ``given`` to what pydantic expects for ``annotation``.

@@ -25,7 +25,7 @@ from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
 MAX_DURATION_S = 365 * 86_400.0
 MAX_TIMEOUT_S = 3600.0
 
-# How long a command that waits or follows changes keeps looking for another node.
+# How long a command that waits for a change keeps looking for another node.
 PATIENCE_S = 60.0
 
 Command = TypeVar("Command", bound=Callable[..., Any])

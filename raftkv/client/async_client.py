@@ -108,6 +108,7 @@ from raftkv.client.results import (
     read_txn,
 )
 from raftkv.client.runtime.interface import Runtime, Task
+from raftkv.client.setbacks import Setbacks
 from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, Outcome, RaftkvError, TooCostly
 from raftkv.kv.store.locks import MAX_LIMIT
 
@@ -137,6 +138,9 @@ class BaseClient:
         """
         self._life.stop()
 
+    def _setbacks_of(self, what: str) -> Setbacks:
+        return self._caller.setbacks_of(what)
+
     def _releasing(self) -> AbstractAsyncContextManager[None]:
         return self._life.releases.limited()
 
@@ -164,6 +168,14 @@ class BaseClient:
     def state(self) -> ConnectionState:
         """Whether the cluster answers, according to the latest calls, including those in the background."""
         return self._caller.availability.state
+
+    @property
+    def setbacks(self) -> dict[str, RaftkvError]:
+        """What keeps trying after an error, such as a view or a worker, each with its latest error.
+
+        The keys are descriptions for people, such as ``"the watch of 'config/'"``. It is empty if all work.
+        """
+        return {each.what: error for each, error in self._caller.availability.setbacks.copy().items()}
 
     def on_state_change(
         self, listener: Callable[[ConnectionState], object]
@@ -1232,7 +1244,9 @@ class AsyncClient(BaseClient):
         """
         path = name_path("/v1/elections", election, "observe")
         async with aclosing(
-            self._life.until_stopped(follow(self._caller, path, has_ids=False, **options))
+            self._life.until_stopped(
+                follow(self._caller, f"the observer of {election!r}", path, has_ids=False, **options)
+            )
         ) as groups:
             async for group in groups:
                 for event in group.events:
@@ -1290,7 +1304,9 @@ class AsyncClient(BaseClient):
         """
         path, query = name_path(SERVICES, service), (("watch", "true"),)
         async with aclosing(
-            self._life.until_stopped(follow(self._caller, path, query, has_ids=False, **options))
+            self._life.until_stopped(
+                follow(self._caller, f"the observer of {service!r}", path, query, has_ids=False, **options)
+            )
         ) as groups:
             async for group in groups:
                 for event in group.events:

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftkv.errors import Outcome, RaftkvError, TooManyRequests, Unauthenticated, WrongCluster
+from raftkv.errors import Outcome, RaftkvError, TooManyRequests, WrongCluster
 
 _KNOWN = frozenset({"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"})
 
@@ -147,9 +147,7 @@ def _classes() -> dict[str, type[RaftkvError]]:
 
 
 def is_outage(error: RaftkvError) -> bool:
-    """Whether the same request may succeed later: the cluster is unavailable or overloaded, another server
-    has answered, or credentials that were valid have expired (``Availability.rejected``).
+    """Whether the same request may succeed later: the cluster is unavailable or overloaded, or another server
+    has answered.
     """
-    if isinstance(error, Unauthenticated):
-        return error.retry_after_ms is not None
     return error.status >= TooManyRequests.status or isinstance(error, BadAnswer)

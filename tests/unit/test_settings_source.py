@@ -56,6 +56,19 @@ def items(values: dict[str, str]) -> dict[str, Item]:
     }
 
 
+@pytest.mark.parametrize("keys", [("threads", "THREADS"), ("db/port", "db/Port"), ("db/port", "DB/port")])
+@pytest.mark.parametrize("step", [1, -1])
+def test_keys_that_differ_only_in_their_case_are_a_conflict(keys: tuple[str, str], step: int) -> None:
+    given = items(dict.fromkeys(keys[::step], "4"))
+    with pytest.raises(ValueError, match="are the same setting"):
+        load(given)
+    assert load(items({"unknown": "1", "UNKNOWN": "2", "threads": "4"})).workers == 4
+
+
+def test_the_order_of_a_dict_does_not_depend_on_the_order_of_writes() -> None:
+    assert list(load(items({"replicas/us/port": "1", "replicas/eu/port": "2"})).replicas) == ["eu", "us"]
+
+
 @pytest.mark.parametrize(
     ("values", "name", "expected"),
     [

@@ -14,8 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from raftkv import Client, Shard, ShardTable
+from raftkv import Client, RaftkvError, Shard, ShardTable
 from raftkv.base.text import counted, ranges
+from raftkv.cli.client_log import warnings_shown
 from raftkv.cli.options import PATIENCE_S, endpoint_list, limit_option, raw_key, read_options, write_options
 from raftkv.cli.output import (
     Failure,
@@ -29,6 +30,7 @@ from raftkv.cli.output import (
 )
 from raftkv.cli.progress import bar
 from raftkv.cli.signals import until_stopped
+from raftkv.client.setbacks import Setbacks
 from raftkv.kv.store.ring import SHARDS, shard_of
 
 if TYPE_CHECKING:
@@ -87,7 +89,7 @@ def show(watch: bool, limit: int | None, client: Client, output: str) -> None:
             for line in _refusal_lines(table):
                 click.echo(line, err=True)
         return
-    with until_stopped(limit):
+    with until_stopped(limit), warnings_shown():
         _follow(_changes(client), limit, output)
 
 
@@ -301,11 +303,16 @@ def _table(client: Client, version: int = 0) -> ShardTable:
 
 def _changes(client: Client) -> Iterator[ShardTable]:
     """Yield the current table, and each later table that is seen."""
-    version = -1
+    version, setbacks = -1, Setbacks("the table of shards", time.monotonic, {})
     while True:
-        table = _table(client, version + 1)
-        version = table.version
-        yield table
+        try:
+            table = _table(client, version + 1)
+        except RaftkvError as error:
+            time.sleep(setbacks.outlast(error))
+        else:
+            setbacks.succeeded()
+            version = table.version
+            yield table
 
 
 def _goal(shard: Shard) -> str:

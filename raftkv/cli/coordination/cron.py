@@ -8,6 +8,7 @@ from typing import get_args
 import click
 
 from raftkv import Client, RaftkvError, Run
+from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandPrevented,
@@ -15,8 +16,6 @@ from raftkv.cli.coordination.supervision import (
     begin_supervising,
     run_job,
     supervision_options,
-    warn,
-    warnings_shown,
 )
 from raftkv.cli.options import ParentCommand, connect, nonempty_name, ttl_option, write_options
 from raftkv.cli.output import print_json, print_rows, printable

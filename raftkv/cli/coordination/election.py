@@ -9,6 +9,7 @@ from itertools import islice
 import click
 
 from raftkv import Client
+from raftkv.cli.client_log import warnings_shown
 from raftkv.cli.coordination.holding import (
     LockTarget,
     holder_cells,
@@ -103,7 +104,7 @@ def observe(name: str, limit: int | None, client: Client, output: str) -> None:
     Each line has "leads", the value, the fencing token and the lease, separated by tabs, or only "no leader".
     If the leader changes quickly, some changes may be skipped. Ctrl-C stops it.
     """
-    with until_stopped(limit), closing(client.observe(name, **FOLLOWING)) as leaders:
+    with until_stopped(limit), warnings_shown(), closing(client.observe(name, **FOLLOWING)) as leaders:
         for holder in islice(leaders, limit):
             if output == "json":
                 found = None if holder is None else holder.document

@@ -12,19 +12,13 @@ from math import inf
 
 import click
 
-from raftkv import Client, Item, RaftkvError, View
+from raftkv import Client, Item, View
 from raftkv.base.text import over_limit
-from raftkv.cli.coordination.supervision import (
-    Supervision,
-    begin_supervising,
-    supervision_options,
-    warn,
-    warnings_shown,
-)
+from raftkv.cli.client_log import warn, warnings_shown
+from raftkv.cli.coordination.supervision import Supervision, begin_supervising, supervision_options
 from raftkv.cli.options import ParentCommand, read_options, wait_time
 from raftkv.cli.output import Failure
 from raftkv.client.encoding import folder_prefix
-from raftkv.client.recipes.life_cycle import backoff_s
 
 # Linux starts no program with a longer environment variable.
 _MAX_VARIABLE_BYTES = 128 << 10
@@ -66,7 +60,7 @@ def run_with_keys(
     """Run COMMAND with keys as environment variables.
 
     With --prefix config or config/, the key config/db/host becomes DB_HOST. COMMAND is restarted when the
-    keys change. It continues while no node answers, or the token has expired. Whoever can write the keys
+    keys change. It continues while no node answers, or access is denied. Whoever can write the keys
     controls it, for example through PATH.
 
     If two keys of a prefix give the same name, or a value has a NUL byte or over 128 KiB, COMMAND isn't
@@ -81,8 +75,6 @@ def run_with_keys(
         folders = [
             _Folder(each, stack.enter_context(client.view(each))) for each in map(folder_prefix, prefixes)
         ]
-        for folder in folders:
-            stack.callback(folder.close)
         stack.enter_context(warnings_shown())
         wanted = _Variables(folders, settle_s)
         while True:
@@ -101,36 +93,17 @@ def run_with_keys(
 
 
 class _Folder:
-    """Follows the keys below one prefix. After an error, it keeps its last ``items`` and tries again."""
+    """The keys below one prefix, as they were last seen."""
 
     def __init__(self, prefix: str, view: View) -> None:
         self.prefix, self._view = prefix, view
-        self._changes = view.changes()
-        self.items = next(self._changes)
-        self._failures, self._next_try_s = 0, 0.0
+        self.items = view.copy()
         if not self.items:
             warn(f"Warning: there are no keys below {prefix!r}")
 
     def maybe_update(self) -> bool:
-        if time.monotonic() < self._next_try_s:
-            return False
-        try:
-            if self._next_try_s:
-                self._view.start()
-                self._changes, self._next_try_s = self._view.changes(), 0.0
-            items = self._changes.poll(0)
-        except RaftkvError as error:
-            self._failures += 1
-            self._next_try_s = time.monotonic() + backoff_s(self._failures)
-            warn(f"The command keeps its variables: can't follow {self.prefix!r}: {error}")
-            return False
-        if items is None or items == self.items:
-            return False
-        self.items, self._failures = items, 0
-        return True
-
-    def close(self) -> None:
-        self._changes.close()
+        former, self.items = self.items, self._view.copy()
+        return self.items != former
 
 
 class _Variables:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import sys
 import time
-from collections.abc import Callable
 from concurrent.futures import wait
 from contextlib import suppress
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ import click
 
 from raftkv import Client, LockHeld, LockLost, NoSuchLease, RaftkvError
 from raftkv.base.threads import in_background
+from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandNotStarted,
@@ -25,20 +25,15 @@ from raftkv.cli.coordination.supervision import (
     begin_supervising,
     run_while_valid,
     supervision_options,
-    warn,
 )
 from raftkv.cli.options import combined, ttl_option, wait_time
 from raftkv.cli.output import Failure, print_json, print_rows, printable
 from raftkv.cli.signals import end_on_sigterm
 from raftkv.client.encoding import key_bytes
-from raftkv.client.recipes.base import is_temporary
-from raftkv.client.recipes.life_cycle import backoff_s
 from raftkv.client.results import Holder, LockInfo
+from raftkv.client.setbacks import Setbacks
 from raftkv.client.sync.calls import Elections, Locks
 from raftkv.client.sync.locks import KeptLease
-
-# The longest pause between attempts to queue again.
-_LONGEST_PAUSE_S = 10.0
 
 # How often a waiting process checks its lease.
 _CHECK_S = 0.05
@@ -127,7 +122,8 @@ def run_while_held(
         was_lost = False
         try:
             lease.start()
-            held = waiter.acquire_while_alive(lease)
+            with warnings_shown():
+                held = waiter.acquire_while_alive(lease)
 
             # NB: the name RAFTKV_LEASE would set --lease for every raftkv put that the command runs.
             variables = {
@@ -165,7 +161,8 @@ def wait_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes)
     """Wait for ``target``. ``lease`` outlives this process, so giving up includes leaving the queue."""
     end_on_sigterm()
     try:
-        return _Waiter(target, value, wait_s).acquire(lease)
+        with warnings_shown():
+            return target.acquire(lease, value, wait_s)
     except (LockHeld, KeyboardInterrupt, SystemExit):
         try:
             if wait_s:
@@ -176,30 +173,23 @@ def wait_with_lease(target: LockTarget, lease: int, wait_s: float, value: bytes)
 
 
 class _Waiter:
-    """Waits for a lock through outages and expired tokens, once the cluster has answered.
-
-    An error before the first answer is more likely a mistake in the options, so it is raised.
-    """
+    """Waits for a lock with one lease after the other, for as long as ``wait_s`` allows."""
 
     def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
         self._target, self._value, self._wait_s = target, value, wait_s
-        self._deadline_s = time.monotonic() + wait_s
-        self._was_answered = False
-        self._failures = 0
-
-    @property
-    def _left_s(self) -> float:
-        return max(0.0, self._deadline_s - time.monotonic())
+        self._setbacks = Setbacks(str(target), time.monotonic, {})
+        self._setbacks.deadline = time.monotonic() + wait_s
 
     def acquire_while_alive(self, lease: KeptLease) -> Holder:
         """Wait for the lock, and say so on a terminal. Raises ``LockLost`` as soon as the lease is lost."""
-        self._was_answered, self._failures = True, 0
+        self._setbacks.waits_at_start = True
         if self._wait_s and sys.stderr.isatty():
             with suppress(LockHeld):
                 return self._target.acquire(lease.id, self._value, 0)
             limit = "" if self._wait_s == inf else f", for up to {self._wait_s:g} s"
             warn(f"Waiting for {self._target}{limit}")
-        waiting = in_background(self.acquire, lease.id, lambda: lease.lost)
+        left_s = max(0.0, self._setbacks.deadline - time.monotonic())
+        waiting = in_background(self._target.acquire, lease.id, self._value, left_s)
         while not (waiting.done() or lease.lost):
             wait([waiting], _CHECK_S)
 
@@ -208,25 +198,11 @@ class _Waiter:
             raise LockLost(f"the place in the queue for {self._target} was lost: {lease.why_lost}")
         return waiting.result()
 
-    def acquire(self, lease: int, is_lost: Callable[[], bool] = lambda: False) -> Holder:
-        """Wait for the lock, and retry after temporary errors. The lease keeps its place in the queue."""
-        target = self._target
-        if self._wait_s and not self._was_answered:
-            with suppress(LockHeld):
-                target.acquire(lease, self._value, 0)
-            self._was_answered = True
-        while True:
-            try:
-                return target.acquire(lease, self._value, self._left_s)
-            except RaftkvError as error:
-                if isinstance(error, NoSuchLease) or is_lost():
-                    raise
-                self.pause_after(error)
-
     def pause_after(self, error: RaftkvError) -> None:
         """Wait before the next attempt. Raises ``error`` if no further attempt should be made."""
-        if not (self._was_answered and self._left_s and is_temporary(error)):
-            raise error
-        self._failures += 1
-        warn(f"Still waiting for {self._target}, after an error: {error}")
-        time.sleep(min(self._left_s, backoff_s(self._failures, longest_s=_LONGEST_PAUSE_S)))
+        # Only a waiter that was accepted can lose its place.
+        if isinstance(error, LockLost | NoSuchLease):
+            self._setbacks.has_started = True
+        with warnings_shown():
+            pause_s = self._setbacks.outlast(error)
+        time.sleep(pause_s)

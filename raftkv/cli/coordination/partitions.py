@@ -11,6 +11,7 @@ import click
 
 from raftkv import Client
 from raftkv.base.text import ranges
+from raftkv.cli.client_log import warnings_shown
 from raftkv.cli.options import limit_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, print_json, print_rows, printable, show_rows
 from raftkv.cli.signals import until_stopped
@@ -117,6 +118,7 @@ def _entry(number: int, owner: Holder | None) -> dict[str, Any]:
 def _watch(client: Client, name: str, limit: int | None, output: str) -> None:
     with (
         until_stopped(limit),
+        warnings_shown(),
         client.view(prefix_of("partitions", name)) as view,
         view.changes() as states,
     ):

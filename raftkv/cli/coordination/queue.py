@@ -13,6 +13,7 @@ import click
 
 from raftkv import Client, DeadLetter, Job, JobLost, PermissionDenied
 from raftkv.base.text import rough_age
+from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandPrevented,
@@ -20,8 +21,6 @@ from raftkv.cli.coordination.supervision import (
     begin_supervising,
     run_job,
     supervision_options,
-    warn,
-    warnings_shown,
 )
 from raftkv.cli.options import (
     ParentCommand,

@@ -16,15 +16,9 @@ import click
 
 from raftkv import Client, Instance, RaftkvError
 from raftkv.base.threads import in_background
+from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.health_check import HealthCheck, Probe, command_probe, http_probe, tcp_probe
-from raftkv.cli.coordination.supervision import (
-    MIN_TTL_S,
-    Supervision,
-    begin_supervising,
-    supervision_options,
-    warn,
-    warnings_shown,
-)
+from raftkv.cli.coordination.supervision import MIN_TTL_S, Supervision, begin_supervising, supervision_options
 from raftkv.cli.data.watch import FOLLOWING
 from raftkv.cli.options import (
     ParentCommand,
@@ -47,16 +41,15 @@ from raftkv.cli.output import (
 )
 from raftkv.cli.signals import until_stopped
 from raftkv.client.encoding import key_bytes, key_text
-from raftkv.client.errors import is_outage
-from raftkv.client.recipes.life_cycle import backoff_s
+from raftkv.client.setbacks import Setbacks
 from raftkv.client.sync.locks import KeptLease
 
 COLUMNS = ("id", "address", "lease", "meta")
 STYLES = {"id": "cyan", "address": "green"}
 COLOURS = {"added": "green", "removed": "red", "changed": "yellow"}
 
-# The longest pause between attempts to register again.
-_LONGEST_PAUSE_S = 10.0
+# An instance is registered at most once in this time.
+_PAUSE_S = 0.5
 
 name_argument = click.argument("name", callback=nonempty_name)
 
@@ -229,8 +222,9 @@ class _Listing:
         self._client, self._name, self._entry = client, name, entry
         self._check, self._relist, self._ttl_s = check, relist, max(MIN_TTL_S, ttl_s)
         self.lease: KeptLease | None = None
-        self._was_listed = False
-        self._failures, self._next_try_s = 0, 0.0
+        self._setbacks = Setbacks(f"the instance {entry['id']!r} of {name!r}", time.monotonic, {})
+        self._setbacks.waits_at_start = check is not None
+        self._next_try_s = 0.0
 
     @property
     def next_try_in_s(self) -> float | None:
@@ -253,14 +247,15 @@ class _Listing:
             raise Failure(f"lease {lease.id} has ended, so the command was stopped")
         elif (lease is None or lease.lost) and time.monotonic() >= self._next_try_s:
             try:
-                self.lease, self._was_listed, self._failures = self._register(), True, 0
+                self.lease = self._register()
             except RaftkvError as error:
-                may_pass = self._check is not None and is_outage(error)
-                if not (self._was_listed or may_pass):
-                    raise
-                self._failures += 1
-                warn(f"currently not registered: {error}")
-            self._next_try_s = time.monotonic() + backoff_s(self._failures, longest_s=_LONGEST_PAUSE_S)
+                # No error stops a command that is running.
+                setbacks = self._setbacks
+                pause_s = setbacks.note(error) if setbacks.has_started else setbacks.outlast(error)
+            else:
+                self._setbacks.succeeded()
+                pause_s = _PAUSE_S
+            self._next_try_s = time.monotonic() + pause_s
 
     def close(self) -> None:
         """Remove the instance from the service's list."""
@@ -310,7 +305,11 @@ def watch_service(name: str, limit: int | None, client: Client, output: str) -> 
     --output json prints all instances after each change. Ctrl-C stops it.
     """
     before: dict[str, tuple[str, ...]] = {}
-    with until_stopped(limit), closing(client.follow_instances(name, **FOLLOWING)) as states:
+    with (
+        until_stopped(limit),
+        warnings_shown(),
+        closing(client.follow_instances(name, **FOLLOWING)) as states,
+    ):
         for instances in islice(states, limit):
             if output == "json":
                 print_json({"event": "instances", **instances.document})

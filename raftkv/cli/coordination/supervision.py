@@ -3,11 +3,9 @@
 from __future__ import annotations
 
 import functools
-import logging
 import signal
 import time
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from math import inf
 from typing import IO, TYPE_CHECKING, Any, Protocol
@@ -68,28 +66,6 @@ def begin_supervising(stop: Callable[[], object] | None = None) -> None:
     else:
         signal.signal(signal.SIGTERM, SigtermHandler(stop))
     reap_orphans()
-
-
-def warn(message: str) -> None:
-    """Print a warning. Errors are ignored, because a closed stderr must not end the supervision."""
-    with suppress(OSError):
-        click.echo(message, err=True)
-
-
-class _Warnings(logging.Handler):
-    def emit(self, record: logging.LogRecord) -> None:
-        warn(record.getMessage())
-
-
-@contextmanager
-def warnings_shown() -> Iterator[None]:
-    """Print the client's warnings, such as outages and failed runs, which don't end this process."""
-    logger, handler = logging.getLogger("raftkv.client"), _Warnings(logging.WARNING)
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
 
 
 # -- a command that needs a lease ---------------------------------------------------------------------------

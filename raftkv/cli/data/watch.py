@@ -9,7 +9,8 @@ from typing import Any
 import click
 
 from raftkv import Client, Event
-from raftkv.cli.options import PATIENCE_S, limit_option, moment_option, raw_bytes, read_options
+from raftkv.cli.client_log import warnings_shown
+from raftkv.cli.options import limit_option, moment_option, raw_bytes, read_options
 from raftkv.cli.output import Failure, on_terminal, print_json, printable
 from raftkv.cli.prefixes import PrefixCommand, prefix_option
 from raftkv.cli.signals import until_stopped
@@ -24,7 +25,7 @@ def _say_that_it_moved(why: str) -> None:
         click.echo(f"{why}. Continuing at another node", err=True)
 
 
-FOLLOWING: dict[str, Any] = {"patience": PATIENCE_S, "on_moved": _say_that_it_moved}
+FOLLOWING: dict[str, Any] = {"on_moved": _say_that_it_moved}
 """The options of a stream that a command follows."""
 
 
@@ -57,7 +58,7 @@ def watch(
     changes = client.watch(
         key, prefix=prefix if key is None else None, from_revision=first, previous=prev, **FOLLOWING
     )
-    with until_stopped(limit), closing(changes):
+    with until_stopped(limit), warnings_shown(), closing(changes):
         try:
             for event in islice(changes, limit):
                 _print(event, output)

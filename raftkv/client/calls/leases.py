@@ -16,7 +16,8 @@ from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Runtime, Signal, cut_short
-from raftkv.errors import NoSuchLease, RaftkvError, Unauthenticated
+from raftkv.client.setbacks import Setbacks, is_temporary
+from raftkv.errors import NoSuchLease, RaftkvError
 
 T = TypeVar("T")
 
@@ -40,6 +41,8 @@ class LeaseCalls(Protocol):
     async def revoke(self, lease: int, *, timeout: Duration | None = None) -> DeleteResult: ...
 
     def _releasing(self) -> AbstractAsyncContextManager[None]: ...
+
+    def _setbacks_of(self, what: str) -> Setbacks: ...
 
 
 class AsyncKeptLease(Background):
@@ -201,6 +204,10 @@ class AsyncKeptLease(Background):
         self._note_end()
 
     async def _keep(self, lease: int, sent: float) -> None:
+        with self._calls._setbacks_of(f"the renewal of lease {lease}") as setbacks:
+            await self._renew(lease, sent, setbacks)
+
+    async def _renew(self, lease: int, sent: float, setbacks: Setbacks) -> None:
         # NB: times count from the request, not from its response. Otherwise the delays of two renewals would
         # add up.
         due, cluster = sent + self.ttl_s / _RENEWALS, self._calls.cluster_id
@@ -223,9 +230,12 @@ class AsyncKeptLease(Background):
                     self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {error}")
                     return
 
-                # Rejected credentials get a longer pause, because replacing a token takes a while.
-                is_rejected = isinstance(error, Unauthenticated)
-                due = time.monotonic() + max(_MIN_PAUSE_S, self.ttl_s / 10 if is_rejected else 0.0)
+                # The pauses depend on the TTL. A refusal gets a longer one, because a person must correct it.
+                pause_s = _MIN_PAUSE_S
+                if not is_temporary(error):
+                    setbacks.note(error)
+                    pause_s = max(pause_s, self.ttl_s / 10)
+                due = time.monotonic() + pause_s
             except RuntimeError as error:
                 # The client was closed.
                 self._lose(f"the lease can't be renewed: {error}")
@@ -234,6 +244,7 @@ class AsyncKeptLease(Background):
                 if self._calls.cluster_id != cluster:
                     self._lose("the cluster was restored from a backup or recovered")
                     return
+                setbacks.succeeded()
                 self._valid_until, due = sent + self.ttl_s, sent + self.ttl_s / _RENEWALS
 
     async def __aexit__(

@@ -6,21 +6,27 @@ Most programs use ``client.lock`` and ``client.campaign`` instead, which do all 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Any
 
 from raftkv.base import durations
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Data, data_bytes, field, name_path
+from raftkv.client.errors import is_outage
 from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_lock_entry, read_lock_info
-from raftkv.errors import LockHeld
+from raftkv.client.setbacks import Setbacks
+from raftkv.errors import LockHeld, NoSuchLease, RaftkvError
+
+# The first request of a wait is short. Its answer tells a refusal at the start from a later one.
+_FIRST_WAIT_S = 0.25
 
 
 class AsyncLocks(Calls):
     """``client.locks``: leases wait for a lock in order, and the first one holds it."""
 
-    _path = "/v1/locks"
+    _path, _what = "/v1/locks", "lock"
 
     async def acquire(
         self,
@@ -55,7 +61,11 @@ class AsyncLocks(Calls):
         path = name_path(self._path, name)
         fields = field("value", data_bytes(value)) | ({} if limit is None else {"limit": limit})
         wait_s = durations.limit(timeout if wait is None else wait)
-        return read_lock_entry(await acquired(self._caller, path, lease, wait_s, fields, timeout=timeout))
+        with self._caller.setbacks_of(f"the {self._what} {name!r}") as setbacks:
+            granted = await acquired(
+                self._caller, path, lease, wait_s, fields, timeout=timeout, setbacks=setbacks
+            )
+        return read_lock_entry(granted)
 
     async def release(self, name: str, lease: int, *, timeout: Duration | None = None) -> DeleteResult:
         """Leave the queue. If the lease was the first, the next one takes over.
@@ -78,7 +88,7 @@ class AsyncLocks(Calls):
 class AsyncElections(AsyncLocks):
     """``client.elections``: an election is a lock whose holder is the leader, and publishes a value."""
 
-    _path = "/v1/elections"
+    _path, _what = "/v1/elections", "leadership of"
 
     async def info(self, name: str, *, timeout: Duration | None = None) -> LockInfo:
         """Read the leader, and how many candidates wait.
@@ -125,27 +135,41 @@ async def acquired(
     fields: Mapping[str, object],
     *,
     timeout: Duration | None,
+    setbacks: Setbacks,
 ) -> dict[str, Any]:
     """Wait until ``lease`` holds the lock or leadership at ``path``.
 
     Returns the response, with ``fencing_token`` and ``key``. ``fields`` are further fields of the request.
-    Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``.
+    Raises ``LockHeld`` after ``wait_s``, and ``NoSuchLease``. Other errors are left to ``setbacks``.
 
     NB: the lease keeps its entry, also after an error. To give up, revoke or release it.
     """
     runtime = caller.runtime
-    deadline = float("inf") if wait_s is None else runtime.time() + wait_s
+    deadline = setbacks.deadline = float("inf") if wait_s is None else runtime.time() + wait_s
 
     # No idempotency key is needed, because a repeated request finds the entry of its lease.
     request = json_request("POST", path, {"lease": lease, **fields})
     if wait_s != 0:
         request = request._replace(query=query_of(keep_place=True), polls=True)
+
+    # If the cluster has never answered this client, the endpoints are probably wrong.
+    setbacks.waits_at_start |= bool(caller.cluster.id)
+    has_queued, longest_s = False, _FIRST_WAIT_S
     while True:
+        left_s = max(0.0, deadline - runtime.time())
         try:
-            return await caller.json(request._replace(wait_s=max(0.0, deadline - runtime.time())), timeout)
+            return await caller.json(request._replace(wait_s=min(left_s, longest_s)), timeout)
         except LockHeld:
             if runtime.time() >= deadline:
                 raise
+            has_queued, longest_s = True, inf
+            setbacks.succeeded()
+        except RaftkvError as error:
+            # Another lease may be accepted where this one is not, so the caller decides about these errors.
+            if isinstance(error, NoSuchLease) or not (has_queued or is_outage(error)):
+                raise
+            longest_s = _FIRST_WAIT_S
+            await runtime.sleep(setbacks.outlast(error))
 
 
 def proclamation(path: str, lease: int, value: bytes) -> Request:

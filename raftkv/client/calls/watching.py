@@ -9,7 +9,7 @@ from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
 from raftkv.base.durations import Duration
-from raftkv.client.encoding import key_text, read_field
+from raftkv.client.encoding import key_bytes, key_text, read_field
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
 from raftkv.client.requests import Query, query_of
@@ -49,7 +49,8 @@ class AsyncWatch:
         self._runtime, self._iterate = caller.runtime, iterate
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
-        self._follow = partial(follow, caller, "/v1/watch", query, start=begin, **options)
+        what = f"the watch of {key_text(key_bytes(query[0][1]))!r}"
+        self._follow = partial(follow, caller, what, "/v1/watch", query, start=begin, **options)
         self._received = self._read(self._follow())
 
         # This holds the events that ``start`` has already received.
@@ -76,9 +77,13 @@ class AsyncWatch:
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
         if not self._has_start:
-            if timeout is not None:
-                self._received = self._read(self._follow(timeout=timeout))
-            self._first.append(await anext(self._received))
+            await self._open(timeout)
+
+    async def _open(self, timeout: Duration | None) -> None:
+        """Waits until a node has accepted the watch."""
+        if timeout is not None:
+            self._received = self._read(self._follow(timeout=timeout))
+        self._first.append(await anext(self._received))
 
     async def _read(self, groups: AsyncGenerator[EventGroup]) -> AsyncGenerator[tuple[Event, ...]]:
         async with aclosing(groups):

@@ -8,9 +8,8 @@ from enum import StrEnum
 
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.logs import logger
-from raftkv.errors import Unauthenticated
-
-_RENEWAL_MS = 1000
+from raftkv.client.setbacks import Setbacks
+from raftkv.errors import RaftkvError, Unauthenticated
 
 
 class ConnectionState(StrEnum):
@@ -34,6 +33,7 @@ class Availability:
         self.state = self._notified = ConnectionState.UNKNOWN
         self.answers = 0
         self.listeners: list[Callable[[ConnectionState], object]] = []
+        self.setbacks: dict[Setbacks, RaftkvError] = {}
         self._reason = ""
         # These two flags are about the client's credentials.
         self._was_accepted = self._is_rejected = False
@@ -42,6 +42,7 @@ class Availability:
         notify_after_fork(self)
 
     def after_fork(self) -> None:
+        self.setbacks.clear()
         self._notifying = threading.Lock()
 
     def answered(self) -> None:
@@ -58,11 +59,8 @@ class Availability:
     def rejected(self, error: Unauthenticated) -> None:
         """Records that a node has rejected the credentials.
 
-        If they were valid before, they may be renewed, so the error gets a time for a retry. If they never
-        were, nothing is logged, because the call's error says enough.
+        If they never were valid, nothing is logged, because the call's error says enough.
         """
-        if self._was_accepted:
-            error.retry_after_ms = _RENEWAL_MS
         if self._was_accepted and not self._is_rejected:
             self._is_rejected = True
             logger.warning(

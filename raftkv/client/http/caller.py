@@ -33,6 +33,7 @@ from raftkv.client.http.tls import Tls, TlsSettings
 from raftkv.client.http.transport import Foreign, NoReply, NotSent, Response, Stale, Transport
 from raftkv.client.requests import Query, Reply, Request, read_error
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.setbacks import Setbacks
 from raftkv.errors import KeyReleased, Outcome, RaftkvError, WrongCluster
 
 if TYPE_CHECKING:
@@ -95,6 +96,10 @@ class Caller:
     def idempotent(self) -> bool:
         """Whether writes get an idempotency key of the client's own."""
         return self._keys is not None
+
+    def setbacks_of(self, what: str) -> Setbacks:
+        """Returns a new record of errors for something that lasts, which is named ``what`` in the log."""
+        return Setbacks(what, self.runtime.time, self.availability.setbacks)
 
     async def call(self, request: Request, timeout: Duration | None = None) -> Reply:
         """Sends a request, and returns the first successful response. Raises ``RaftkvError``.

@@ -8,7 +8,6 @@ that was delivered. So there are no duplicates, and no partial revisions.
 
 from __future__ import annotations
 
-import random
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import aclosing, closing
 from dataclasses import dataclass
@@ -23,8 +22,7 @@ from raftkv.client.http.retries import above_zero
 from raftkv.client.http.transport import Response
 from raftkv.client.logs import logger
 from raftkv.client.requests import Query, Request
-from raftkv.client.runtime.interface import Runtime
-from raftkv.errors import RaftkvError, Unauthenticated
+from raftkv.errors import RaftkvError, RevisionCompacted
 
 # A restored cluster has always compacted this event id, so the client reads everything again.
 _COMPACTED_EVENT_ID = "0"
@@ -32,9 +30,6 @@ _COMPACTED_EVENT_ID = "0"
 # After this long without any data, heartbeats included, the stream moves to another node.
 _STALL_S = 30.0
 _PAUSES_S = (0.0, 0.05, 0.1, 0.2, 0.5)
-
-# These pauses apply while the credentials are rejected.
-_REJECTED_PAUSES_S = (0.5, 1.0, 2.0, 5.0, 10.0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -79,6 +74,7 @@ class _Opened(NamedTuple):
 
 async def follow(
     caller: Caller,
+    what: str,
     path: str,
     query: Query = (),
     *,
@@ -93,12 +89,11 @@ async def follow(
     ``start`` is a part of the query that is sent until there is an id to resume from. Unless ``has_ids``,
     each event is a complete state, and is left out if it equals the one before.
 
-    Raises ``RaftkvError`` for an error that every node would return, and for an event ``compacted``. Raises
-    the same if the cluster was restored, because old ids mean nothing there. Also raises it if no node
-    accepts the request within the timeout, or later within ``patience``. ``on_moved`` is called
-    with the reason when the stream moves to another node.
+    Raises ``RaftkvError`` for an event ``compacted``, and if the cluster was restored, because old ids mean
+    nothing there. Also raises it if no node accepts the request within the timeout, or later within
+    ``patience``. ``on_moved`` is called with the reason when the stream moves to another node.
 
-    Credentials that expire after the stream has begun count as an outage: they may be renewed.
+    Once the stream has begun, it outlasts refusals by the rule in ``setbacks``, under the name ``what``.
     """
     timeout_s = caller.timeout_s if timeout is None else above_zero(timeout)
     patience_s = float("inf") if patience is None else seconds(patience)
@@ -155,29 +150,30 @@ async def follow(
             reason = error.detail
         logger.debug("A stream leaves %s: %s", endpoint, reason)
         on_moved(reason)
-        request = request._replace(wait_s=max(0.0, patience_s - timeout_s))
         endpoints = caller.discovery.endpoints_for(request)
         endpoints.leave(endpoint)
         caller.discovery.refresh()
         await caller.runtime.sleep(_PAUSES_S[min(breaks // len(endpoints), len(_PAUSES_S) - 1)])
         breaks += 1
-        endpoint, response, cluster, last_id = await _once_accepted(caller.runtime, connect, patience_s)
+        endpoint, response, cluster, last_id = await _reconnect(caller, what, connect, patience_s)
 
 
-async def _once_accepted(
-    runtime: Runtime, connect: Callable[[], Awaitable[_Opened]], patience_s: float
+async def _reconnect(
+    caller: Caller, what: str, connect: Callable[[], Awaitable[_Opened]], patience_s: float
 ) -> _Opened:
-    """Repeat ``connect`` while the credentials are rejected, for up to ``patience_s``."""
-    deadline, rejections = runtime.time() + patience_s, 0
-    while True:
-        try:
-            return await connect()
-        except Unauthenticated:
-            pause_s = _REJECTED_PAUSES_S[min(rejections, len(_REJECTED_PAUSES_S) - 1)]
-            if runtime.time() + pause_s > deadline:
+    """Repeats ``connect`` for up to ``patience_s``."""
+    with caller.setbacks_of(what) as setbacks:
+        setbacks.has_started, setbacks.deadline = True, caller.runtime.time() + patience_s
+        while True:
+            try:
+                opened = await connect()
+            except RevisionCompacted:
                 raise
-        rejections += 1
-        await runtime.sleep(pause_s * random.uniform(0.75, 1.0))  # noqa: S311
+            except RaftkvError as error:
+                await caller.runtime.sleep(setbacks.outlast(error))
+            else:
+                setbacks.succeeded()
+                return opened
 
 
 def _raise_if_compacted(group: EventGroup) -> None:

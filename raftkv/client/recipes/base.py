@@ -11,12 +11,11 @@ from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import LeaseCalls
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key
-from raftkv.client.errors import LeaseLost, is_outage
 from raftkv.client.operations import Txn
 from raftkv.client.recipes.view import ViewCalls
 from raftkv.client.requests import Consistency
 from raftkv.client.results import Item, LeaseInfo, Page, ReadResult, TxnResult
-from raftkv.errors import NoSuchLease, NotHolder, RaftkvError, RevisionCompacted
+from raftkv.errors import RevisionCompacted
 
 logger = logging.getLogger("raftkv.client.recipes")
 _LONGEST_POLL_S = 3600
@@ -88,12 +87,6 @@ def prefix_of(kind: str, name: str) -> str:
     if not name or {"{", "}", "\0"} & set(name):
         raise ValueError(f"a name of {kind} has at least one character, and no braces or NUL: {name!r}")
     return f"{kind}/{{{name}}}/"
-
-
-def is_temporary(error: RaftkvError) -> bool:
-    """Whether a recipe may begin again with a new lease. Other errors, such as denied access, would recur."""
-    ended = LeaseLost | NoSuchLease | NotHolder | RevisionCompacted
-    return isinstance(error, ended) or is_outage(error)
 
 
 async def until_changed(

@@ -10,8 +10,9 @@ from collections.abc import Awaitable, Callable
 from math import inf
 
 from raftkv.client.calls.cluster import NodeStatus
-from raftkv.client.recipes.base import is_temporary, logger
+from raftkv.client.recipes.base import logger
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.setbacks import is_temporary
 from raftkv.errors import NoQuorum, RaftkvError
 
 # The members' clocks may be set, and this host's monotonic clock stands still while it is suspended.

@@ -20,10 +20,11 @@ from raftkv.client.operations import Compare, CreateRevision, Delete, Operation,
 from raftkv.client.recipes.base import RecipeCalls, logger
 from raftkv.client.recipes.clock import ClusterClock
 from raftkv.client.recipes.lease_pool import LeasePool
-from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, backoff_s, is_failure
+from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, is_failure
 from raftkv.client.recipes.prefetch import JobRequest, Prefetch
 from raftkv.client.recipes.queue_keys import CLAIM, JobKey, QueueKeys, checked_delay_s
 from raftkv.client.results import Item, OpResult, TxnResult
+from raftkv.client.setbacks import backoff_s
 from raftkv.errors import Outcome, QuotaExceeded, RaftkvError, TooCostly
 
 _LONGEST_BACKOFF_S = 3600.0

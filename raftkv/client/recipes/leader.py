@@ -11,14 +11,16 @@ from typing import Any, NoReturn
 
 from raftkv.base.durations import Duration
 from raftkv.base.signatures import signature_of
-from raftkv.client.recipes.base import is_temporary, logger
-from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, backoff_s, seconds_of_limit
+from raftkv.client.recipes.base import logger
+from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.setbacks import Setbacks, backoff_s
 from raftkv.errors import RaftkvError
 
+Work = Callable[[AsyncLeadership, Setbacks], Awaitable[BaseException | None]]
+
 _PAUSE_S = 1.0
-_LONGEST_OUTAGE_PAUSE_S = 3.0
 
 # After a function has run for this long, its earlier failures no longer count.
 _HEALTHY_S = 60.0
@@ -28,13 +30,28 @@ async def lead(
     runtime: Runtime,
     activity: Activity,
     leadership: AsyncLeadership,
-    work: Callable[[AsyncLeadership], Awaitable[BaseException | None]],
+    work: Work,
 ) -> NoReturn:
     """Campaign, do ``work``, resign, and begin again. ``work`` returns the error of the user's function.
 
-    Raises ``Stopped``, and the cluster's errors that would recur.
+    ``work`` must tell its ``Setbacks`` when it has succeeded to begin. Raises ``Stopped``, and the cluster's
+    errors that aren't outlasted.
     """
-    failures = outages = 0
+    with leadership._caller.setbacks_of(str(leadership)) as setbacks:
+        setbacks.waits_at_start, leadership._campaign = True, setbacks
+        try:
+            await _lead(runtime, activity, leadership, work, setbacks)
+        except RaftkvError as error:
+            # The error of a background task is only seen when that is awaited.
+            if not runtime.has_threads:
+                logger.error("The campaign for %s has ended: %s", leadership, error)
+            raise
+
+
+async def _lead(
+    runtime: Runtime, activity: Activity, leadership: AsyncLeadership, work: Work, setbacks: Setbacks
+) -> NoReturn:
+    failures = 0
     while True:
         try:
             async with AsyncExitStack() as leading:
@@ -42,8 +59,8 @@ async def lead(
                 logger.info(
                     "This process has %s, with fencing token %d", leadership, leadership.fencing_token
                 )
-                began_s, outages = runtime.time(), 0
-                failure = await work(leadership)
+                began_s = runtime.time()
+                failure = await work(leadership, setbacks)
                 if runtime.time() - began_s > _HEALTHY_S or failure is None:
                     failures = 0
                 pause_s = _PAUSE_S
@@ -54,15 +71,7 @@ async def lead(
                     pause_s = backoff_s(failures, 2 * _PAUSE_S)
                     logger.error("The work for %s has failed: %r", leadership, failure, exc_info=failure)
         except RaftkvError as error:
-            if not is_temporary(error):
-                # The error of a background task is only seen when that is awaited.
-                if not runtime.has_threads:
-                    logger.error("The campaign for %s has ended: %s", leadership, error)
-                raise
-            if not activity.is_stopping:
-                logger.warning("Campaigning again for %s: %s", leadership, error)
-            outages += 1
-            pause_s = backoff_s(outages, _PAUSE_S, _LONGEST_OUTAGE_PAUSE_S)
+            pause_s = 0.0 if activity.is_stopping else max(_PAUSE_S, setbacks.outlast(error))
         await activity.pause(pause_s)
 
 
@@ -80,7 +89,8 @@ async def run_as_leader(
     """
     runtime, time_limit_s = life.runtime, seconds_of_limit(time_limit)
 
-    async def work(leadership: AsyncLeadership) -> BaseException | None:
+    async def work(leadership: AsyncLeadership, setbacks: Setbacks) -> BaseException | None:
+        setbacks.succeeded()
         stop = threading.Event() if runtime.has_threads else runtime.event()
 
         async def until_over() -> None:

@@ -18,7 +18,6 @@ Rules:
 from __future__ import annotations
 
 import inspect
-import random
 import sys
 import threading
 from collections import Counter
@@ -314,12 +313,6 @@ class Activity:
         if self._grace_ends < deadline:
             return Stopped(f"the grace period of {self.grace_s:g} s has ended")
         return TimeLimitExceeded(f"the time limit of {time_limit_s:g} s is exceeded")
-
-
-def backoff_s(failures: int, first_s: float = 1.0, longest_s: float = 60.0) -> float:
-    """Returns the delay after consecutive failures. It doubles from ``first_s``, with up to 25% of jitter."""
-    jitter = random.uniform(0.75, 1.0)  # noqa: S311
-    return min(longest_s, first_s * 2.0 ** min(failures - 1, 64)) * jitter
 
 
 def seconds_of_limit(time_limit: Duration | None) -> float | None:

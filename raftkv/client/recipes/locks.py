@@ -23,14 +23,10 @@ from raftkv.client.encoding import Data, data_bytes, field, name_path, read_fiel
 from raftkv.client.errors import LockLost
 from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare
-from raftkv.client.recipes.base import is_temporary, logger
-from raftkv.client.recipes.life_cycle import backoff_s
 from raftkv.client.recipes.spare_leases import SOON_S, LockLease, Spare, SpareLeases
 from raftkv.client.runtime.interface import Timeout, cut_short
-from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError, Unauthenticated
-
-# These are the first and the longest pause before a waiter queues again.
-_REQUEUE_PAUSES_S = (0.2, 3.0)
+from raftkv.client.setbacks import Setbacks
+from raftkv.errors import CrossShard, NoSuchLease, PermissionDenied, RaftkvError
 
 
 class Held:
@@ -62,8 +58,8 @@ class Held:
         self._value = None if value is None else data_bytes(value)
         self._kept: AsyncKeptLease | None = None
         self._token: int | None = None
-        # This says whether the current attempt to acquire the lock has begun to queue.
-        self._has_queued = False
+        # A campaign has one record of errors for all of its terms.
+        self._campaign: Setbacks | None = None
         # This is the key of the lock's entry.
         self._key = b""
         # This is the reason for the last loss, or "" if there was none.
@@ -148,7 +144,8 @@ class Held:
     async def acquire(self, *, timeout: Duration | None = None) -> int:
         """Wait until this client is the holder, as the beginning of its block does.
 
-        A waiter that loses its place, as in an outage, queues again until ``wait`` is over.
+        Once it is in the queue, it outlasts outages and refusals until ``wait`` is over. If it loses its
+        place, it queues again.
 
         Args:
             timeout: The time limit of each request, in seconds. None means the client's. If no ``wait`` is
@@ -172,54 +169,53 @@ class Held:
                 f"this object already holds {self} or waits for it: use one object for each task"
             )
         self._why_lost = ""
-        runtime, losses = self._caller.runtime, 0
-        wait_s = limit(timeout) if self._wait_s is None else self._wait_s
-        deadline = inf if wait_s is None else runtime.time() + wait_s
-        while True:
-            self._has_queued = False
-            try:
-                return await self._acquire_once(
-                    max(0.0, deadline - runtime.time()) if losses else wait_s, timeout
-                )
-            except RaftkvError as error:
-                has_lost_place = self._has_queued and isinstance(
-                    error, LockLost | NoSuchLease | Unauthenticated
-                )
-                if not (is_temporary(error) if losses else has_lost_place):
-                    raise
-                losses += 1
-                pause_s = backoff_s(losses, *_REQUEUE_PAUSES_S)
-                if runtime.time() + pause_s >= deadline:
-                    raise
-                if has_lost_place:
-                    logger.warning("Queueing again for %s: %s", self, error)
-            await runtime.sleep(pause_s)
+        if self._campaign is not None:
+            return await self._wait(self._campaign, timeout)
+        with self._caller.setbacks_of(str(self)) as setbacks:
+            token = await self._wait(setbacks, timeout)
+            setbacks.succeeded()
+        return token
 
-    async def _acquire_once(self, wait_s: float | None, timeout: Duration | None) -> int:
+    async def _wait(self, setbacks: Setbacks, timeout: Duration | None) -> int:
+        runtime = self._caller.runtime
+        wait_s = limit(timeout) if self._wait_s is None else self._wait_s
+        deadline = setbacks.deadline = inf if wait_s is None else runtime.time() + wait_s
+        while True:
+            try:
+                return await self._acquire_once(setbacks, wait_s, timeout)
+            except RaftkvError as error:
+                await runtime.sleep(setbacks.outlast(error))
+            wait_s = None if wait_s is None else max(0.0, deadline - runtime.time())
+
+    async def _acquire_once(self, setbacks: Setbacks, wait_s: float | None, timeout: Duration | None) -> int:
         if (spare := self._spares.take(self.name, seconds(self._ttl))) is not None:
             began_s = self._caller.runtime.time()
             try:
-                return await self._acquire(spare, wait_s, timeout)
+                return await self._acquire(setbacks, spare, wait_s, timeout)
             except (NoSuchLease, PermissionDenied, CrossShard):
                 # The spare lease was revoked, is used by another client, or belongs to no shard, so a new
                 # lease is tried. But a late error isn't the spare's fault: the request was accepted, and has
                 # waited.
                 if self._caller.runtime.time() - began_s > SOON_S:
                     raise
-        return await self._acquire(None, wait_s, timeout)
+        return await self._acquire(setbacks, None, wait_s, timeout)
 
-    async def _acquire(self, spare: Spare | None, wait_s: float | None, timeout: Duration | None) -> int:
+    async def _acquire(
+        self, setbacks: Setbacks, spare: Spare | None, wait_s: float | None, timeout: Duration | None
+    ) -> int:
         kept = self._kept = LockLease(
             self._caller, self._calls, self._spares, self.name, self._ttl, spare=spare
         )
         try:
             await kept.start(timeout=timeout)
-            self._has_queued = True
             value = this_process() if self._value is None else self._value
             path = name_path(self._path, self.name)
             fields = {**field("value", value), **self._sharing}
             granted = await unless_lost(
-                kept, lambda: acquired(self._caller, path, kept.id, wait_s, fields, timeout=timeout)
+                kept,
+                lambda: acquired(
+                    self._caller, path, kept.id, wait_s, fields, timeout=timeout, setbacks=setbacks
+                ),
             )
             if granted is None:
                 raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")

@@ -28,7 +28,7 @@ from typing import Protocol
 from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, starting
 from raftkv.client.encoding import Data, Key, data_bytes, key_bytes
-from raftkv.client.errors import LeaseLost, is_outage
+from raftkv.client.errors import LeaseLost
 from raftkv.client.operations import (
     Compare,
     CreateRevision,
@@ -47,11 +47,10 @@ from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.view import AsyncView, ViewCalls
 from raftkv.client.results import BatchResult, Holder, Item, PartitionChange, PutResult, TxnResult
 from raftkv.client.runtime.background import Background
-from raftkv.errors import BadRequest, ConditionFailed, NoSuchLease, RaftkvError
+from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
 from raftkv.kv.store.ring import shard_of, spread
 
 MAX_PARTITIONS = 1024
-_PAUSE_S = 0.2
 _TTL_SHARE_TO_FINISH = 1 / 3
 _NEVER = float("inf")
 
@@ -114,6 +113,9 @@ class AsyncPartitions(Background):
         self._view = AsyncView(life.runtime, calls, prefix_of("partitions", name))
         # Each step works on its own copy of the table, because another thread may change the view.
         self._table = PartitionTable(name, {})
+        self._setbacks = calls._setbacks_of(f"the partitions {name!r}")
+        # No step is tried before this time, even if the caller's waits are shorter than the pause.
+        self._next_try_at = -_NEVER
         self._kept: AsyncKeptLease | None = None
         self._owned: dict[int, int] = {}
         # These partitions were reported as lost, but stay owned until the next step.
@@ -225,7 +227,7 @@ class AsyncPartitions(Background):
     async def changed(self, timeout: Duration | None = None) -> PartitionChange | None:
         """Take one step of ``changes``: give up what the last step has lost, and wait for the next change.
 
-        While the cluster is unavailable, it keeps waiting.
+        While the cluster is unavailable or refuses this worker, it keeps waiting.
 
         Args:
             timeout: How long to wait, in seconds. None means no limit.
@@ -235,7 +237,7 @@ class AsyncPartitions(Background):
 
         Raises:
             BadRequest: Other workers use another number of partitions.
-            RaftkvError: A request failed for a reason that won't go away, such as a missing permission.
+            RaftkvError: A request failed for a reason that won't go away, such as a replaced cluster.
         """
         wait_s, self._away_since = limit(timeout), _NEVER
         try:
@@ -259,13 +261,15 @@ class AsyncPartitions(Background):
             try:
                 change = await self._step()
             except RaftkvError as error:
-                if not is_outage(error) and not isinstance(error, NoSuchLease):
-                    raise
-                await self._runtime.sleep(max(0.0, min(_PAUSE_S, deadline - time.monotonic())))
+                self._next_try_at = time.monotonic() + self._setbacks.outlast(error)
             else:
                 if change is not None:
                     return change
-                await self._reached(seen + 1, deadline)
+                if time.monotonic() < self._next_try_at:
+                    await self._pause(min(self._next_try_at, deadline))
+                else:
+                    self._setbacks.succeeded()
+                    await self._reached(seen + 1, deadline)
             if time.monotonic() >= deadline:
                 return None
 
@@ -286,6 +290,7 @@ class AsyncPartitions(Background):
         except BaseException:
             await self._runtime.clean_up(self.stop(timeout=timeout))
             raise
+        self._setbacks.succeeded()
         self._away_since = time.monotonic()
 
     async def stop(self, *, timeout: Duration | None = None) -> None:
@@ -295,6 +300,7 @@ class AsyncPartitions(Background):
             timeout: The time limit in seconds. None means the TTL.
         """
         self._owned = {}
+        self._setbacks.clear()
         await self._view.stop()
         kept, self._kept = self._kept, None
         if kept is not None:
@@ -327,7 +333,16 @@ class AsyncPartitions(Background):
         if until <= now and self._kept is not None:
             until = self._kept.valid_until
         with suppress(TimeoutError):
-            await self._view.wait_for(revision, max(0.0, min(until, deadline) - now))
+            await self._view._until(
+                lambda: self._view.revision >= revision, max(0.0, min(until, deadline) - now)
+            )
+
+    async def _pause(self, until: float) -> None:
+        """Sleeps after an error. That also ends when the worker must begin to finish."""
+        now = time.monotonic()
+        if self._safe_until > now:
+            until = min(until, self._safe_until)
+        await self._runtime.sleep(max(0.0, until - now))
 
     async def _step(self) -> PartitionChange | None:
         """Returns the next change to report, or None if this worker must wait for others."""
@@ -338,6 +353,8 @@ class AsyncPartitions(Background):
             if change is not None:
                 self._owned, self._ending = self._owned | change.gained, change.lost
                 return change
+            if time.monotonic() < self._next_try_at:
+                return None
             written: int | None = None
             # NB: ``me`` is from before the comparison, so a worker that joins again owns nothing.
             if me is None:

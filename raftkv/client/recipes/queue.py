@@ -31,7 +31,7 @@ from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.encoding import Data, data_bytes, key_text, whole_number
 from raftkv.client.errors import JobLost, LeaseLost, ResultsNotKept, Unreachable
 from raftkv.client.operations import Compare, Delete, GetRange, ModRevision, Operation, Txn, absent, exists
-from raftkv.client.recipes.base import RecipeCalls, is_temporary, logger, until_changed
+from raftkv.client.recipes.base import RecipeCalls, logger, until_changed
 from raftkv.client.recipes.clock import ClusterClock
 from raftkv.client.recipes.isolation import WorkerLock
 from raftkv.client.recipes.job import AsyncJob, DeadLetter, JobSource, is_cancelled, read_dead_letter
@@ -43,7 +43,6 @@ from raftkv.client.recipes.life_cycle import (
     LifeCycle,
     Stopped,
     TimeLimitExceeded,
-    backoff_s,
     seconds_of_limit,
 )
 from raftkv.client.recipes.prefetch import KEPT_S, Prefetch
@@ -58,10 +57,9 @@ from raftkv.client.recipes.queue_keys import (
     job_in,
 )
 from raftkv.client.results import DeleteResult, Event, Item, RangeResult, TxnResult
-from raftkv.errors import Outcome, RaftkvError, RevisionCompacted, TokenReused, TooCostly
+from raftkv.client.setbacks import Setbacks
+from raftkv.errors import Outcome, PermissionDenied, RaftkvError, RevisionCompacted, TokenReused, TooCostly
 
-_PAUSE_S = 0.2
-_LONGEST_PAUSE_S = 2.0
 _SHORTEST_WAIT_S = 0.001
 _PAGE_KEYS = 100
 _RECEIPT_WAIT_S = 0.25
@@ -261,7 +259,7 @@ class AsyncQueue:
         time_limit: Duration | None = None,
         grace: Duration | None = GRACE_S,
     ) -> None:
-        """Call a function for one job after the other, also through outages, until an orderly stop.
+        """Call a function for one job after the other, also through outages and refusals, until a stop.
 
         If the function returns, its job is acknowledged. If it raises an error, that is logged, and the job
         is retried after the queue's backoff. To work on several jobs at once, call this in several tasks or
@@ -275,14 +273,14 @@ class AsyncQueue:
                 treated as at its time limit, but the attempt doesn't count. None means no limit.
 
         Raises:
-            RaftkvError: The cluster has rejected the worker, for example for a missing permission.
+            RaftkvError: The cluster has rejected the worker at its start, as for a missing permission.
             RuntimeError: It is called again and again after a stop, as by ``while True``.
         """
         check_function(function, "job", is_blocking=False)
         time_limit_s = self._time_limit_s if time_limit is None else seconds_of_limit(time_limit)
-        async with self._loop(grace) as (activity, prefetch):
+        async with self._loop(grace) as (activity, prefetch, setbacks):
             while True:
-                async with self._next_job(activity, prefetch) as job:
+                async with self._next_job(activity, prefetch, setbacks) as job:
                     await _run(activity, prefetch, function, job, time_limit_s)
 
     @overload
@@ -309,7 +307,9 @@ class AsyncQueue:
         wait_s, timeout_s = limit(wait), limit(timeout)
         deadline = inf if wait_s is None else self._runtime.time() + wait_s
         async with self._within(None if wait_s is None or timeout_s is None else wait_s + timeout_s):
-            return await self._get_through_outages(deadline, timeout_s)
+            with self._new_setbacks() as setbacks:
+                setbacks.deadline = deadline
+                return await self._get_through_errors(setbacks, timeout_s)
 
     async def stats(self, *, timeout: Duration | None = None) -> QueueStats:
         """Count the jobs. This doesn't read all of them, so it is also quick for a long queue.
@@ -381,10 +381,10 @@ class AsyncQueue:
 
     async def __aiter__(self) -> AsyncIterator[AsyncJob]:
         task, is_prompt = self._runtime.current(), False
-        async with self._loop(GRACE_S) as (activity, prefetch):
+        async with self._loop(GRACE_S) as (activity, prefetch, setbacks):
             while True:
                 async with (
-                    self._next_job(activity, prefetch) as job,
+                    self._next_job(activity, prefetch, setbacks) as job,
                     activity.watching(job._take_away, self._time_limit_s),
                 ):
                     # Only a loop that came back at once after its last job is expected to do so again.
@@ -466,24 +466,26 @@ class AsyncQueue:
     # -- working -------------------------------------------------------------------------------------------
 
     @asynccontextmanager
-    async def _loop(self, grace: Duration | None) -> AsyncIterator[tuple[Activity, Prefetch]]:
+    async def _loop(self, grace: Duration | None) -> AsyncIterator[tuple[Activity, Prefetch, Setbacks]]:
         prefetch = Prefetch(
             self._life, self._worker_lock, lambda each: self._leave(each.lease, each.waiter, None)
         )
-        with self._life.activity(grace) as activity:
+        with self._life.activity(grace) as activity, self._new_setbacks() as setbacks:
             try:
-                yield activity, prefetch
+                yield activity, prefetch, setbacks
             except Stopped:
                 await self._leases.end_unused()
             finally:
                 await prefetch.close()
 
     @asynccontextmanager
-    async def _next_job(self, activity: Activity, prefetch: Prefetch) -> AsyncIterator[AsyncJob]:
+    async def _next_job(
+        self, activity: Activity, prefetch: Prefetch, setbacks: Setbacks
+    ) -> AsyncIterator[AsyncJob]:
         """Waits for a job, which holds the workers' lock until it or the block ends. Raises ``Stopped``."""
         worker_lock = self._worker_lock
         holder = object()
-        get = partial(self._get_through_outages, inf, None, prefetch)
+        get = partial(self._get_through_errors, setbacks, None, prefetch)
         try:
             while True:
                 job = await activity.idle(lambda: worker_lock.acquire(holder, get))
@@ -513,22 +515,33 @@ class AsyncQueue:
 
     # -- taking a job --------------------------------------------------------------------------------------
 
-    async def _get_through_outages(
-        self, deadline: float, timeout_s: float | None, prefetch: Prefetch | None = None
+    def _new_setbacks(self) -> Setbacks:
+        setbacks = self._calls._setbacks_of(f"a worker of the queue {self.name!r}")
+        setbacks.waits_at_start = True
+        return setbacks
+
+    async def _get_through_errors(
+        self, setbacks: Setbacks, timeout_s: float | None, prefetch: Prefetch | None = None
     ) -> AsyncJob | None:
-        failures = count(1)
         while True:
             try:
-                return await self._get(deadline, timeout_s, prefetch)
+                if prefetch is not None and not setbacks.has_started:
+                    await self._check_waiting()
+                job = await self._get(setbacks, timeout_s, prefetch)
             except RaftkvError as error:
-                left_s = deadline - self._runtime.time()
-                if not is_temporary(error) or left_s <= 0:
-                    raise
-            await self._runtime.sleep(min(left_s, backoff_s(next(failures), _PAUSE_S, _LONGEST_PAUSE_S)))
+                await self._runtime.sleep(setbacks.outlast(error))
+            else:
+                setbacks.succeeded()
+                return job
+
+    async def _check_waiting(self) -> None:
+        """Raises an error if a worker may not wait for jobs. In a busy queue, that would only show later."""
+        await until_changed(self._calls, self._keys.receipt(0), 0, _SHORTEST_WAIT_S)
 
     async def _get(
-        self, deadline: float, timeout_s: float | None, prefetch: Prefetch | None
+        self, setbacks: Setbacks, timeout_s: float | None, prefetch: Prefetch | None
     ) -> AsyncJob | None:
+        deadline = setbacks.deadline
         while True:
             await self._clock.read()
             ahead = None if prefetch is None else prefetch.take()
@@ -540,7 +553,7 @@ class AsyncQueue:
                 result = ahead.result if ahead else await self._ask(lease.id, waiter if waits else None)
                 item = await self._claimed(lease.id, result)
                 if item is None and result is not None and waits:
-                    item = await self._wait(lease.id, waiter, result.revision, deadline)
+                    item = await self._wait(lease.id, waiter, result.revision, setbacks)
 
                 # After an outage or a restore, the cluster may have kept a lease that no one renews. The job
                 # is released first, or each worker that has waited would use up one of its attempts.
@@ -550,10 +563,9 @@ class AsyncQueue:
                     await self._calls.revoke(lease.id)
                     lease.check()
             except BaseException as error:
-                was_interrupted = not isinstance(error, Exception)
-                await self._runtime.clean_up(
-                    self._leave(lease, waiter if was_interrupted else None, timeout_s)
-                )
+                # If only the wait is refused, a job that was just handed over can still be given back.
+                may_release = isinstance(error, PermissionDenied) or not isinstance(error, Exception)
+                await self._runtime.clean_up(self._leave(lease, waiter if may_release else None, timeout_s))
                 raise
             if item is None:
                 self._leases.give_back(lease)
@@ -577,16 +589,17 @@ class AsyncQueue:
             finally:
                 await lease.end(timeout_s)
 
-    async def _wait(self, lease: int, waiter: str, revision: int, deadline: float) -> Item | None:
+    async def _wait(self, lease: int, waiter: str, revision: int, setbacks: Setbacks) -> Item | None:
         """Waits for a job, and returns None at the deadline. The lease became a waiter at ``revision``."""
-        wait_s = max(0.0, min(_RECEIPT_WAIT_S, deadline - self._runtime.time()))
+        wait_s = max(0.0, min(_RECEIPT_WAIT_S, setbacks.deadline - self._runtime.time()))
         with suppress(RevisionCompacted):
             # A node that is behind only delays the job, so the poll needs no round of heartbeats.
             receipt = self._keys.receipt(lease)
             found = await self._calls.poll(receipt, since=revision, wait=wait_s, consistency="stale")
             if found is not None and found.item is not None and found.item.mod_revision > revision:
                 return job_in(found.item) or await self._handed_over(lease)
-        return await self._wait_in_line(lease, waiter, deadline)
+        setbacks.succeeded()
+        return await self._wait_in_line(lease, waiter, setbacks.deadline)
 
     async def _wait_in_line(self, lease: int, waiter: str, deadline: float) -> Item | None:
         keys, place = self._keys, self._keys.waiters + waiter

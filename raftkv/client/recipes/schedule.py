@@ -30,9 +30,10 @@ from raftkv.client.operations import Compare, Delete, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeCalls, logger, prefix_of
 from raftkv.client.recipes.clock import REFRESH_S, ClusterClock
 from raftkv.client.recipes.cron import Cron
-from raftkv.client.recipes.life_cycle import Activity, Stopped, backoff_s, seconds_of_limit
+from raftkv.client.recipes.life_cycle import Activity, Stopped, seconds_of_limit
 from raftkv.client.recipes.locks import AsyncLeadership, this_process
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.setbacks import Setbacks, backoff_s
 from raftkv.errors import RaftkvError
 
 Missed = Literal["once", "all", "skip"]
@@ -149,9 +150,10 @@ class Schedule:
         self._prefix = prefix_of("schedules", name)
         self.election = f"{self._prefix}leader"
 
-    async def work(self, activity: Activity, leadership: AsyncLeadership) -> None:
+    async def work(self, activity: Activity, leadership: AsyncLeadership, setbacks: Setbacks) -> None:
         """Runs the function at each instant. Only ``Stopped``, ``LockLost`` or a call's error ends this."""
         state, run = await activity.idle(partial(self._take_over, leadership))
+        setbacks.succeeded()
         while True:
             while run is not None and self._is_repeated(run):
                 delay_s = backoff_s(run["used"]) if run["used"] else 0.0

@@ -15,7 +15,6 @@ from raftkv.client.runtime.background import Background
 from raftkv.errors import RaftkvError
 
 SERVICES = "/v1/services"
-_PAUSE_S = 0.2
 
 
 def read_instances(service: str, document: Document) -> Listing[Instance]:
@@ -98,11 +97,13 @@ class AsyncRegistration(Background):
         self._kept = kept
 
     async def _stay_registered(self) -> None:
-        while self._kept is not None:
-            await self._kept.wait_lost()
-            while not self.listed:
-                try:
-                    await self._kept.stop()
-                    await self._register()
-                except RaftkvError:
-                    await self._runtime.sleep(_PAUSE_S)
+        with self._caller.setbacks_of(f"the instance {self.id!r} of {self.service!r}") as setbacks:
+            while self._kept is not None:
+                await self._kept.wait_lost()
+                while not self.listed:
+                    try:
+                        await self._kept.stop()
+                        await self._register()
+                    except RaftkvError as error:
+                        await self._runtime.sleep(setbacks.note(error))
+                setbacks.succeeded()

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import inspect
 import os
-from collections.abc import AsyncGenerator, Callable, Iterator, Mapping
-from contextlib import suppress
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
 from functools import partial
-from itertools import count
 from typing import Protocol, TypeVar, overload
 from weakref import WeakSet
 
@@ -17,19 +16,21 @@ from raftkv.client.encoding import Key, key_text
 from raftkv.client.errors import is_outage
 from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
-from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, backoff_s, seconds_of_limit
+from raftkv.client.recipes.changing_mapping import ChangingMapping
+from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, seconds_of_limit
 from raftkv.client.recipes.view_cache import ViewCache, ViewState
 from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Runtime, Signal, Task
+from raftkv.client.runtime.interface import Runtime, Signal, Task, cut_short
+from raftkv.client.setbacks import Setbacks, backoff_s, is_final, is_temporary
 from raftkv.errors import RaftkvError, RevisionCompacted
 
 OnChange = Callable[[dict[str, Item]], object]
 T = TypeVar("T")
 F = TypeVar("F", bound=OnChange)
 
-# These are the first and the longest pause before the keys are read again.
-_PAUSES_S = (0.2, 2.0)
+# If a revision hasn't arrived after this time, it probably hasn't changed any of the view's keys.
+_OVERDUE_S = 0.25
 
 
 class ViewCalls(Protocol):
@@ -43,15 +44,17 @@ class ViewCalls(Protocol):
         self, *, prefix: Key, from_revision: int, on_moved: Callable[[str], None] = ...
     ) -> AsyncWatch: ...
 
+    def _setbacks_of(self, what: str) -> Setbacks: ...
 
-class AsyncView(Background, Mapping[str, Item]):
+
+class AsyncView(Background, ChangingMapping):
     """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
 
     It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
     be slightly behind the cluster: to see your own write, call ``wait_for`` with its revision.
 
     It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
-    restored or recovered.
+    restored or recovered. Once it has started, no error ends it: see ``is_current``.
 
     Start it with ``async with``, or with ``start``. Before that, reading it raises ``RuntimeError``.
 
@@ -81,6 +84,8 @@ class AsyncView(Background, Mapping[str, Item]):
         # This says whether the items were inherited from the parent process.
         self._is_inherited = False
         self._is_connected = False
+        # ``start`` has opened this watch, and the view's task hasn't taken it yet.
+        self._first_watch: AsyncWatch | None = None
         # Each callback has its time limit, a task that calls it, and that task's ``Activity``.
         self._callbacks: list[tuple[OnChange, float | None]] = []
         self._calling: list[Task[None]] = []
@@ -89,6 +94,11 @@ class AsyncView(Background, Mapping[str, Item]):
         # This counts the changes of the items.
         self._changes = 0
         self._moved = Signal(self._runtime)
+        # A caller has waited too long for this revision, so the keys are to be read again.
+        self._overdue = 0
+        self._became_overdue = Signal(self._runtime)
+        # This is the error of the latest attempt to follow the keys, if only the program can correct it.
+        self._final_error: RaftkvError | None = None
         # The lock keeps other threads from copying half of a revision.
         self._lock = native_lock()
 
@@ -111,16 +121,6 @@ class AsyncView(Background, Mapping[str, Item]):
         """
         return self._is_connected and self._is_following
 
-    def __getitem__(self, key: Key) -> Item:
-        return self._items[key if isinstance(key, str) else key_text(key)]
-
-    def __iter__(self) -> Iterator[str]:
-        # The keys are copied, because they may change during the iteration.
-        return iter(list(self._items))
-
-    def __len__(self) -> int:
-        return len(self._items)
-
     @overload
     def value(self, key: Key, default: None = None) -> bytes | None: ...
     @overload
@@ -141,6 +141,9 @@ class AsyncView(Background, Mapping[str, Item]):
     async def wait_for(self, revision: int, timeout: Duration | None = None) -> None:
         """Wait until the view has reached a revision.
 
+        The view doesn't hear of a revision that has changed none of its keys. So if this takes more than a
+        quarter of a second, it reads its keys again.
+
         Args:
             revision: The revision, for example that of your own write to one of its keys.
             timeout: How long to wait, in seconds. None means no limit.
@@ -148,9 +151,16 @@ class AsyncView(Background, Mapping[str, Item]):
         Raises:
             TimeoutError: The view didn't reach the revision in time.
             RuntimeError: The view is closed.
-            RaftkvError: The view has ended with this error, for example because a permission was removed.
+            RaftkvError: The view can't follow its keys, for example because the cluster was created anew.
         """
-        await self._until(lambda: self.revision >= revision, timeout)
+        timeout_s = limit(timeout)
+        if timeout_s is None or timeout_s > _OVERDUE_S:
+            with suppress(TimeoutError):
+                return await self._until(lambda: self.revision >= revision, _OVERDUE_S)
+            timeout_s = None if timeout_s is None else timeout_s - _OVERDUE_S
+            self._overdue = max(self._overdue, revision)
+            self._became_overdue.notify()
+        return await self._until(lambda: self.revision >= revision, timeout_s)
 
     async def changed(self, timeout: Duration | None = None) -> int:
         """Wait until the view moves on to another revision.
@@ -164,7 +174,7 @@ class AsyncView(Background, Mapping[str, Item]):
         Raises:
             TimeoutError: Nothing changed in time.
             RuntimeError: The view is closed.
-            RaftkvError: The view has ended with this error.
+            RaftkvError: The view can't follow its keys, as for ``wait_for``.
         """
         seen = self.revision
         await self._until(lambda: self.revision != seen, timeout)
@@ -179,7 +189,7 @@ class AsyncView(Background, Mapping[str, Item]):
 
         Raises:
             RuntimeError: The view is closed.
-            RaftkvError: The view has ended with this error.
+            RaftkvError: The view can't follow its keys, as for ``wait_for``.
         """
         return self._life.until_stopped(self._states())
 
@@ -218,10 +228,10 @@ class AsyncView(Background, Mapping[str, Item]):
 
         failures = 0
 
-        # These errors mean that the view has ended.
-        with suppress(RuntimeError, RaftkvError), self._life.activity(is_main_loop=False) as activity:
+        # This error means that the client is closed.
+        with suppress(RuntimeError), self._life.activity(is_main_loop=False) as activity:
             self._activities.add(activity)
-            while self._task is not None and not activity.is_stopping:
+            while self._is_following and not activity.is_stopping:
                 with self._lock:
                     seen, items = self._changes, self._items.copy()
                 error = await activity.call(partial(call, items), time_limit_s=time_limit_s)
@@ -229,8 +239,7 @@ class AsyncView(Background, Mapping[str, Item]):
                 if error is not None and not isinstance(error, Stopped):
                     logger.error("A callback of the view %r has failed", self._prefix, exc_info=error)
                 retry_s = backoff_s(failures) if failures else None
-                with suppress(TimeoutError):
-                    await activity.idle(partial(self._until, partial(self._has_changed, seen), retry_s))
+                await activity.idle(partial(self._moved.until, partial(self._has_news, seen), retry_s))
 
     def copy(self) -> dict[str, Item]:
         """Return all items as a new dict of one revision."""
@@ -240,6 +249,9 @@ class AsyncView(Background, Mapping[str, Item]):
     def _has_changed(self, seen: int) -> bool:
         return self._changes != seen
 
+    def _has_news(self, seen: int) -> bool:
+        return self._has_changed(seen) or not self._is_following
+
     async def _until(self, condition: Callable[[], bool], timeout: Duration | None) -> None:
         timeout_s, following = limit(timeout), self._task
         if condition():
@@ -248,13 +260,17 @@ class AsyncView(Background, Mapping[str, Item]):
             raise RuntimeError("this view is closed")
         if not self._runtime.owns(following):
             raise RuntimeError("this view's event loop has ended: start it again")
-        if not await self._moved.until(lambda: condition() or following.done(), timeout_s):
+        if not await self._moved.until(
+            lambda: condition() or following.done() or self._final_error, timeout_s
+        ):
             raise TimeoutError
         if following.cancelled():
             raise RuntimeError("this view is closed")
         if following.done():
             following.result()
             raise RuntimeError("this view is closed")
+        if (error := self._final_error) is not None and not condition():
+            raise error
 
     async def start(self, *, timeout: Duration | None = None) -> None:
         """Read all keys and start to follow them, as the beginning of its block does. This may be repeated.
@@ -263,26 +279,32 @@ class AsyncView(Background, Mapping[str, Item]):
             timeout: The time limit of each request, in seconds. None means the client's.
 
         Raises:
-            RaftkvError: The cluster rejected the request. Or it was unavailable until the timeout, and there
-                is no usable cache file.
+            RaftkvError: The cluster refused to read or to watch the keys. Or it was unavailable until the
+                timeout, and there is no usable cache file.
         """
         if self._runs_here():
             return
-        state, is_fresh = await self._first_state(timeout)
+        state, watch = await self._first_state(timeout)
         with self._lock:
             # Another task or thread may have started the view in the meantime.
-            if self._runs_here():
+            if not self._runs_here():
+                self._show(state)
+                self._is_connected, self._is_inherited, self._final_error = watch is not None, False, None
+                self._cancel()
+                self._first_watch = watch
+                self._task = self._runtime.spawn(self._follow())
+                self._task.add_done_callback(self._moved.notify)
+                self._calling = [self._runtime.spawn(self._call(*each)) for each in self._callbacks]
                 return
-            self._show(state)
-            self._is_connected, self._is_inherited = is_fresh, False
-            self._cancel()
-            self._task = self._runtime.spawn(self._follow(is_fresh))
-            self._task.add_done_callback(self._moved.notify)
-            self._calling = [self._runtime.spawn(self._call(*each)) for each in self._callbacks]
+        if watch is not None:
+            await watch.aclose()
 
     async def stop(self) -> None:
         """Stop following the keys. The view keeps its last state, and a running callback may finish."""
         await super().stop()
+        watch, self._first_watch = self._first_watch, None
+        if watch is not None:
+            await watch.aclose()
         for activity in list(self._activities):
             activity.stop()
 
@@ -301,15 +323,20 @@ class AsyncView(Background, Mapping[str, Item]):
     def _after_fork(self) -> None:
         """Forget the threads of the parent process, which may have been in the middle of a revision."""
         self._lock, self._task, self._calling = native_lock(), None, []
-        self._is_inherited = self._loaded is not None
+        self._is_inherited, self._first_watch = self._loaded is not None, None
         self._change(self._applying)
 
-    async def _first_state(self, timeout: Duration | None) -> tuple[ViewState, bool]:
-        """Returns the state to start from, and whether it was just read from the cluster."""
+    async def _first_state(self, timeout: Duration | None) -> tuple[ViewState, AsyncWatch | None]:
+        """Returns the state to start from, and the watch that continues it, if the cluster is available."""
+        state = None
         try:
-            return await self._read(timeout), True
+            state = await self._read(timeout)
+            return state, await self._watch_after(state.revision, timeout)
         except RaftkvError as error:
-            if not is_outage(error):
+            # An inherited view has started in the parent process, so it outlasts every error.
+            if state is not None and (is_temporary(error) or self._is_inherited):
+                return state, None
+            if state is not None or not (is_outage(error) or self._is_inherited):
                 raise
             state = ViewState(self.copy(), self.revision) if self._is_inherited else None
             if state is None and self._cache is not None:
@@ -319,7 +346,15 @@ class AsyncView(Background, Mapping[str, Item]):
             logger.warning(
                 "The view %r starts with the old keys of revision %d: %s", self._prefix, state.revision, error
             )
-            return state, False
+            return state, None
+
+    async def _watch_after(self, revision: int, timeout: Duration | None = None) -> AsyncWatch:
+        """Returns a watch that a node has accepted. The caller must close it."""
+        watch = self._calls.watch(
+            prefix=self._prefix, from_revision=revision + 1, on_moved=self._note_disconnected
+        )
+        await watch._open(timeout)
+        return watch
 
     async def _read(self, timeout: Duration | None = None) -> ViewState:
         items: dict[str, Item] = {}
@@ -349,54 +384,56 @@ class AsyncView(Background, Mapping[str, Item]):
         # NB: The revision can go down, because a restored cluster may go on from a smaller one.
         self._loaded, self.revision = state
 
-    async def _follow(self, is_fresh: bool) -> None:
+    async def _follow(self) -> None:
+        watch, self._first_watch = self._first_watch, None
         try:
-            # An old state can't be continued by a watch: its revision may be from another cluster.
-            if is_fresh:
-                await self._watch()
-            while True:
-                await self._load_anew()
-                await self._watch()
-        except RaftkvError as error:
-            logger.error("The view %r has ended, and keeps its last state: %s", self._prefix, error)
-            raise
+            with self._calls._setbacks_of(f"the view {self._prefix!r}") as setbacks:
+                while True:
+                    try:
+                        # No watch can continue an old state: its revision may be from another cluster.
+                        watch = watch or await self._load_anew()
+                        setbacks.succeeded()
+                        await self._apply(watch)
+                    except RaftkvError as error:
+                        self._note_disconnected()
+                        self._final_error = error if is_final(error) else None
+                        self._moved.notify()
+                        if watch is None or not isinstance(error, RevisionCompacted):
+                            await self._runtime.sleep(setbacks.note(error))
+                    watch = None
         except RuntimeError:
             # During a stop, this error only means that the client was closed.
             if not self._life.is_stopping:
                 raise
 
-    async def _load_anew(self) -> None:
-        for failures in count(1):
-            try:
-                state = await self._read()
-                break
-            except RaftkvError as error:
-                if not is_outage(error):
-                    raise
-                await self._runtime.sleep(backoff_s(failures, *_PAUSES_S))
+    async def _load_anew(self) -> AsyncWatch:
+        """Reads all keys, and returns the watch that continues them."""
+        self._overdue = 0
+        state = await self._read()
+        self._final_error = None
         with self._lock:
             self._show(state)
-        self._is_connected = True
         self._moved.notify()
+        return await self._watch_after(state.revision)
 
-    async def _watch(self) -> None:
-        """Applies the changes from a watch, and returns when all keys must be read again."""
-        watch = self._calls.watch(
-            prefix=self._prefix, from_revision=self.revision + 1, on_moved=self._note_disconnected
-        )
-        try:
-            async with watch:
-                async for events in watch._together:
-                    if events:
-                        with self._lock:
-                            self._change(events)
-                        await self._save(self._items, watch.revision)
-                    self._is_connected, self.revision = True, watch.revision
-                    self._moved.notify()
-        except RaftkvError as error:
-            if not isinstance(error, RevisionCompacted) and not is_outage(error):
-                raise
-        self._note_disconnected()
+    async def _apply(self, watch: AsyncWatch) -> None:
+        """Applies the changes from a watch, and closes it. Returns when a caller's revision is overdue."""
+
+        def end_if_overdue() -> None:
+            if self._overdue > self.revision:
+                cut_short(timeout)
+
+        with suppress(TimeoutError):
+            async with aclosing(watch), self._runtime.timeout(None) as timeout:
+                with self._became_overdue.calling(end_if_overdue):
+                    end_if_overdue()
+                    async for events in watch._together:
+                        if events:
+                            with self._lock:
+                                self._change(events)
+                            await self._save(self._items, watch.revision)
+                        self._is_connected, self.revision = True, watch.revision
+                        self._moved.notify()
 
     def _note_disconnected(self, reason: str = "") -> None:
         self._is_connected = False

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import inspect
 import weakref
-from collections.abc import Iterator, Mapping
 from types import TracebackType
 from typing import Self, TypeVar, overload
 
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
 from raftkv.client.forks import call_after_fork, notice_fork
+from raftkv.client.recipes.changing_mapping import ChangingMapping
 from raftkv.client.recipes.view import AsyncView, OnChange
 from raftkv.client.results import Item
 from raftkv.client.sync.iterators import Steps
@@ -22,14 +22,14 @@ T = TypeVar("T")
 F = TypeVar("F", bound=OnChange)
 
 
-class View(Wrapper[AsyncView], Mapping[str, Item]):
+class View(Wrapper[AsyncView], ChangingMapping):
     """A copy of the keys under a prefix, which is kept up to date. Get one from the client's ``view``.
 
     It is an unordered mapping of keys to items. Reading it needs no request, and works in any thread. It may
     be slightly behind the cluster: to see your own write, call ``wait_for`` with its revision.
 
     It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
-    restored or recovered.
+    restored or recovered. Once it has started, no error ends it: see ``is_current``.
 
     It starts with its ``with`` block, or else when it is first used, so it can be a global variable. It
     starts again in a forked process. The first use waits for the cluster, and can fail as ``start`` does.
@@ -122,14 +122,9 @@ class View(Wrapper[AsyncView], Mapping[str, Item]):
 
     copy = blocking(AsyncView.copy)
 
-    def __getitem__(self, key: Key) -> Item:
-        return self._inner[key]
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._inner)
-
-    def __len__(self) -> int:
-        return len(self._inner)
+    @property
+    def _items(self) -> dict[str, Item]:
+        return self._inner._items
 
     @property
     def revision(self) -> int:

@@ -1,9 +1,10 @@
-"""A node that requires credentials, and a user whose token can expire and be renewed."""
+"""A node that requires credentials, and a user whose token and role can change."""
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Sequence
 from pathlib import Path
+from typing import Any
 
 import pytest
 
@@ -30,6 +31,9 @@ class Account:
     async def expire(self) -> None:
         await self.admin.tokens.delete(self._token_id)
 
+    async def allow(self, actions: Sequence[Any] = ("read", "write", "watch"), prefix: str = "") -> None:
+        await self.admin.roles.set("shop", [Permission(tuple(actions), prefix=prefix)])
+
     def client(self) -> AsyncClient:
         return AsyncClient(self.node.url, token=self.file, learn=False)
 
@@ -41,8 +45,8 @@ async def account(loop: MemoryLoop, tmp_path: Path) -> AsyncIterator[Account]:
         passing_time(node.service),
         AsyncClient(node.url, token=ROOT, learn=False) as admin,
     ):
-        await admin.roles.set("shop", [Permission(("read", "write", "watch"), prefix="")])
-        await admin.users.set("shop", roles=["shop"])
         account = Account(node, admin, tmp_path / "token")
+        await account.allow()
+        await admin.users.set("shop", roles=["shop"])
         await account.renew()
         yield account

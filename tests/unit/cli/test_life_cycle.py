@@ -304,7 +304,7 @@ def test_a_waiter_queues_again(
     result = supervise(node, name, "--timeout", "2s")
     disturbing.result()
     assert (result.exit_code, len(children)) == (0, 1)
-    assert 1 <= result.stderr.count("Still waiting for the ") < 10
+    assert 1 <= result.stderr.count("Trying again for the ") < 10
 
 
 def test_a_waiter_gives_up_when_its_wait_is_over(
@@ -398,7 +398,7 @@ def test_exec_follows_its_keys_again_after_any_error(
             await advance(60_000)
 
     children.program = program
-    assert "The command keeps its variables" in supervise(node, "exec").stderr
+    assert "the role was changed" in supervise(node, "exec").stderr
     assert [each.variables["COLOUR"] for each in children] == ["red", "blue"]
 
 

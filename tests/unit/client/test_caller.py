@@ -284,7 +284,7 @@ async def test_wrong_endpoints_are_reported_soon_and_all_of_them(loop: MemoryLoo
     endpoints = [NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"]
     caller = AsyncClient(endpoints, timeout=60.0)._caller
     began_s = asyncio.get_running_loop().time()
-    for ask in (caller.call(Request("GET", "/v1/kv/k")), anext(follow(caller, "/v1/watch"))):
+    for ask in (caller.call(Request("GET", "/v1/kv/k")), anext(follow(caller, "a watch", "/v1/watch"))):
         with pytest.raises(Unreachable) as caught:
             await ask
         assert caught.value.outcome == Outcome.NOT_APPLIED

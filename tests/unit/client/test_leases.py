@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from contextlib import nullcontext
 
 import pytest
@@ -12,6 +13,7 @@ from raftkv.client.calls.leases import AsyncKeptLease
 from raftkv.client.recipes.locks import AsyncLock
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.event_loop import EventLoopRuntime
+from raftkv.client.setbacks import Setbacks
 from tests.support.client.stub import HANGS, LOST, Answer, Slow, Stub, problem
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
@@ -80,7 +82,7 @@ async def test_a_lock_goes_with_a_lease_of_its_own() -> None:
         assert lock.lost
         grant, acquire, release = node.requests
         assert (acquire.path, acquire.query["name"]) == ("/v1/named/locks/-", "a/b")
-        assert acquire.query["wait"] == "2000ms"
+        assert acquire.query["wait"] == "250ms", "the first request of a wait is short"
         assert acquire.body == b'{"lease":7,"value":"me"}'
         assert (release.method, release.path) == ("DELETE", "/v1/leases/7")
         assert grant.body == b'{"ttl":"60000ms","key":"a/b"}'
@@ -152,6 +154,9 @@ class SlowCalls:
         except TimeoutError:
             raise Unreachable("no answer in time") from None
         return LeaseInfo(lease, 1.0)
+
+    def _setbacks_of(self, what: str) -> Setbacks:
+        return Setbacks(what, time.monotonic, {})
 
     def _releasing(self) -> nullcontext[None]:
         return nullcontext()

@@ -14,9 +14,10 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, Put, RaftkvError
-from raftkv.client.recipes.life_cycle import GRACE_S, backoff_s
+from raftkv import AsyncClient, PermissionDenied, Put, RaftkvError
+from raftkv.client.recipes.life_cycle import GRACE_S
 from raftkv.client.runtime.releasing import RELEASE_S
+from raftkv.client.setbacks import backoff_s
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
 from tests.support.client.growth import size_of_clients
@@ -443,6 +444,37 @@ async def test_a_part_outlasts_an_expired_token(
         assert "credentials are no longer accepted" in caplog.text
         await account.renew()
         await works_again(kind, process, account.admin)
+
+
+@for_parts()
+@pytest.mark.parametrize("for_s", [TTL_S / 2, 10 * TTL_S], ids=["briefly", "long"])
+async def test_a_part_outlasts_a_wrong_role(
+    kind: Kind, for_s: float, account: Account, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with running(kind, account.node, takes(0), account.client()) as process:
+        await asyncio.sleep(1)
+        await account.allow(prefix="elsewhere/")
+        await kind.offer(account.admin)
+        await asyncio.sleep(for_s)
+        assert PermissionDenied in map(type, process.client.setbacks.values())
+        assert 1 <= caplog.text.count("Trying again for") <= 6
+        await account.allow()
+        await works_again(kind, process, account.admin)
+        await asyncio.sleep(2 * TTL_S)
+        assert process.client.setbacks == {}
+
+
+@for_parts()
+@pytest.mark.parametrize("missing", ["everything", "read or watch"])
+async def test_a_refusal_at_the_start_is_an_error(kind: Kind, missing: str, account: Account) -> None:
+    if missing == "everything" or kind.run is leader:
+        await account.allow(prefix="elsewhere/")
+    else:
+        await account.allow(("write",) if kind.run is schedule else ("read", "write"))
+    async with account.client() as client, asyncio.timeout(1):
+        with pytest.raises(PermissionDenied):
+            await kind.run(client, lambda: pytest.fail("it has begun to work"))
+        assert client.setbacks == {}
 
 
 @pytest.mark.deep

@@ -5,11 +5,14 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
+from itertools import chain
 from pathlib import Path
+from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, Item, PermissionDenied, Unreachable
+from raftkv import AsyncClient, Item, PermissionDenied, Put, Unreachable
+from raftkv.client.recipes.changing_mapping import ChangingMapping
 from raftkv.client.recipes.view_cache import ViewCache
 from tests.support.client.streams import progress, sent
 from tests.support.client.stub import Answer, Stream, Stub, problem
@@ -32,11 +35,11 @@ async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited() -> 
     async def note(items: dict[str, Item]) -> None:
         seen.append(items["k"].text)
 
-    async with Stub([page("v")]) as node, AsyncClient(node.url) as client:
+    async with Stub([page("v"), page("v"), OPEN]) as node, AsyncClient(node.url) as client:
         view = client.view("")
         view.on_change(note)
         followers = []
-        view._follow = lambda is_fresh: followers.append(is_fresh) or asyncio.Event().wait()
+        view._follow = lambda: followers.append(True) or asyncio.Event().wait()
         await asyncio.gather(view.start(), view.start())
         await until(lambda: bool(seen))
         await view.stop()
@@ -51,13 +54,6 @@ async def test_a_view_is_not_current_while_it_looks_for_a_node() -> None:
         assert view.value("k") == b"v"
         node.script = [Stream(progress(10), ends=False)]
         await until(lambda: view.is_current)
-
-
-async def test_a_view_that_has_failed_says_so(caplog: pytest.LogCaptureFixture) -> None:
-    script = [page("v"), problem(403, "permission_denied")]
-    async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
-        await until(lambda: not view.is_current)
-    assert "has ended, and keeps its last state" in caplog.text
 
 
 async def test_the_cache_file_is_private_and_follows_the_changes(tmp_path: Path) -> None:
@@ -119,3 +115,56 @@ def test_a_failed_write_leaves_the_former_cache(
 def test_a_view_that_has_not_started_is_never_empty() -> None:
     with pytest.raises(RuntimeError, match="not started"):
         AsyncClient(NOWHERE).view("").get("k")
+
+
+async def test_a_wait_for_a_write_that_changed_nothing_is_short(client: AsyncClient) -> None:
+    async with client.view("config/") as view:
+        for _ in range(2):
+            await client.put("elsewhere", "v")
+            await view.wait_for((await client.delete("config/missing")).revision, 1)
+            assert view.is_current
+        await view.wait_for((await client.put("config/k", "v")).revision, 0.1)
+
+
+async def test_a_wait_for_a_future_revision_reads_the_keys_only_once() -> None:
+    script = [page("v"), OPEN, page("v"), OPEN]
+    async with Stub(script) as node, AsyncClient(node.url, learn=False) as client, client.view("") as view:
+        with pytest.raises(TimeoutError):
+            await view.wait_for(100, 10)
+        assert len(node.requests) == len(["read", "watch"] * 2)
+
+
+@pytest.mark.parametrize("method", ["items", "values", "keys", "__iter__"])
+async def test_a_loop_over_a_view_survives_deletions(client: AsyncClient, method: str) -> None:
+    await client.batch([Put(key, "v") for key in "abc"])
+    async with client.view("") as view:
+        seen = []
+        for each in getattr(view, method)():
+            await view.wait_for((await client.delete_range(prefix="")).revision)
+            seen.append(view[each] if isinstance(each, str) else each)
+            assert ("a" in view, view.get("a")) == (False, None)
+    assert len(seen) == (3 if method in ("items", "values") else 1)
+
+
+class Shrinking(ChangingMapping):
+    """Loses all keys as soon as they are listed, as if another thread had deleted them."""
+
+    def __init__(self) -> None:
+        self.stored = dict(OLD)
+
+    @property
+    def _items(self) -> dict[str, Item]:
+        return self.stored
+
+    def copy(self) -> dict[str, Item]:
+        return self.stored.copy()
+
+    def keys(self) -> Any:
+        return chain(super().keys(), iter(self.stored.clear, None))
+
+
+def test_a_view_becomes_a_dict_although_its_keys_are_deleted_meanwhile() -> None:
+    mapping = Shrinking()
+    assert (dict(mapping), {**Shrinking()}) == (OLD, OLD)
+    with pytest.raises(KeyError):
+        mapping["k"]

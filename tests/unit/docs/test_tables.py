@@ -105,7 +105,8 @@ def exports(package: str) -> dict[str, str]:
 # The methods and types of the clients that each page describes. A type includes its Async twin.
 CLIENT_PAGES = {
     "clients": """Client ConnectionState
-        ready stop stopping close state on_state_change endpoints with_endpoints cluster_id timeout_s""",
+        ready stop stopping close state setbacks on_state_change endpoints with_endpoints cluster_id
+        timeout_s""",
     "keys": """get read put increment delete delete_prefix delete_range scan page
         Item ReadResult PutResult IncrementResult DeleteResult Page Listing Result ReadOptions""",
     "transactions": """txn commit batch TxnBuilder Txn TxnResult BatchResult RangeResult

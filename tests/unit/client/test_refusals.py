@@ -1,0 +1,155 @@
+"""What lasts goes on after a refusal. ``test_life_cycle.py`` has the same for workers and other loops."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+import pytest
+
+from raftkv import AsyncClient, BadRequest, LockHeld, PermissionDenied, WrongCluster
+from raftkv.client.errors import BadAnswer
+from raftkv.client.setbacks import Setbacks
+from tests.support.client.account import Account
+from tests.support.client.streams import progress, sent
+from tests.support.client.stub import Answer, Stream, Stub, foreign, problem
+from tests.support.virtual_time import MemoryLoop
+from tests.support.waiting import until
+
+EMPTY = Answer({"items": [], "cursor": None, "revision": 9})
+TTL_S = 3
+
+
+async def test_a_view_says_that_it_is_refused_and_then_catches_up(
+    account: Account, caplog: pytest.LogCaptureFixture
+) -> None:
+    caplog.set_level(logging.INFO, "raftkv.client")
+    async with account.client() as client, client.view("k") as view:
+        await account.allow(("read",))
+        await account.admin.put("k", "new")
+        await asyncio.sleep(3600)
+        assert (view.copy(), view.is_current, list(client.setbacks)) == ({}, False, ["the watch of 'k'"])
+        await account.allow()
+        await asyncio.sleep(6)
+        assert (view["k"].text, view.is_current, client.setbacks) == ("new", True, {})
+    assert [each.levelname for each in caplog.records if "watch of" in each.message] == ["WARNING", "INFO"]
+
+
+async def test_a_view_outlasts_a_refusal_while_it_reads_again() -> None:
+    script = [EMPTY, Stream(progress(9)), problem(410, "compacted"), problem(403, "permission_denied")]
+    async with Stub(script) as node, AsyncClient(node.url) as client, client.view("") as view:
+        await asyncio.sleep(60)
+        assert (view.is_current, list(client.setbacks)) == (False, ["the view ''"])
+        node.script = [EMPTY, Stream(progress(9), ends=False)]
+        await until(lambda: view.is_current)
+
+
+async def test_the_waiters_of_a_view_learn_that_its_cluster_was_replaced(
+    loop: MemoryLoop, account: Account
+) -> None:
+    known = account.node.service.cluster_id
+    async with account.client() as client, client.view("k") as view:
+        client._caller.cluster.id = "another"
+        loop.sockets.reset_all(loop)
+        with pytest.raises(WrongCluster):
+            await view.changed(60)
+        client._caller.cluster.id = known
+        await until(lambda: view.is_current)
+
+
+@pytest.mark.parametrize("for_s", [0.5, 10 * TTL_S], ids=["briefly", "long"])
+async def test_a_wait_for_a_lock_goes_on_and_a_holder_loses_it(account: Account, for_s: float) -> None:
+    async with account.client() as client:
+        holder, waiter = client.lock("held", ttl=TTL_S), client.lock("wanted", ttl=TTL_S)
+        await holder.acquire()
+        async with account.admin.lock("wanted"):
+            waiting = asyncio.create_task(waiter.acquire())
+            await asyncio.sleep(1)
+            await account.allow(prefix="elsewhere/")
+            await asyncio.sleep(for_s)
+            assert (holder.lost, waiting.done()) == (for_s > TTL_S, False)
+            assert for_s < TTL_S or "the lock 'wanted'" in client.setbacks
+            await account.allow()
+        await asyncio.wait_for(waiting, 10)
+        await holder.release()
+        await waiter.release()
+        assert client.setbacks == {}
+
+
+async def test_a_refused_wait_with_its_own_lease_keeps_its_place(account: Account) -> None:
+    async with account.client() as client:
+        async with account.admin.lock("wanted"):
+            lease = (await client.grant(600)).lease
+            waiting = asyncio.create_task(client.locks.acquire("wanted", lease))
+            await asyncio.sleep(1)
+            await account.allow(prefix="elsewhere/")
+            await asyncio.sleep(60)
+            await account.allow()
+        assert (await asyncio.wait_for(waiting, 10)).lease == lease
+
+
+async def test_a_refused_wait_ends_at_its_limit(account: Account) -> None:
+    async with account.client() as client, account.admin.lock("wanted"):
+        waiting = asyncio.create_task(client.lock("wanted", wait=20).acquire())
+        await asyncio.sleep(1)
+        await account.allow(prefix="elsewhere/")
+        await asyncio.sleep(18)
+        assert not waiting.done()
+        with pytest.raises(PermissionDenied):
+            await asyncio.wait_for(waiting, 2)
+
+
+async def test_a_lock_that_is_refused_at_the_start_is_an_error(account: Account) -> None:
+    await account.allow(prefix="elsewhere/")
+    async with account.client() as client, account.admin.lock("wanted"), asyncio.timeout(1):
+        with pytest.raises(PermissionDenied):
+            await client.lock("wanted").acquire()
+
+
+async def test_a_registration_says_why_it_is_not_listed(account: Account) -> None:
+    async with account.client() as client, client.register("web", "h:80", id="a", ttl=TTL_S) as instance:
+        await account.allow(prefix="elsewhere/")
+        await asyncio.sleep(60)
+        assert (instance.listed, list(client.setbacks)) == (False, ["the instance 'a' of 'web'"])
+        await account.allow()
+        await asyncio.sleep(6)
+        assert (instance.listed, client.setbacks) == (True, {})
+
+
+async def test_a_refused_renewal_is_reported_although_the_lease_survives_outages(account: Account) -> None:
+    async with account.client() as client:
+        lease = client.kept_lease(TTL_S, survives_outages=True)
+        await lease.start()
+        await client.put("k", "v", lease=lease.id)
+        await account.allow(prefix="elsewhere/")
+        await asyncio.sleep(TTL_S / 2)
+        assert list(client.setbacks) == [f"the renewal of lease {lease.id}"]
+        await lease.stop()
+
+
+@pytest.mark.parametrize("status", [200, 401, 403, 404, 502])
+async def test_a_watch_outlasts_the_answers_of_a_proxy(status: int) -> None:
+    script = [Stream(progress(9)), foreign(status)]
+    async with Stub(script) as node, AsyncClient(node.url) as client, client.watch("k") as watch:
+        event = asyncio.ensure_future(anext(aiter(watch)))
+        await asyncio.sleep(120)
+        assert list(client.setbacks) == ["the watch of 'k'"]
+        node.script = [Stream(sent("10", 10, "k"), ends=False)]
+        assert (await event).revision == 10
+
+
+async def test_a_refusal_by_a_proxy_at_the_start_is_an_error() -> None:
+    async with Stub([foreign(403)]) as node, AsyncClient(node.url) as client, asyncio.timeout(60):
+        with pytest.raises(BadAnswer):
+            await client.queue("q").work(asyncio.sleep)
+        node.script = [EMPTY, *node.script]
+        with pytest.raises(BadAnswer):
+            await client.view("").start()
+
+
+@pytest.mark.parametrize("error", [BadRequest("wrong"), LockHeld("held"), WrongCluster("replaced")])
+def test_an_error_that_only_the_program_can_correct_is_raised(error: BadRequest) -> None:
+    setbacks = Setbacks("a worker", lambda: 0.0, {})
+    setbacks.succeeded()
+    with pytest.raises(type(error)):
+        setbacks.outlast(error)
