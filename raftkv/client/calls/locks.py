@@ -62,6 +62,8 @@ class AsyncLocks(Calls):
         fields = field("value", data_bytes(value)) | ({} if limit is None else {"limit": limit})
         wait_s = durations.limit(timeout if wait is None else wait)
         with self._caller.setbacks_of(f"the {self._what} {name!r}") as setbacks:
+            # If the cluster has never answered this client, the endpoints are probably wrong.
+            setbacks.waits_at_start = bool(self._caller.cluster.id)
             granted = await acquired(
                 self._caller, path, lease, wait_s, fields, timeout=timeout, setbacks=setbacks
             )
@@ -151,9 +153,6 @@ async def acquired(
     request = json_request("POST", path, {"lease": lease, **fields})
     if wait_s != 0:
         request = request._replace(query=query_of(keep_place=True), polls=True)
-
-    # If the cluster has never answered this client, the endpoints are probably wrong.
-    setbacks.waits_at_start |= bool(caller.cluster.id)
     has_queued, longest_s = False, _FIRST_WAIT_S
     while True:
         left_s = max(0.0, deadline - runtime.time())

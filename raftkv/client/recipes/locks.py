@@ -208,6 +208,7 @@ class Held:
         )
         try:
             await kept.start(timeout=timeout)
+            setbacks.waits_at_start = True
             value = this_process() if self._value is None else self._value
             path = name_path(self._path, self.name)
             fields = {**field("value", value), **self._sharing}
