@@ -107,7 +107,7 @@ from raftkv.client.results import (
     read_result,
     read_txn,
 )
-from raftkv.client.runtime.interface import Runtime, Task
+from raftkv.client.runtime.interface import Runtime, Task, wait_for
 from raftkv.client.setbacks import Setbacks
 from raftkv.errors import BadRequest, CrossShard, KeyNotFound, NoQuorum, Outcome, RaftkvError, TooCostly
 from raftkv.kv.store.locks import MAX_LIMIT
@@ -340,11 +340,14 @@ class AsyncClient(BaseClient):
         Called by a worker's own function, it returns at once, and the client closes when the worker has
         ended. A closed client opens again with its next ``async with`` block.
         """
-        await self._stop_loops()
-        if self._life.is_within_activity:
-            self._closing = self._caller.runtime.spawn(self._close())
-        else:
-            await self._close()
+        runtime = self._caller.runtime
+        try:
+            await self._stop_loops()
+        finally:
+            if self._life.is_within_activity:
+                self._closing = runtime.spawn(self._close(None))
+            else:
+                await runtime.shield(self._close(runtime.current()))
 
     async def _stop_loops(self) -> None:
         self.stop()
@@ -353,9 +356,13 @@ class AsyncClient(BaseClient):
         for _ in range(_FINALIZER_PASSES if self._life.is_running else 0):
             await self._caller.runtime.sleep(0)
 
-    async def _close(self) -> None:
+    async def _close(self, caller: object) -> None:
+        """Closes the client after the activities of other tasks than ``caller``, and after all releases."""
+        self._closing = cast("Task[None]", self._caller.runtime.current())
         try:
-            await self._life.ended()
+            await self._stop_loops()
+            await self._life.ended(caller)
+            await self._caller.runtime.wait_for_cleanups()
         finally:
             self._is_closed = True
             await self._caller.close()
@@ -369,6 +376,10 @@ class AsyncClient(BaseClient):
         __exit__ = __enter__
 
     async def __aenter__(self) -> Self:
+        # The client may still be closing, if the task that has closed it was cancelled.
+        runtime, closing = self._caller.runtime, self._closing
+        if closing is not None and runtime.owns(closing) and not self._life.is_within_activity:
+            await wait_for(runtime, closing)
         if self._is_closed:
             self._reopen()
         return self
@@ -381,8 +392,9 @@ class AsyncClient(BaseClient):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        await self._stop_loops()
-        await self._close()
+        self.stop()
+        runtime = self._caller.runtime
+        await runtime.shield(self._close(runtime.current()))
 
     # -- keys and values -------------------------------------------------------------------------------------
 

@@ -184,6 +184,9 @@ class AsyncKeptLease(Background):
         Raises:
             RaftkvError: The lease may not be revoked. In that case, it ends after its TTL.
         """
+        await self._runtime.shield(self._end(timeout))
+
+    async def _end(self, timeout: Duration) -> None:
         await super().stop()
         if self._lease is not None and not self._has_ended:
             self._note_end()

@@ -43,6 +43,9 @@ class LeasePool:
 
     async def end_unused(self) -> None:
         """End the unused leases now."""
+        await self._runtime.shield(self._end_unused())
+
+    async def _end_unused(self) -> None:
         self._forget_abandoned()
         ending, self._ending = self._ending, None
         if ending is not None:

@@ -160,12 +160,12 @@ class LifeCycle:
         """Whether the caller is the task or thread of an activity, which can't wait for its own end."""
         return any(activity.is_in(self.runtime.current()) for activity in self._activities.copy())
 
-    async def ended(self, *, without_limit: bool = False) -> bool:
-        """Waits for the activities of other tasks, after ``stop``.
+    async def ended(self, caller: object, *, without_limit: bool = False) -> bool:
+        """Waits for the activities of other tasks than ``caller``, after ``stop``.
 
         Returns False if an activity outlasts its grace period. With ``without_limit``, it waits for all.
         """
-        others = [each for each in self._activities.copy() if not each.is_in(self.runtime.current())]
+        others = [each for each in self._activities.copy() if not each.is_in(caller)]
         limit_s = inf if without_limit else max((each.grace_s for each in others), default=0.0) + _ENDING_S
         return await self._activity_ended.until(
             lambda: not any(each in self._activities for each in others), limit_s

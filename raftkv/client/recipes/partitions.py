@@ -301,6 +301,9 @@ class AsyncPartitions(Background):
         """
         self._owned = {}
         self._setbacks.clear()
+        await self._runtime.shield(self._leave(timeout))
+
+    async def _leave(self, timeout: Duration | None) -> None:
         await self._view.stop()
         kept, self._kept = self._kept, None
         if kept is not None:

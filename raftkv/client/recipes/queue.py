@@ -17,6 +17,7 @@ from __future__ import annotations
 
 import hashlib
 import secrets
+import weakref
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -379,8 +380,17 @@ class AsyncQueue:
         result = await self._commit_once(txn, self._source.scoped(idempotency_key, "revive"), timeout)
         return result is not None and result.succeeded
 
-    async def __aiter__(self) -> AsyncIterator[AsyncJob]:
-        task, is_prompt = self._runtime.current(), False
+    def __aiter__(self) -> AsyncIterator[AsyncJob]:
+        consumer = _Consumer()
+        jobs = self._jobs(consumer)
+
+        # The generator is only closed after a timeout or a scope of anyio has taken back its cancellation.
+        weakref.finalize(jobs, consumer.note_cancellation).atexit = False
+        return jobs
+
+    async def _jobs(self, consumer: _Consumer) -> AsyncIterator[AsyncJob]:
+        consumer.task = self._runtime.current()
+        is_prompt = False
         async with self._loop(GRACE_S) as (activity, prefetch, setbacks):
             while True:
                 async with (
@@ -393,8 +403,9 @@ class AsyncQueue:
                         yield job
                     except GeneratorExit:
                         # After a mere "break", the program may still end the job itself.
-                        if is_cancelled(task):
-                            await job._end_after(Stopped())
+                        consumer.note_cancellation()
+                        if consumer.was_cancelled:
+                            await self._runtime.shield(job._end_after(Stopped()))
                         raise
                 job._prefetch, is_prompt = None, self._runtime.time() < job._ended_s + KEPT_S
 
@@ -693,6 +704,16 @@ class AsyncQueue:
         if result is None:
             return await self._handed_over(lease)
         return cast("Item | None", result.results[-1]) if result.succeeded else None
+
+
+class _Consumer:
+    """The task that runs a loop over a queue."""
+
+    task: object = None
+    was_cancelled = False
+
+    def note_cancellation(self) -> None:
+        self.was_cancelled |= is_cancelled(self.task)
 
 
 async def _run(

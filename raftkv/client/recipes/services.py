@@ -84,6 +84,9 @@ class AsyncRegistration(Background):
         Args:
             timeout: The time limit in seconds. None means the TTL.
         """
+        await self._runtime.shield(self._remove(timeout))
+
+    async def _remove(self, timeout: Duration | None) -> None:
         await super().stop()
         kept, self._kept = self._kept, None
         if kept is not None:

@@ -301,6 +301,9 @@ class AsyncView(Background, ChangingMapping):
 
     async def stop(self) -> None:
         """Stop following the keys. The view keeps its last state, and a running callback may finish."""
+        await self._runtime.shield(self._stop())
+
+    async def _stop(self) -> None:
         await super().stop()
         watch, self._first_watch = self._first_watch, None
         if watch is not None:

@@ -1,24 +1,37 @@
 """The runtime of ``AsyncClient``: whichever event loop is running. A client can be used in several
 ``asyncio.run`` calls, one after the other.
+
+asyncio cancels a task once, so its ``finally`` blocks can still send requests. anyio, and so Starlette and
+FastAPI, cancel it again at each ``await``. So each release runs in a task of its own (decision 125).
 """
 
 from __future__ import annotations
 
 import asyncio
+import sys
 import threading
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from math import inf
 from typing import Any, TypeVar, cast
 
 from raftkv.client.runtime.interface import Task
 
 T = TypeVar("T")
 
+# Closing a client waits this long for the releases of cancelled tasks.
+_CLEANUP_S = 5.0
+
 
 class EventLoopRuntime:
     """An ``interface.Runtime`` that uses the running event loop."""
 
     has_threads = False
+
+    def __init__(self) -> None:
+        self._cleanups: set[asyncio.Task[None]] = set()
+        # Each task is mapped to its latest cleanup, while that runs.
+        self._latest_cleanups: dict[object, asyncio.Task[None]] = {}
 
     def time(self) -> float:
         return asyncio.get_running_loop().time()
@@ -73,7 +86,60 @@ class EventLoopRuntime:
             await asyncio.gather(_real(task), return_exceptions=True)
 
     async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
-        await asyncio.shield(work)
+        await self.shield(work)
+
+    async def shield(self, work: Coroutine[Any, Any, None]) -> None:
+        task = self._start_cleanup(work)
+        try:
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            await _wait_if_cancelled_by_anyio(task)
+            raise
+        task.result()
+
+    def _start_cleanup(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        try:
+            caller = asyncio.current_task()
+        except RuntimeError:
+            # The caller is being garbage-collected, after its event loop has ended.
+            work.close()
+            raise
+        earlier = self._latest_cleanups.get(caller)
+
+        async def run() -> None:
+            # The order matters: a schedule must record its run before it gives up its leadership.
+            if earlier is not None:
+                await asyncio.wait([earlier])
+            await work
+
+        def forget(task: asyncio.Task[None]) -> None:
+            self._cleanups.discard(task)
+            if self._latest_cleanups.get(caller) is task:
+                del self._latest_cleanups[caller]
+
+            # Otherwise, Python would warn of work that hasn't begun, or of an error that no caller has read.
+            work.close()
+            if not task.cancelled():
+                task.exception()
+
+        task = self._latest_cleanups[caller] = asyncio.create_task(run())
+        self._cleanups.add(task)
+        task.add_done_callback(forget)
+        return task
+
+    async def wait_for_cleanups(self) -> None:
+        # The caller may itself be a cleanup, and two such callers must not wait for each other.
+        self._cleanups -= {asyncio.current_task()}
+        if others := list(filter(self.owns, self._cleanups)):
+            await asyncio.wait(others, timeout=_CLEANUP_S)
+
+
+async def _wait_if_cancelled_by_anyio(task: asyncio.Task[None]) -> None:
+    """Waits for a cleanup within a cancelled scope of anyio, because the program may end after that scope."""
+    anyio = sys.modules.get("anyio")
+    if anyio is not None and anyio.current_effective_deadline() == -inf:
+        with anyio.CancelScope(shield=True):
+            await asyncio.wait([task])
 
 
 def _real(task: Task[object]) -> asyncio.Task[object]:

@@ -94,6 +94,15 @@ class Runtime(Protocol):
     async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
         """Run ``work`` while an error is handled. It continues if the caller is interrupted."""
 
+    async def shield(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs ``work``, which releases something. It continues however often the caller's task is cancelled.
+
+        NB: The caller's next ``await`` may be cancelled, too. So shield all steps of a release together.
+        """
+
+    async def wait_for_cleanups(self) -> None:
+        """Waits a few seconds at most for the work of ``shield`` and ``clean_up`` that has begun."""
+
 
 def cut_short(timeout: Timeout) -> None:
     """Makes the block of ``timeout`` raise ``TimeoutError`` now."""

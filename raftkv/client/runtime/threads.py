@@ -384,6 +384,13 @@ class ThreadRuntime:
             # Other interruptions, such as Ctrl-C, must not wait long for a cluster that is down.
             await wait_for(self, self.spawn(work), _GRACE_S)
 
+    async def shield(self, work: Coroutine[Any, Any, None]) -> None:
+        # A thread is only cancelled once, and Ctrl-C is meant to end the wait.
+        await work
+
+    async def wait_for_cleanups(self) -> None:
+        """Returns at once, because ``end_calls`` waits for them."""
+
 
 def _real(task: Task[object]) -> ThreadTask[object]:
     return cast(ThreadTask[object], task)

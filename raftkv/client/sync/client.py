@@ -296,7 +296,8 @@ class Client(BaseClient, Wrapper[AsyncClient]):
 
     def _wait_for_activities(self, *, without_limit: bool = False) -> bool:
         try:
-            return self._runner.run(self._life.ended(without_limit=without_limit))
+            caller = self._runner.runtime.current()
+            return self._runner.run(self._life.ended(caller, without_limit=without_limit))
         except RuntimeError:
             # Another thread has closed the client.
             return True

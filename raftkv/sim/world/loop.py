@@ -281,6 +281,9 @@ class VirtualLoop(asyncio.AbstractEventLoop):
         self._tasks.append(task)
         return task
 
+    def get_task_factory(self) -> None:
+        """There is none. anyio's task groups ask for it."""
+
     def get_debug(self) -> bool:
         return False
 

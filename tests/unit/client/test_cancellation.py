@@ -1,0 +1,230 @@
+"""What a task holds or waits for is released, however often the task is cancelled."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+
+import anyio
+import pytest
+
+from raftkv import AsyncClient
+from tests.support.api.node import RestNode
+
+# Nothing expires during a test.
+TTL_S = 3600
+Program = Callable[[AsyncClient], Awaitable[object]]
+Cancel = Callable[[Callable[[], Awaitable[object]]], Awaitable[None]]
+
+
+async def forever(*_: object) -> None:
+    await asyncio.Event().wait()
+
+
+async def hold(block: AbstractAsyncContextManager[object]) -> None:
+    async with block:
+        await forever()
+
+
+async def lease(client: AsyncClient) -> None:
+    async with client.kept_lease(TTL_S) as kept:
+        await client.put("key", "value", lease=kept.id)
+        await forever()
+
+
+async def lock_and_waiter(client: AsyncClient) -> None:
+    async with client.lock("name", ttl=TTL_S):
+        await hold(client.lock("name", ttl=TTL_S))
+
+
+async def barrier_member(client: AsyncClient) -> None:
+    async with client.barrier("name", 1, ttl=TTL_S) as barrier:
+        await barrier.wait()
+        await forever()
+
+
+async def partitions(client: AsyncClient) -> None:
+    async with client.partitions("name", 2, ttl=TTL_S) as mine:
+        async for _ in mine.changes():
+            pass
+
+
+async def job(client: AsyncClient) -> None:
+    queue = client.queue("name", ttl=TTL_S)
+    await queue.put("value")
+    await hold(await queue.get())
+
+
+async def worker(client: AsyncClient) -> None:
+    queue = client.queue("name", ttl=TTL_S)
+    await queue.put("value")
+    await queue.work(forever)
+
+
+async def queue_loop(client: AsyncClient) -> None:
+    queue = client.queue("name", ttl=TTL_S)
+    await queue.put("value")
+    async for each in queue:
+        await forever()
+        await each.ack()
+
+
+async def schedule(client: AsyncClient) -> None:
+    await client.schedule("name", "* * * * * *", forever, ttl=TTL_S)
+
+
+async def rate_limiter(client: AsyncClient) -> None:
+    limiter = client.rate_limiter("name", 1, per=4)
+    await limiter.acquire()
+    await limiter.acquire()
+
+
+PROGRAMS: dict[str, Program] = {
+    "lock": lambda client: hold(client.lock("name", ttl=TTL_S)),
+    "permit": lambda client: hold(client.semaphore("name", 2, ttl=TTL_S)),
+    "reader": lambda client: hold(client.read_write_lock("name", ttl=TTL_S).read()),
+    "leadership": lambda client: hold(client.campaign("name", ttl=TTL_S)),
+    "registration": lambda client: hold(client.register("name", "host:80", ttl=TTL_S)),
+    "run_as_leader": lambda client: client.run_as_leader("name", forever, ttl=TTL_S),
+    "barrier_waiter": lambda client: client.barrier("name", 2, ttl=TTL_S).wait(),
+    "queue_waiter": lambda client: client.queue("name", ttl=TTL_S).get(),
+} | {
+    each.__name__: each
+    for each in (
+        *(lease, lock_and_waiter, barrier_member, partitions),
+        *(job, worker, queue_loop, schedule, rate_limiter),
+    )
+}
+
+
+async def by_a_scope(work: Callable[[], Awaitable[object]]) -> None:
+    with anyio.move_on_after(2) as scope:
+        await work()
+    assert scope.cancelled_caught
+
+
+async def by_a_task_group(work: Callable[[], Awaitable[object]]) -> None:
+    async with anyio.create_task_group() as group:
+        group.start_soon(work)
+        await asyncio.sleep(2)
+        group.cancel_scope.cancel()
+
+
+async def at_each_await(work: Callable[[], Awaitable[object]]) -> None:
+    task = asyncio.ensure_future(work())
+    await asyncio.sleep(2)
+    while task.cancel():  # noqa: ASYNC110 - each pass cancels the task again
+        await asyncio.sleep(0)
+    assert task.cancelled()
+
+
+for_programs = pytest.mark.parametrize("program", PROGRAMS.values(), ids=list(PROGRAMS))
+for_cancellations = pytest.mark.parametrize("cancel", [by_a_scope, by_a_task_group, at_each_await])
+
+
+async def held(client: AsyncClient) -> list[object]:
+    keys = [key for each in await client.leases() for key in (await client.lease(each.lease)).keys]
+    lock = await client.lock_info("name")
+    leaders = [await client.leader(each) for each in ("name", "schedules/{name}/leader")]
+    entries = filter(None, [lock.holder, lock.waiters, *leaders, *await client.instances("name")])
+    # The window of a rate limiter is meant to stay.
+    return [*entries, *(key for key in keys if not key.endswith("/window"))]
+
+
+async def with_own_client(node: RestNode, program: Program) -> None:
+    async with AsyncClient(node.url, learn=False) as own:
+        await program(own)
+
+
+@for_programs
+@for_cancellations
+async def test_everything_is_released(client: AsyncClient, program: Program, cancel: Cancel) -> None:
+    cancelling = asyncio.ensure_future(cancel(partial(program, client)))
+    await asyncio.sleep(1.5)
+    assert await held(client)
+    await cancelling
+    await asyncio.sleep(0.5)
+    assert not await held(client)
+
+
+@for_programs
+@for_cancellations
+async def test_the_client_closes_after_the_releases(
+    node: RestNode, client: AsyncClient, program: Program, cancel: Cancel
+) -> None:
+    own = AsyncClient(node.url, learn=False)
+
+    async def run() -> None:
+        async with own:
+            await program(own)
+
+    await cancel(run)
+    await asyncio.sleep(0.5)
+    assert not await held(client)
+    with pytest.raises(RuntimeError, match="closed"):
+        await own.get("key")
+
+
+@for_programs
+async def test_a_program_may_end_right_after_a_cancelled_scope(
+    node: RestNode, client: AsyncClient, program: Program
+) -> None:
+    before = asyncio.all_tasks()
+    await by_a_scope(partial(with_own_client, node, program))
+
+    # This is what ``asyncio.run`` does at its end.
+    for task in asyncio.all_tasks() - before:
+        task.cancel()
+    assert not await held(client)
+
+
+@for_cancellations
+@pytest.mark.parametrize("program", [job, worker, queue_loop])
+async def test_a_job_keeps_its_attempt(client: AsyncClient, program: Program, cancel: Cancel) -> None:
+    await cancel(partial(program, client))
+    again = await client.queue("name").get()
+    assert again.attempt == 1
+
+
+@for_cancellations
+async def test_a_scheduled_run_is_recorded(client: AsyncClient, cancel: Cancel) -> None:
+    await cancel(partial(schedule, client))
+    await asyncio.sleep(0.5)
+    assert [run.status for run in await client.schedule_runs("name")] == ["interrupted"]
+
+
+@for_cancellations
+async def test_watches_and_views_end(client: AsyncClient, cancel: Cancel) -> None:
+    async def follow() -> None:
+        async with client.view("") as view, client.watch("key") as watch:
+            view.on_change(len)
+            async for _ in watch:
+                pass
+
+    await client.get("key")
+    await asyncio.sleep(30)
+    before = asyncio.all_tasks()
+    await cancel(follow)
+    await asyncio.sleep(30)
+    assert asyncio.all_tasks() <= before
+
+
+async def test_a_client_that_is_still_closing_opens_again(node: RestNode) -> None:
+    own = AsyncClient(node.url, learn=False)
+
+    async def run() -> None:
+        async with own:
+            await asyncio.sleep(1)
+            await forever()
+
+    async def slowly(*_: object) -> None:
+        await asyncio.sleep(10)
+
+    leading = asyncio.ensure_future(own.run_as_leader("name", slowly, ttl=TTL_S))
+    await at_each_await(run)
+    async with own:
+        await leading
+        await asyncio.sleep(1)
+        assert await own.leader("name") is None
