@@ -8,12 +8,13 @@ from functools import partial
 from types import TracebackType
 from typing import Any, Self, TypeVar, Unpack
 
-from raftkv.base.durations import Duration
+from raftkv.base.durations import Duration, limit
 from raftkv.client.encoding import key_bytes, key_text, read_field
 from raftkv.client.http.caller import Caller
 from raftkv.client.http.streams import EventGroup, ServerEvent, StreamOptions, follow
 from raftkv.client.requests import Query, query_of
 from raftkv.client.results import Event, read_item
+from raftkv.client.runtime.interface import Task, wait_for
 
 T = TypeVar("T")
 
@@ -65,7 +66,9 @@ class AsyncWatch:
         self._changes = self._one_by_one()
 
         self._together = self._delivering(self._groups)
-        self._events = self._delivering(self._changes)
+
+        # This goes on waiting for the next change after a ``poll`` has returned without one.
+        self._polling: Task[Event | None] | None = None
 
     async def start(self, *, timeout: Duration | None = None) -> None:
         """Wait until a node watches the keys, so that no later change is missed.
@@ -135,7 +138,44 @@ class AsyncWatch:
         Raises ``RevisionCompacted`` if some of them were compacted. The error's ``extra`` has the ``oldest``
         revision that can still be read.
         """
-        return self._iterate(self._events.__anext__)
+        return self._iterate(self._next)
+
+    async def _next(self) -> Event:
+        if self._polling is None:
+            event = await anext(self._changes, None)
+        else:
+            await wait_for(self._runtime, polling := self._polling)
+            self._polling = None
+            event = None if polling.cancelled() else polling.result()
+        if event is None:
+            raise StopAsyncIteration
+        self._note_delivered(event)
+        return event
+
+    async def poll(self, timeout: Duration) -> Event | None:
+        """Wait for the next change, but only for a limited time.
+
+        Args:
+            timeout: How long to wait, in seconds.
+
+        Returns:
+            The next change, or None if there was none in time. No change is lost by that.
+
+        Raises:
+            RuntimeError: The watch has ended, or was closed.
+            RaftkvError: The watch has failed, as it would in a loop.
+        """
+
+        async def receive() -> Event | None:
+            return await anext(self._changes, None)
+
+        timeout_s = limit(timeout)
+        polling = self._polling = self._polling or self._runtime.spawn(receive())
+        await wait_for(self._runtime, polling, timeout_s)
+        try:
+            return await self._next() if polling.done() else None
+        except StopAsyncIteration:
+            raise RuntimeError("this watch has ended: it was closed, or has raised an error before") from None
 
     def together(self) -> AsyncIterator[tuple[Event, ...]]:
         """Iterate over whole revisions instead of single changes. Use only one of the two ways.
@@ -148,8 +188,13 @@ class AsyncWatch:
 
     async def aclose(self) -> None:
         """End the watch, and close its connection."""
-        for each in (self._events, self._together, self._changes, self._groups, self._received):
+        polling, self._polling = self._polling, None
+        if polling is not None:
+            await self._runtime.stop(polling)
+        for each in (self._together, self._changes, self._groups, self._received):
             await each.aclose()
+
+    close = aclose
 
     async def __aenter__(self) -> Self:
         await self.start()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 from collections.abc import AsyncIterator, Iterator
 from contextlib import suppress
@@ -24,7 +25,7 @@ WITHOUT_TIMEOUT = {
     # These wait for their ``pause``.
     *("Partitions.round", "Partitions.rounds"),
     # These send no request.
-    *("Client.close", "View.close", "View.stop", "Watch.aclose"),
+    *("Client.close", "View.close", "View.stop", "Watch.close", "Watch.aclose"),
     *("SnapshotDownload.read", "SnapshotDownload.close"),
 }
 
@@ -104,9 +105,9 @@ async def test_both_clients_have_the_same_attributes(loop: MemoryLoop) -> None:
     theirs |= {kind: getattr(raftkv, kind)(Runner(), ours[kind]) for kind in ("Job", "SnapshotDownload")}
     assert set(ours) == set(theirs) == set(NAMES)
 
-    # An asynchronous iterator is closed with ``aclose``, and asyncio has its own ways to wait for a while.
+    # ``contextlib.aclosing`` needs this other name of ``close``.
     different = {f"{kind}.{name}" for kind in NAMES for name in public(ours[kind]) ^ public(theirs[kind])}
-    assert different == {"Watch.aclose", "Watch.close", "Watch.poll"}
+    assert different == {"Watch.aclose"}
 
     for kind in NAMES:
         for name in public(ours[kind]) & public(theirs[kind]):
@@ -136,6 +137,24 @@ async def test_a_call_ends_at_its_timeout(loop: MemoryLoop, name: str) -> None:
 
         # A wait or a cleanup may take the timeout once more. The client's own and the TTLs are longer.
         assert TIMEOUT_S / 2 <= loop.time() - began_s < 2.1 * TIMEOUT_S
+
+
+async def test_a_poll_of_a_watch_loses_no_change(loop: MemoryLoop) -> None:
+    async with RestNode(loop) as node, AsyncClient(node.url) as client:
+        async with client.watch(prefix="") as watch:
+            assert await watch.poll(1) is None
+            first = await client.put("a", "1")
+            await client.put("b", "1")
+            await asyncio.sleep(1)
+            assert watch.revision < first.revision
+            assert (await anext(aiter(watch))).key == "a"
+            assert watch.revision == first.revision
+            event = await watch.poll(1)
+            assert event is not None
+            assert (event.key, event.revision) == ("b", watch.revision)
+            assert await watch.poll(1) is None
+        with pytest.raises(RuntimeError, match="has ended"):
+            await watch.poll(1)
 
 
 async def test_the_timeout_of_an_acquire_also_limits_a_wait_that_has_no_limit(loop: MemoryLoop) -> None:
