@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import posixpath
 import re
 import subprocess
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from urllib.parse import quote, unquote, urlsplit
 
 import pytest
 from playwright.sync_api import Page, Route, expect
@@ -199,6 +201,25 @@ def test_editing_a_key_that_has_changed(page: Page, single: LocalCluster, check_
             press(page, name)
         see(page, "Deleted.")
         assert client.get(b"app/\xff?") is None
+
+
+@pytest.mark.parametrize(("key", "twin"), [("/config/db", "config/db"), ("..", "other")])
+def test_a_key_is_deleted_behind_a_proxy(page: Page, single: LocalCluster, key: str, twin: str) -> None:
+    def tidy(route: Route) -> None:
+        url = urlsplit(route.request.url)
+        route.continue_(url=url._replace(path=posixpath.normpath(unquote(url.path))).geturl())
+
+    with single.client(timeout=DEADLINE_S) as client:
+        for each in (key, twin):
+            client.put(each, f"the value of {each}")
+        page.route("**/v1/**", tidy)
+        page.goto(f"{single.nodes[0].url}/ui#keys?key={quote(key, safe='')}")
+        see(page, f"the value of {key}")
+        for name in ("Delete", "Confirm"):
+            press(page, name)
+        see(page, "Deleted.")
+        page.unroute_all(behavior="ignoreErrors")
+        assert [item.key for item in client.page().items] == [twin]
 
 
 def test_invalid_json_is_saved_only_after_a_warning(page: Page, tmp_path: Path) -> None:

@@ -182,6 +182,11 @@ async def main(url: str) -> None:
             async with asyncio.timeout(DEADLINE_S):
                 await part(client, f"{part.__name__}-{run_id}")
 
+        # Builds differ in how they send a name that a proxy might change.
+        for part in (concurrent_threads, lock):
+            async with asyncio.timeout(DEADLINE_S):
+                await part(client, f"/{part.__name__}/../{run_id} ?")
+
 
 if __name__ == "__main__":
     asyncio.run(main(sys.argv[1]))

@@ -1,0 +1,259 @@
+"""Run the guide's Django site under uWSGI and gunicorn, behind nginx and Traefik, and kill the leader.
+
+Both servers load the site before they fork their workers. One proxy stands before the servers, and also
+between the workers and the nodes. It only has the settings without which it wouldn't start, so it tidies
+paths.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import re
+import shutil
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from itertools import count, cycle
+from pathlib import Path
+from typing import Any
+
+import aiohttp
+
+from raftkv import AsyncClient
+from raftkv.launcher import HOST, free_ports
+from scripts.release import REPOSITORY
+from tests.support.examples.programs import NGINX_MAIN, PATH, patient
+from tests.support.waiting import until
+from tools.bench.common.harness import Cluster, RunError, finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.old_build import cached_build
+from tools.e2e.programs import Programs
+
+GUIDE = REPOSITORY / "docs/guide/frameworks.md"
+WSGI_PROGRAM = Path(__file__).parent / "clients/wsgi_program.py"
+DEADLINE_S = 120
+WORKERS = 3
+
+# Each server must answer this many reports, and as many reads, in each phase.
+STEP = 12
+
+SERVERS = {
+    "uwsgi": "uwsgi --http-socket {address} --master --processes {workers} --enable-threads --need-app "
+    "--add-header Connection:close --module wsgi_program",
+    "gunicorn": "gunicorn --bind {address} --workers {workers} --preload --timeout 0 wsgi_program",
+}
+
+# A proxy turns each of these keys into the next one, which must stay as it is.
+TWINS = {"/data/db": "data/db", "data/https://host": "data/https:/host", "data/a/../b": "data/b"}
+KEYS = [*TWINS, *TWINS.values()]
+
+# The addresses of the servers behind each port of a proxy.
+Upstreams = Mapping[int, Sequence[str]]
+
+
+def start_nginx(programs: Programs, upstreams: Upstreams) -> None:
+    lines = []
+    for port, addresses in upstreams.items():
+        servers = " ".join(f"server {each};" for each in addresses)
+        lines.append(f"upstream port{port} {{ {servers} }}")
+
+        # Django and the nodes both check the name of the host.
+        location = f"proxy_pass http://port{port}/; proxy_set_header Host $http_host;"
+        lines.append(f"server {{ listen {HOST}:{port}; location / {{ {location} }} }}")
+    programs.write("site.conf", "\n".join(lines))
+    programs.write("nginx.conf", NGINX_MAIN)
+    programs.start("nginx", find("nginx"), "-e", "stderr", "-p", str(programs.directory), "-c", "nginx.conf")
+
+
+def start_traefik(programs: Programs, upstreams: Upstreams) -> None:
+    routers, services = {}, {}
+    options = ["--providers.file.filename=routes.yml", "--global.checknewversion=false"]
+    for port, addresses in upstreams.items():
+        name = f"port{port}"
+        options.append(f"--entrypoints.{name}.address={HOST}:{port}")
+        routers[name] = {"entryPoints": [name], "rule": "PathPrefix(`/`)", "service": name}
+        services[name] = {"loadBalancer": {"servers": [{"url": f"http://{each}"} for each in addresses]}}
+    programs.write("routes.yml", json.dumps({"http": {"routers": routers, "services": services}}))
+    programs.start("traefik", find("traefik"), *options)
+
+
+PROXIES = {"nginx": start_nginx, "traefik": start_traefik}
+
+
+def find(program: str) -> str:
+    if (found := shutil.which(program, path=PATH)) is None:
+        raise RunError(f"{program} isn't on PATH")
+    return found
+
+
+def write_site(programs: Programs, old_client: str | None) -> None:
+    """Write the guide's example, with time limits that a busy machine can't exceed."""
+    block = re.search(r'```py title="examples/django_app.py"\n(.*?)```', GUIDE.read_text(), re.DOTALL)
+    assert block, f"{GUIDE} has no Django example"
+    example = programs.directory / "django_app.py"
+    example.write_text(block[1])
+
+    # Otherwise the client would learn the members, and go around the proxy.
+    text, replaced = re.subn(r"raftkv\.Client\(", "raftkv.Client(learn=False, ", patient(example))
+    assert replaced == 1, "the example doesn't create one client"
+    example.write_text(text)
+    shutil.copy(WSGI_PROGRAM, programs.directory)
+    if old_client is not None:
+        (package,) = cached_build(old_client).parents[1].glob("lib/*/site-packages/raftkv")
+        (programs.directory / "raftkv").symlink_to(package)
+
+
+class Visitors:
+    """Requests the pages of one server without a pause, and checks each response."""
+
+    def __init__(self, name: str, session: aiohttp.ClientSession, url: str) -> None:
+        self.name, self._session, self._url = name, session, url
+        self.is_stopping = False
+        self.numbers: list[int] = []
+        self.reads = 0
+
+        # This is the latest greeting that each worker has shown, by its process id.
+        self.greetings: dict[str, int] = {}
+
+    def start(self, tasks: asyncio.TaskGroup) -> None:
+        # With a report for each worker, no worker can answer all other requests.
+        for visit in (*[self._report] * WORKERS, self._home, self._read, self._read, self._change):
+            tasks.create_task(visit())
+
+    async def _ask(self, method: str, path: str, **query: str) -> tuple[Any, str]:
+        limit = aiohttp.ClientTimeout(total=DEADLINE_S)
+        async with self._session.request(method, self._url + path, params=query, timeout=limit) as response:
+            text = await response.text()
+            assert response.status == 200, f"{self.name}: {path} {query} gives {response.status} {text[:200]}"
+            return json.loads(text), response.headers["Worker"]
+
+    async def _report(self) -> None:
+        while not self.is_stopping:
+            page, _ = await self._ask("GET", "/report")
+            assert page["number"] not in self.numbers, f"{self.name}: two reports are number {page['number']}"
+            self.numbers.append(page["number"])
+
+    async def _home(self) -> None:
+        while not self.is_stopping:
+            page, worker = await self._ask("GET", "/")
+            greeting = int(page["greeting"])
+            assert greeting >= self.greetings.get(worker, 0), f"{self.name}: a view has gone back"
+            self.greetings[worker] = greeting
+
+    async def _read(self) -> None:
+        keys = cycle(KEYS)
+        while not self.is_stopping:
+            key = next(keys)
+            page, _ = await self._ask("GET", "/key", key=key)
+            assert page["value"] == key, f"{self.name}: a read of {key} returns {page['value']}"
+            self.reads += 1
+
+    async def _change(self) -> None:
+        """Write and delete a key of this server, which a proxy would turn into one that others read."""
+        key, values = f"data/{self.name}/../b", map(str, count())
+        while not self.is_stopping:
+            for method, value in (("PUT", next(values)), ("DELETE", None)):
+                await self._ask(method, "/key", key=key, value=value or "")
+                page, _ = await self._ask("GET", "/key", key=key)
+                assert page["value"] == value, f"{self.name}: {key} is {page['value']} instead of {value}"
+
+
+async def until_served(session: aiohttp.ClientSession, url: str) -> None:
+    async def is_served() -> bool:
+        await asyncio.sleep(0.2)
+        with suppress(aiohttp.ClientError):
+            async with session.get(url) as response:
+                return response.status == 200
+        return False
+
+    await until(is_served, f"{url} responds with 200", DEADLINE_S)
+
+
+async def start_sites(cluster: Cluster, programs: Programs, proxy: str) -> list[Visitors]:
+    ports = iter(free_ports(1 + 2 * len(SERVERS)))
+    store_port = next(ports)
+    sites = {name: (next(ports), f"{HOST}:{next(ports)}") for name in SERVERS}
+    upstreams = {port: [address] for port, address in sites.values()}
+    upstreams[store_port] = [f"{node.host}:{node.port}" for node in cluster.nodes]
+    PROXIES[proxy](programs, upstreams)
+    await until_served(cluster.session, f"http://{HOST}:{store_port}/readyz")
+
+    # gunicorn puts its control socket into the home directory.
+    directory = str(programs.directory)
+    variables = {
+        "RAFTKV_ENDPOINTS": f"http://{HOST}:{store_port}",
+        "PYTHONPATH": directory,
+        "HOME": directory,
+    }
+    for name, (_, address) in sites.items():
+        program, *options = SERVERS[name].format(address=address, workers=WORKERS).split()
+        programs.start(name, find(program), *options, env=os.environ | variables)
+    for port, _ in sites.values():
+        await until_served(cluster.session, f"http://{HOST}:{port}/")
+    return [Visitors(name, cluster.session, f"http://{HOST}:{port}") for name, (port, _) in sites.items()]
+
+
+async def run_phase(client: AsyncClient, sites: Sequence[Visitors], greeting: int) -> None:
+    """Change the greeting. Wait until all workers show it, and until each server has done more work."""
+
+    def is_done(site: Visitors) -> Callable[[], bool]:
+        reports, reads = len(site.numbers) + STEP, site.reads + STEP
+        shown = [greeting] * WORKERS
+        return lambda: (
+            list(site.greetings.values()) == shown and len(site.numbers) >= reports and site.reads >= reads
+        )
+
+    await client.put("config/greeting", str(greeting))
+    for site, condition in [(each, is_done(each)) for each in sites]:
+        await until(condition, f"{site.name} goes on, and its workers show greeting {greeting}", DEADLINE_S)
+
+
+async def check(cluster: Cluster, programs: Programs, proxy: str) -> int:
+    """Return the number of reports."""
+    async with AsyncClient([node.url for node in cluster.nodes], timeout=DEADLINE_S) as client:
+        await client.put("config/greeting", "0")
+        for key in KEYS:
+            await client.put(key, key)
+        sites = await start_sites(cluster, programs, proxy)
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                for site in sites:
+                    site.start(tasks)
+                await run_phase(client, sites, 1)
+                (await cluster.leader()).kill()
+                await run_phase(client, sites, 2)
+                for site in sites:
+                    site.is_stopping = True
+        except ExceptionGroup as errors:
+            raise errors.exceptions[0] from None
+
+        numbers = sorted(number for site in sites for number in site.numbers)
+        assert numbers == list(range(1, len(numbers) + 1)), f"the reports have the numbers {numbers}"
+        found = {item.key: item.text for item in (await client.page()).items}
+        wanted = {key: key for key in KEYS} | {"config/greeting": "2", "reports/count": str(len(numbers))}
+        assert found == wanted, f"after {len(numbers)} reports, the store has {found}"
+    return len(numbers)
+
+
+async def run(options: argparse.Namespace) -> None:
+    for proxy in [options.only] if options.only else PROXIES:
+        async with running_cluster(options.directory) as cluster:
+            with Programs(cluster.directory) as programs:
+                write_site(programs, options.client)
+                reports = await check(cluster, programs, proxy)
+        say(f"Behind {proxy}, {reports} reports are counted exactly, and all reads and views are right")
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser(
+        "e2e web-servers", "Run the guide's Django site behind proxies, and kill the leader."
+    )
+    parser.add_argument("--only", choices=PROXIES, help="try only this proxy")
+    parser.add_argument("--client", metavar="COMMIT", help="let the site use the client of this commit")
+    asyncio.run(run(parser.parse_args(arguments)))
+    return finish("web-servers", [])
+
+
+if __name__ == "__main__":
+    run_main(main)
