@@ -18,6 +18,7 @@ from __future__ import annotations
 import logging  # noqa: F401
 import os
 import socket
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
@@ -84,6 +85,16 @@ def notice_fork() -> None:
             function()
         # NB: This comes last, so that other threads wait for the lock until now.
         _process = process
+
+
+def is_uwsgi_master() -> bool:
+    """Whether this is the master process of uWSGI, in which a client avoids threads of its own.
+
+    The master forks without holding the GIL. If another thread holds it then, the worker hangs for good,
+    before it can run any Python code (findings/uwsgi-forks-without-the-gil.sh).
+    """
+    master = getattr(sys.modules.get("uwsgi"), "masterpid", None)
+    return master is not None and master() == os.getpid()
 
 
 def disconnect(files: Iterable[int]) -> None:

@@ -16,6 +16,7 @@ from itertools import chain
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import unquote_to_bytes
 
+from raftkv.client.forks import is_uwsgi_master
 from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.http.transport import NoReply, NotSent, Stale
 from raftkv.client.requests import Reply, Request
@@ -85,7 +86,7 @@ class EndpointDiscovery:
         learning = self._learning
         if learning is not None and not self._runtime.owns(learning):
             learning, self._read_s = None, float("-inf")
-        if learning is None and self.is_on and not self._is_closed:
+        if learning is None and self.is_on and not self._is_closed and not is_uwsgi_master():
             # A process may be unable to start a thread. That must not fail the call which has got here.
             with suppress(RuntimeError):
                 self._learning = self._runtime.spawn(self._learn())

@@ -14,6 +14,7 @@ from raftkv.base.durations import Duration, limit
 from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key, key_text
 from raftkv.client.errors import is_outage
+from raftkv.client.forks import is_uwsgi_master
 from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
 from raftkv.client.recipes.changing_mapping import ChangingMapping
@@ -83,6 +84,8 @@ class AsyncView(Background, ChangingMapping):
         self._applying: tuple[Event, ...] = ()
         # This says whether the items were inherited from the parent process.
         self._is_inherited = False
+        # In uWSGI's master, the view has its items, but doesn't follow them until a caller waits for that.
+        self._is_resting = False
         self._is_connected = False
         # ``start`` has opened this watch, and the view's task hasn't taken it yet.
         self._first_watch: AsyncWatch | None = None
@@ -253,9 +256,12 @@ class AsyncView(Background, ChangingMapping):
         return self._has_changed(seen) or not self._is_following
 
     async def _until(self, condition: Callable[[], bool], timeout: Duration | None) -> None:
-        timeout_s, following = limit(timeout), self._task
+        timeout_s = limit(timeout)
         if condition():
             return
+        if self._is_resting:
+            await self._start_following(None)
+        following = self._task
         if following is None:
             raise RuntimeError("this view is closed")
         if not self._runtime.owns(following):
@@ -284,12 +290,24 @@ class AsyncView(Background, ChangingMapping):
         """
         if self._runs_here():
             return
+        if not (self._runtime.has_threads and is_uwsgi_master()):
+            await self._start_following(timeout)
+            return
+        state, watch = await self._first_state(timeout)
+        with self._lock:
+            self._show(state)
+            self._is_resting = True
+        if watch is not None:
+            await watch.aclose()
+
+    async def _start_following(self, timeout: Duration | None) -> None:
         state, watch = await self._first_state(timeout)
         with self._lock:
             # Another task or thread may have started the view in the meantime.
             if not self._runs_here():
                 self._show(state)
                 self._is_connected, self._is_inherited, self._final_error = watch is not None, False, None
+                self._is_resting = False
                 self._cancel()
                 self._first_watch = watch
                 self._task = self._runtime.spawn(self._follow())
@@ -304,6 +322,7 @@ class AsyncView(Background, ChangingMapping):
         await self._runtime.shield(self._stop())
 
     async def _stop(self) -> None:
+        self._is_resting = False
         await super().stop()
         watch, self._first_watch = self._first_watch, None
         if watch is not None:

@@ -10,6 +10,7 @@ from typing import Self, TypeVar, overload
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
 from raftkv.client.forks import call_after_fork, notice_fork
+from raftkv.client.logs import logger
 from raftkv.client.recipes.changing_mapping import ChangingMapping
 from raftkv.client.recipes.view import AsyncView, OnChange
 from raftkv.client.results import Item
@@ -118,6 +119,13 @@ class View(Wrapper[AsyncView], ChangingMapping):
             raise TypeError("a blocking view can't call a coroutine function: use the view of an AsyncClient")
         self._inner.on_change(callback, time_limit=time_limit)
         _with_callbacks[id(self)] = self
+
+        # A resting view has no thread for the first call, but the workers are to inherit its effects.
+        if self._unchecked._is_resting:
+            try:
+                callback(self.copy())
+            except Exception:
+                logger.exception("A callback of the view %r has failed", self._unchecked._prefix)
         return callback
 
     copy = blocking(AsyncView.copy)
