@@ -52,6 +52,7 @@ from tools.mutants import joined_calls as joined_calls_mutants
 from tools.mutants import leases as leases_mutants
 from tools.mutants import machine as machine_mutants
 from tools.mutants import members as members_mutants
+from tools.mutants import outcomes as outcome_mutants
 from tools.mutants import paxos as paxos_mutants
 from tools.mutants import races
 from tools.mutants import reads as reads_mutants
@@ -374,6 +375,7 @@ _MUTANTS: tuple[Mutant, ...] = (
     *space_mutants.ALL,
     *history_mutants.ALL,
     *joined_calls_mutants.ALL,
+    *outcome_mutants.ALL,
     *self_add_mutants.ALL,
 )
 # Random runs notice these mutants too rarely, so each has a scenario instead.

@@ -300,6 +300,9 @@ class RetryingCall(Generic[T]):
         asked_for = self._asked_for.pop(attempt)
         if error.outcome == Outcome.APPLIED:
             raise error
+        if is_stale := isinstance(error, StaleConnection):
+            # Programs only get to see the public class.
+            error = Unreachable(error.detail, outcome=error.outcome)
         if self._request.method == "GET":
             # A read changes nothing, whatever a proxy has answered.
             error.outcome = Outcome.NOT_APPLIED
@@ -308,7 +311,7 @@ class RetryingCall(Generic[T]):
         if isinstance(error, BadAnswer):
             if error.status < RaftkvError.status and error.status not in _RETRYABLE_STATUSES:
                 self._foreign[attempt.endpoint] = error.status
-        elif isinstance(error, StaleConnection):
+        elif is_stale:
             if attempt is self._latest and self._time() < min(self._deadline, self._last_repeat_at):
                 self._repeat_now()
                 return

@@ -7,19 +7,27 @@ from __future__ import annotations
 
 import inspect
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
-from functools import cache, wraps
+from functools import cache, partial, wraps
+from itertools import tee
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
+from raftkv.client.http.caller import Caller
 from raftkv.client.recipes import life_cycle
 from raftkv.client.recipes.locks import Held
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.errors import RaftkvError
+from raftkv.client.requests import Request
+from raftkv.errors import Outcome, RaftkvError
+from raftkv.kv.commands.commands import OnceForClient
+from raftkv.kv.commands.results import Rejected
+from raftkv.kv.idempotency.numbers import NumberedKey, parse_numbered_key
+from raftkv.kv.machine import machine
+from raftkv.kv.store.slices import Sliced
 from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
-from raftkv.sim.programs.host import ProgramLoop
+from raftkv.sim.programs.host import HostLoop, ProgramLoop
 from raftkv.sim.programs.run import run_of
 from raftkv.sim.programs.sandbox import patch
 from raftkv.sim.world.internals import running_loop
@@ -44,6 +52,7 @@ def observed() -> Iterator[None]:
         (Held, "release", _release),
         (AsyncKeptLease, "start", _keep),
         (AsyncPartitions, "changed", _partitions),
+        (Caller, "first_success", _attempts),
     ]
     for calls in (AsyncClient, AsyncTxnBuilder):
         methods = [name for name, each in vars(calls).items() if inspect.iscoroutinefunction(each)]
@@ -52,6 +61,8 @@ def observed() -> Iterator[None]:
         for owner, name, observer in observers:
             patch(stack, owner, name, _wrapped(getattr(owner, name), observer))
         patch(stack, life_cycle, "stopping_on_sigterm", _stopping_on_sigterm)
+        for name, observer in (("execute_once", _execute_once), ("write_new_once", _write_new_once)):
+            patch(stack, machine, name, partial(observer, getattr(machine, name)))
         yield
 
 
@@ -106,6 +117,39 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
     loop.tell(f"calls {text}{result_text(result)}")
     await run.faults.step(loop)
     return result
+
+
+async def _attempts(
+    loop: ProgramLoop, method: Method, caller: Caller, request: Request, /, *args: Any, **options: Any
+) -> Any:
+    try:
+        return await method(caller, request, *args, **options)
+    except RaftkvError as error:
+        if error.outcome is Outcome.NOT_APPLIED and (key := parse_numbered_key(request.key or "")):
+            run_of(loop).outcomes.denied(key, loop.name, error)
+        raise
+
+
+def _execute_once(execute: Method, state: Any, key: str | NumberedKey, *args: Any) -> Sliced[Any]:
+    revision = state.store.revision
+    result = yield from execute(state, key, *args)
+    if isinstance(key, NumberedKey) and state.store.revision > revision:
+        _note_applied(key)
+    return result
+
+
+def _write_new_once(write: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any) -> Any:
+    writes, same = tee(writes)
+    results = write(state, client, writes, *args)
+    for result, each in zip(results, same, strict=False):
+        if not isinstance(result, Rejected):
+            _note_applied(NumberedKey(each.client, each.seq, each.low))
+    return results
+
+
+def _note_applied(key: NumberedKey) -> None:
+    if isinstance(loop := running_loop(), HostLoop):
+        run_of(loop).outcomes.applied(key)
 
 
 async def _function(loop: ProgramLoop, method: Method, function: Method) -> Any:

@@ -48,6 +48,11 @@ _COUNTS = (0, 0, 1, 1, 2, 3)
 # Deployments happen on these occasions, and are drawn in addition to the other faults.
 _DEPLOYED_AT = ("time", "step")
 _WITH_PROXY = 1 / 3  # share of the seeds
+_WITH_BALANCER = _WITH_FOREIGN_SERVER = 1 / 5
+
+# Another server takes a node's address on one of these occasions, and answers with one of these statuses.
+_FOREIGN_AT = ("time", "step", "commit")
+_FOREIGN_STATUSES = ("200 OK", "302 Found", "403 Forbidden", "404 Not Found", "500 Internal Server Error")
 _LAST_OCCASIONS = (10, 100, 1000)
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
@@ -102,6 +107,11 @@ class ProgramFaults:
             for _ in range(random.choice(_COUNTS)):
                 count = int(random.choice(_LAST_OCCASIONS) ** random.random())
                 drawn.setdefault((occasion, count), ("deploy", random.getrandbits(32)))
+        if random.random() < _WITH_BALANCER:
+            drawn["start", 2] = "balancer", random.getrandbits(32)
+        if random.random() < _WITH_FOREIGN_SERVER:
+            count = int(random.choice(_LAST_OCCASIONS) ** random.random())
+            drawn.setdefault((random.choice(_FOREIGN_AT), count), ("foreign_server", random.getrandbits(32)))
         for number, (when, fault) in enumerate(drawn.items(), 1):
             if only is None or number in only:
                 self._due[when] = ScheduledFault(number, 0.0, *fault)
@@ -263,6 +273,11 @@ class ProgramFaults:
         self._run.sockets.proxy = Proxy(self._run.processes, idle_s * 1000, manner)
         self._world.tell("", f"A proxy {_PROXIES[manner]} connections that are idle for {idle_s} s")
 
+    def _balancer(self, _: Process) -> None:
+        """Puts a TCP load balancer between the processes and the nodes, to the end of the run."""
+        self._run.sockets.balance(self._run.processes, [each.name for each in self._servers])
+        self._world.tell("", "A TCP load balancer passes each connection on to any node")
+
     # -- nodes ---------------------------------------------------------------------------------------------
 
     def _node(self) -> SimServer:
@@ -275,6 +290,19 @@ class ProgramFaults:
         if server.is_up:
             server.kill()
             self._later(server.start, for_ms)
+
+    def _foreign_server(self, process: Process) -> None:
+        """Kills a node, and lets another server answer in its place, also to the requests in progress."""
+        sockets, server, for_ms = self._run.sockets, self._node(), self._outage_ms()
+        status = sockets.foreign[server.name] = self._random.choice(_FOREIGN_STATUSES)
+
+        def leave() -> None:
+            sockets.foreign.pop(server.name, None)
+
+        sockets.answer_instead(server.name, status)
+        self._kill_node(process, server, for_ms)
+        self._world.tell(server.name, f"is replaced by another server, which answers {status}")
+        self._later(leave, for_ms)
 
     def _pause_node(self, _: Process, server: SimServer | None = None) -> None:
         server = server or self._node()

@@ -25,6 +25,7 @@ from raftkv.sim.programs.conditions import Conditions, RunFailure, summary
 from raftkv.sim.programs.faults import ProgramFaults
 from raftkv.sim.programs.history import CallHistory, ClientCall
 from raftkv.sim.programs.host import TEST, HostLoop, ProgramLoop, is_crash
+from raftkv.sim.programs.outcomes import Outcomes
 from raftkv.sim.programs.processes import Process
 from raftkv.sim.report import gc_disabled
 from raftkv.sim.world.internals import discard_coroutines, running_loop, set_running_loop
@@ -89,6 +90,7 @@ class ProgramRun:
         self.sockets = Sockets(self.world)
         self.cluster: SimCluster = SimCluster(seed, self, self._applied)
         self.history = CallHistory(self.world)
+        self.outcomes = Outcomes(self)
         self.conditions: Conditions = Conditions(self, shows_variables=shows_variables)
         self.faults = ProgramFaults(self, only)
         self._lanes = [TEST]

@@ -2,8 +2,9 @@
 
 Data arrives in order. While a host is cut off, its data waits, as if it were retransmitted. When a process
 ends, the other ends see their connections close. A writer must wait once ``Sockets.window_bytes`` of its data
-are unread. A ``Proxy`` may stand between the processes and the nodes. With ``SocketFaults``, data is also
-delayed, lost, and delivered after its sender has given up.
+are unread. A ``Proxy`` and a TCP load balancer may stand between the processes and the nodes, and another
+server may have a node's address. With ``SocketFaults``, data is also delayed, lost, and delivered after its
+sender has given up.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import asyncio
 import errno
 import sys
 from collections import Counter, deque
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Sequence
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, Literal
@@ -78,6 +79,13 @@ class Sockets:
         # The proxy only applies to new connections.
         self.proxy: Proxy | None = None
 
+        # While one of these hosts is down, another server answers its requests with this status line.
+        self.foreign: dict[str, str] = {}
+
+        # A TCP load balancer passes the connections of these clients on to these hosts.
+        self._balanced: Container[str] = ()
+        self._backends: Sequence[str] = ()
+
         # The faults apply to all connections.
         self.faults: SocketFaults | None = None
 
@@ -105,6 +113,24 @@ class Sockets:
         for pipe in waiting:
             self.world.after(self.delay_ms(*pipe.hosts), pipe.deliver)
 
+    def balance(self, clients: Container[str], backends: Sequence[str]) -> None:
+        """Passes each new connection of ``clients`` on to any of the ``backends`` at which something listens.
+
+        If there is none, the load balancer accepts the connection and closes it.
+        """
+        self._balanced, self._backends = clients, backends
+
+    def answer_instead(self, host: str, status: str) -> None:
+        """Answers the clients that wait for ``host``, as a proxy does that has turned to another server."""
+        for socket in list(self.open):
+            if socket.peer is not None and socket.peer.loop.name == host and socket.awaits_response:
+                socket.peer.peer = None
+                socket.peer = None
+                socket.end_with(_error_page(status))
+
+    def _listens(self, host: str) -> bool:
+        return host in self.listeners and not self.listeners[host][0].is_closed()
+
     def reset_all(self, loop: VirtualLoop) -> None:
         """Closes the connections of a process."""
         for socket in [each for each in self.open if each.loop is loop]:
@@ -114,6 +140,10 @@ class Sockets:
         self, loop: VirtualLoop, host: str, protocol: asyncio.Protocol
     ) -> tuple[asyncio.Transport, asyncio.Protocol]:
         """Connects to ``host``, as ``create_connection`` does. Raises ``ConnectionRefusedError``."""
+        is_balanced = loop.name in self._balanced
+        if is_balanced:
+            alive = [each for each in self._backends if self._listens(each) or each in self.foreign]
+            host = self.world.random.choice(alive or self._backends)
         there, back = _Pipe(self, loop.name, host), _Pipe(self, host, loop.name)
         own, accepted = _Socket(self, loop, there), loop.create_future()
         proxy = self.proxy if self.proxy is not None and loop.name in self.proxy.hosts else None
@@ -127,8 +157,12 @@ class Sockets:
                 other = own.peer = _Socket(self, server, back)
                 other.peer = own
                 server.post(lambda: other.begin(make_protocol()))
+            elif host in self.foreign:
+                back.send(partial(own.end_with, _error_page(self.foreign[host])))
             elif proxy is not None and proxy.manner == "answers":
                 back.send(partial(own.end_with, _error_page("502 Bad Gateway")))
+            elif is_balanced:
+                back.send(partial(own.end_with, b""))
             else:
                 error = ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
             back.send(partial(loop.post, settle, accepted, None, error))
@@ -289,6 +323,10 @@ class _Socket(asyncio.Transport):
             self._receive(data)
         self._receive(b"")
 
+    @property
+    def awaits_response(self) -> bool:
+        return self._written_ms > self._received_ms
+
     def end_when_idle(self, proxy: Proxy) -> None:
         """Lets ``proxy`` end the connection once it is idle. Must be called on the client's end."""
         peer, idle_at_ms = self.peer, max(self._written_ms, self._received_ms) + proxy.idle_ms
@@ -299,7 +337,7 @@ class _Socket(asyncio.Transport):
             return
         self.peer = peer.peer = None
         if proxy.manner != "drops":
-            answers = proxy.manner == "answers" and self._written_ms > self._received_ms
+            answers = proxy.manner == "answers" and self.awaits_response
             self.end_with(_error_page("504 Gateway Time-out") if answers else b"")
             peer.end_with(b"")
 

@@ -10,8 +10,10 @@ from typing import get_args
 import pytest
 
 from raftkv import AsyncClient, LockHeld, NoQuorum, Unreachable
+from raftkv.sim.programs import faults
 from raftkv.sim.world.sockets import Manner, Proxy
 from raftkv.testing import Sim, SimulationFailed, simulate
+from tests.support.programs.faults import only
 from tests.support.scale import scaled, spread_rows
 
 HOUR_S = 3600
@@ -286,3 +288,25 @@ def test_seeds_have_proxies_that_end_idle_connections() -> None:
 
     with pytest.raises(SimulationFailed, match=r"(?s)with 1 fault.*A proxy answers 504 on connections"):
         test()
+
+
+@pytest.mark.parametrize("kind", ["balancer", "foreign_server"])
+def test_counters_stay_exact_behind_load_balancers_and_with_other_servers(
+    monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    only(monkeypatch, "commit", "kill_leader")
+    monkeypatch.setattr(faults, f"_WITH_{kind.upper()}", 1)
+    monkeypatch.setattr(faults, "_FOREIGN_AT", ("step",))
+    injected = set[str]()
+
+    @simulate(seeds=scaled(3), duration=10)
+    async def test(sim: Sim) -> None:
+        async def count(client: AsyncClient) -> None:
+            for number in range(1, 6):
+                assert (await client.increment("n", timeout=120)).value == number
+            injected.update(each.kind for each in sim._run.faults.injected)
+
+        sim.process("a", count)
+
+    test()
+    assert kind in injected

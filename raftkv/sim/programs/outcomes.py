@@ -1,0 +1,35 @@
+"""Checks that a write which a client has reported as ``not_applied`` is never applied, before or later.
+
+A write is known by the idempotency key that its client has generated. Keys of programs are left out, because
+a program may use such a key again for another try.
+"""
+
+from __future__ import annotations
+
+from raftkv.errors import RaftkvError
+from raftkv.kv.idempotency.numbers import NumberedKey
+from raftkv.sim.programs.conditions import Judged, RunFailure, summary
+
+
+class Outcomes:
+    def __init__(self, run: Judged) -> None:
+        self._run = run
+        self._applied: set[NumberedKey] = set()
+
+        # Each of these writes has the text that says who was told what.
+        self._denied: dict[NumberedKey, str] = {}
+
+    def applied(self, key: NumberedKey) -> None:
+        """Records that the write has changed the store."""
+        self._applied.add(key)
+        self._check(key)
+
+    def denied(self, key: NumberedKey, process: str, error: RaftkvError) -> None:
+        """Records that the write has raised ``error``, whose outcome is ``not_applied``."""
+        self._denied[key] = f"{process} got {summary(error)}"
+        self._check(key)
+
+    def _check(self, key: NumberedKey) -> None:
+        if key in self._applied and key in self._denied:
+            text = f"{self._denied[key]}. Its outcome is not_applied, but the write was applied"
+            self._run.fail(RunFailure("outcome", f"{text}. This is a bug in raftkv: please report it"))

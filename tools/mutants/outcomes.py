@@ -1,0 +1,151 @@
+"""Mutants of the client's retries, for ``table.py``. Simulated programs notice them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any
+
+from raftkv import AsyncClient, RaftkvError
+from raftkv.client import errors
+from raftkv.client.http import exchanges
+from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.transport import Response, Stale
+from raftkv.consensus.types import NodeId
+from raftkv.kv.idempotency.numbers import NumberedKey
+from raftkv.sim.programs.outcomes import Outcomes
+from raftkv.sim.programs.sim import Sim
+from raftkv.sim.report import Report
+from raftkv.testing import SimulationFailed, simulate
+from tools.mutants.mutant import Mutant, Patch
+
+_WRITES = 20
+
+# After this time, a node that is cut off knows no leader, and refuses writes as not applied.
+_FORGETS_LEADER_S = 10
+
+# -- the scenarios -------------------------------------------------------------------------------------------
+
+
+def _played(seed: int, test: Callable[[Sim], Awaitable[None]]) -> Report:
+    """Plays ``test`` without any faults other than its own."""
+    failure = None
+    try:
+        simulate(replay=f"{seed}:none")(test)()
+    except SimulationFailed as failed:
+        failure = str(failed).splitlines()[1].strip()
+    return Report(seed, failure, "", 0, 0.0, {}, 3)
+
+
+def leader_dies_before_its_response(seed: int) -> Report:
+    """The leader commits a write and dies. The load balancer then only finds a node without a quorum."""
+
+    async def test(sim: Sim) -> None:
+        _write_while_the_leader_dies(sim, replacement=None)
+
+    return _played(seed, test)
+
+
+def proxy_replaces_a_response(seed: int) -> Report:
+    """As above, but the client gets another server's 404 instead of the leader's response."""
+
+    async def test(sim: Sim) -> None:
+        _write_while_the_leader_dies(sim, replacement="404 Not Found")
+
+    return _played(seed, test)
+
+
+def _write_while_the_leader_dies(sim: Sim, replacement: str | None) -> None:
+    run = sim._run
+    leader = run.cluster.leader
+    assert leader is not None
+    away = next(each for each in run.cluster.servers.values() if each is not leader)
+    run.cluster.network.cut(run.cluster.network.links_of(NodeId(away.name)))
+
+    earlier: set[NumberedKey] = set()
+
+    def die() -> None:
+        if replacement is not None:
+            run.sockets.answer_instead(leader.name, replacement)
+        leader.kill()
+
+    def die_when_applied(key: NumberedKey) -> None:
+        Outcomes.applied(run.outcomes, key)
+        if key not in earlier:
+            run.world.after(0.0, die)
+
+    async def write(_: AsyncClient) -> None:
+        await asyncio.sleep(_FORGETS_LEADER_S)
+        async with AsyncClient(f"http://{leader.name}:2", learn=False) as client:
+            await client.put("first", "1")
+            run.sockets.balance(run.processes, [away.name])
+            earlier.update(run.outcomes._applied)
+            run.outcomes.applied = die_when_applied  # type: ignore[method-assign]
+            with suppress(RaftkvError):
+                await client.put("second", "2")
+
+    sim.process("writer", write)
+
+
+def another_server_has_a_nodes_address(seed: int) -> Report:
+    """It answers 200 to everything, also behind the load balancer. All writes must reach the other nodes."""
+
+    async def test(sim: Sim) -> None:
+        run = sim._run
+        gone = next(each for each in run.cluster.servers.values() if each is not run.cluster.leader)
+        run.world.after(0.0, gone.kill)
+        run.sockets.foreign[gone.name] = "200 OK"
+        run.sockets.balance(run.processes, list(run.cluster.servers))
+
+        async def write(_: AsyncClient) -> None:
+            for number in range(1, _WRITES + 1):
+                async with AsyncClient(learn=False) as client:
+                    await asyncio.sleep(0.1)
+                    try:
+                        assert (await client.increment("count")).value == number
+                    except (RaftkvError, KeyError) as error:
+                        raise AssertionError(
+                            f"a write fails although two nodes are healthy: {error}"
+                        ) from None
+
+        sim.process("writer", write)
+
+    return _played(seed, test)
+
+
+# -- the mutants ---------------------------------------------------------------------------------------------
+
+
+def _exchanges_repeat() -> Patch:
+    original = Exchanges._request
+
+    async def request(*arguments: Any) -> Any:
+        while True:
+            with suppress(Stale):
+                return await original(*arguments)
+
+    return Exchanges, "_request", request
+
+
+async def _as_it_is(response: Response) -> Response:
+    return response
+
+
+ALL = (
+    Mutant(
+        "a request on a closed connection is repeated in silence",
+        (_exchanges_repeat(),),
+        scenario=leader_dies_before_its_response,
+    ),
+    Mutant(
+        "another server's 404 means not applied",
+        ((errors, "_TURNED_AWAY", frozenset(range(400, 500))),),
+        scenario=proxy_replaces_a_response,
+    ),
+    Mutant(
+        "responses of other servers are believed",
+        ((exchanges, "_unless_foreign", _as_it_is),),
+        scenario=another_server_has_a_nodes_address,
+    ),
+)
