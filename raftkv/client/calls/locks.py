@@ -17,7 +17,7 @@ from raftkv.client.http.caller import Caller, Calls
 from raftkv.client.requests import Request, json_request, query_of
 from raftkv.client.results import DeleteResult, Holder, LockInfo, read, read_lock_entry, read_lock_info
 from raftkv.client.setbacks import Setbacks
-from raftkv.errors import LockHeld, NoSuchLease, RaftkvError
+from raftkv.errors import LockHeld, NoSuchLease, Outcome, RaftkvError
 
 # The first request of a wait is short. Its answer tells a refusal at the start from a later one.
 _FIRST_WAIT_S = 0.25
@@ -154,6 +154,7 @@ async def acquired(
     if wait_s != 0:
         request = request._replace(query=query_of(keep_place=True), polls=True)
     has_queued, longest_s = False, _FIRST_WAIT_S
+    may_hold = False
     while True:
         left_s = max(0.0, deadline - runtime.time())
         try:
@@ -161,9 +162,14 @@ async def acquired(
         except LockHeld:
             if runtime.time() >= deadline:
                 raise
-            has_queued, longest_s = True, inf
+            has_queued, longest_s, may_hold = True, inf, False
             setbacks.succeeded()
         except RaftkvError as error:
+            # An earlier request may have got the lock, whatever has become of this one.
+            may_hold |= error.outcome is Outcome.UNKNOWN
+            if may_hold and not isinstance(error, NoSuchLease):
+                error.outcome = Outcome.UNKNOWN
+
             # Another lease may be accepted where this one is not, so the caller decides about these errors.
             if isinstance(error, NoSuchLease) or not (has_queued or is_outage(error)):
                 raise

@@ -18,7 +18,7 @@ from raftkv.client.http.endpoints import parse_endpoint
 from raftkv.client.http.exchanges import Exchanges
 from raftkv.client.http.loop_transport import LoopTransport
 from raftkv.client.http.tls import CA_ADVICE, CurrentContext, Tls, TlsSettings
-from raftkv.client.http.transport import MAX_IDLE_S, NotSent, Response, TlsFailed
+from raftkv.client.http.transport import MAX_IDLE_S, NoReply, NotSent, Response, TlsFailed
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.database.sharding.sharding import Forwarded
@@ -86,6 +86,10 @@ class Connections:
         except TlsFailed as error:
             # The options of the user's client have no effect on what this node trusts.
             raise TlsFailed(str(error).removesuffix(CA_ADVICE)) from None
+        except NoReply:
+            if self._is_closed:
+                raise NoReply(_STOPPING) from None
+            raise
         except RuntimeError:
             # A node of 0.1.0 has rejected a named path, and ``close`` has prevented the next request.
             if self._is_closed:

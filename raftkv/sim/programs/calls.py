@@ -138,7 +138,9 @@ def _execute_once(execute: Method, state: Any, key: str | NumberedKey, *args: An
     return result
 
 
-def _write_new_once(write: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any) -> Any:
+def _write_new_once(
+    write: Method, state: Any, client: str, writes: Iterable[OnceForClient], *args: Any
+) -> Any:
     writes, same = tee(writes)
     results = write(state, client, writes, *args)
     for result, each in zip(results, same, strict=False):

@@ -30,6 +30,7 @@ class Node:
     identity: GroupIdentity | None = THEIRS
     status: int = 200
     outcome: Outcome = Outcome.NOT_APPLIED  # of an error
+    requests_to_drop: int = 0  # it hangs up on the next ones
     hangs: bool = False
     last_byte_delay_s: float = 0
     url: str = ""
@@ -55,6 +56,9 @@ class Node:
             is_check = "/livez" in head
             self.asked += [] if is_check else [head]
             if not (self.status or is_check):
+                break
+            if self.requests_to_drop and not is_check:
+                self.requests_to_drop -= 1
                 break
             if not self.hangs:
                 response = self._response(200 if is_check else self.status, is_stream="/watch" in head)

@@ -38,7 +38,7 @@ async def test_a_call_goes_on_at_the_next_node(kind: str, status: int) -> None:
         elif kind == "download":
             assert b"revision" in b"".join([piece async for piece in client.backup()])
         else:
-            assert (await anext(follow(client._caller, "/v1/watch"))).id == "1"
+            assert (await anext(follow(client._caller, "the watch", "/v1/watch"))).id == "1"
         assert (len(other.requests), len(node.requests)) == (1, 1)
 
 
@@ -188,3 +188,12 @@ async def test_an_imported_account_may_exist_only_after_a_lost_response() -> Non
         await client.imports.change_account("user/add", b"{}")
         with pytest.raises(BadRequest, match="already exists"):
             await client.imports.change_account("user/add", b"{}")
+
+
+async def test_a_wait_for_a_lock_remembers_a_request_that_may_have_got_it() -> None:
+    steps: list[Step] = [PUT, LOST, problem(503, "no_quorum")]
+    async with Stub(steps, cluster="a") as node, AsyncClient(node.url, timeout=1) as client:
+        await client.put("k", "v")
+        with pytest.raises(RaftkvError) as caught:
+            await client.locks.acquire("job", 7, wait=60)
+        assert caught.value.outcome == Outcome.UNKNOWN

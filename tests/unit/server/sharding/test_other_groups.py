@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from urllib.parse import parse_qs, urlsplit
 
 import pytest
@@ -125,6 +125,19 @@ async def test_without_an_incarnation_only_that_group_of_that_store_is_asked(gro
     any_incarnation = group.others.connect(group.urls, THEIRS._replace(incarnation=""))
     assert await any_incarnation.call("state", deadline=now() + 60) == 7
     assert (len(group.first.asked), len(group.second.asked)) == (0, 1)
+
+
+async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(group: Group) -> None:
+    """The node is asked again, but its refusal says nothing about the first copy."""
+    keeping = replace(group, others=HttpGroups(None, lambda: [ROOT_TOKEN], 16))
+    keeping.others.own_identity = lambda: OWN
+    assert await keeping.status_of(REPEATABLE) == 200
+    group.first.status = group.second.status = 503
+    group.first.requests_to_drop = 1
+    with pytest.raises(TimedOut) as failed:
+        await keeping.send(REPEATABLE)
+    await keeping.others.close()
+    assert (failed.value.outcome, len(group.first.asked)) == (Outcome.UNKNOWN, 3)
 
 
 async def test_a_node_that_hangs_costs_one_write(group: Group) -> None:
