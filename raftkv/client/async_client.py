@@ -474,19 +474,20 @@ class AsyncClient(BaseClient):
         """
         runtime = self._caller.runtime
         deadline = runtime.time() + seconds(wait)
-        while True:
-            # Without a revision, a change between two attempts would be missed. So the first request doesn't
-            # wait, and only learns the revision.
-            wait_s = 0.0 if since is None else max(0.0, deadline - runtime.time())
-            request = requests.get(key, query_of(since=since, consistency=consistency))
-            reply = await self._caller.call(
-                request._replace(wait_s=wait_s, polls=True, may_join=False), timeout
-            )
-            if reply.status != 304:
-                return _found(reply)
-            if runtime.time() >= deadline:
-                return None
-            since = max(since or 0, read_result(reply.headers, None).revision)
+        with self._caller.limits.poll() as poll:
+            while True:
+                # Without a revision, a change between two attempts would be missed. So the first request
+                # doesn't wait, and only learns the revision.
+                wait_s = 0.0 if since is None else max(0.0, deadline - runtime.time())
+                request = requests.get(key, query_of(since=since, consistency=consistency))
+                request = request._replace(wait_s=wait_s, polls=True, may_join=False)
+                reply = await self._caller.call(poll.limited(request), timeout)
+                if reply.status != 304:
+                    return _found(reply)
+                if runtime.time() >= deadline:
+                    return None
+                since = max(since or 0, read_result(reply.headers, None).revision)
+                await poll.pause(deadline - runtime.time())
 
     async def put(
         self,

@@ -155,26 +155,29 @@ async def acquired(
         request = request._replace(query=query_of(keep_place=True), polls=True)
     has_queued, longest_s = False, _FIRST_WAIT_S
     may_hold = False
-    while True:
-        left_s = max(0.0, deadline - runtime.time())
-        try:
-            return await caller.json(request._replace(wait_s=min(left_s, longest_s)), timeout)
-        except LockHeld:
-            if runtime.time() >= deadline:
-                raise
-            has_queued, longest_s, may_hold = True, inf, False
-            setbacks.succeeded()
-        except RaftkvError as error:
-            # An earlier request may have got the lock, whatever has become of this one.
-            may_hold |= error.outcome is Outcome.UNKNOWN
-            if may_hold and not isinstance(error, NoSuchLease):
-                error.outcome = Outcome.UNKNOWN
+    with caller.limits.poll() as poll:
+        while True:
+            left_s = max(0.0, deadline - runtime.time())
+            request = request._replace(wait_s=min(left_s, longest_s))
+            try:
+                return await caller.json(poll.limited(request), timeout)
+            except LockHeld:
+                if runtime.time() >= deadline:
+                    raise
+                has_queued, longest_s, may_hold = True, inf, False
+                setbacks.succeeded()
+                await poll.pause(deadline - runtime.time())
+            except RaftkvError as error:
+                # An earlier request may have got the lock, whatever has become of this one.
+                may_hold |= error.outcome is Outcome.UNKNOWN
+                if may_hold and not isinstance(error, NoSuchLease):
+                    error.outcome = Outcome.UNKNOWN
 
-            # Another lease may be accepted where this one is not, so the caller decides about these errors.
-            if isinstance(error, NoSuchLease) or not (has_queued or is_outage(error)):
-                raise
-            longest_s = _FIRST_WAIT_S
-            await runtime.sleep(setbacks.outlast(error))
+                # Another lease may be accepted where this one is not, so the caller decides about these.
+                if isinstance(error, NoSuchLease) or not (has_queued or is_outage(error)):
+                    raise
+                longest_s = _FIRST_WAIT_S
+                await runtime.sleep(setbacks.outlast(error))
 
 
 def proclamation(path: str, lease: int, value: bytes) -> Request:

@@ -6,17 +6,24 @@ import asyncio
 import io
 import socket
 import ssl
+import time
 import weakref
+from collections import defaultdict
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import lru_cache, partial
+from itertools import count
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
+from aiohttp.abc import AbstractResolver, ResolveResult
+from aiohttp.connector import Connection
 from yarl import URL
 
 from raftkv.client.forks import disconnect, notice_fork, notify_after_fork
+from raftkv.client.http.connecting import CONNECT_S, NEXT_ADDRESS_S, Connecting, in_turn
+from raftkv.client.http.limits import kind_of
 from raftkv.client.http.proxies import Proxy, not_connected_by, proxy_for
 from raftkv.client.http.transport import (
     CUT_SHORT,
@@ -29,6 +36,7 @@ from raftkv.client.http.transport import (
     target_of,
 )
 from raftkv.client.requests import Request
+from raftkv.client.runtime.event_loop import EventLoopRuntime
 
 # aiohttp must not add these headers. In particular, nodes would store its Content-Type with the value.
 _NO_DEFAULTS = ("Accept", "Accept-Encoding", "Content-Type", "User-Agent")
@@ -67,6 +75,7 @@ class AiohttpTransport:
         if endpoint not in self._proxies:
             self._proxies[endpoint] = proxy_for(endpoint) if self._uses_proxies else None
         body, proxy = request.body, self._proxies[endpoint]
+        sending = _Sending(request, progress, has_tls=tls is not None)
         try:
             response = await session.request(
                 request.method,
@@ -77,7 +86,7 @@ class AiohttpTransport:
                 data=io.BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body,
                 allow_redirects=False,
                 ssl=tls or True,
-                trace_request_ctx={"progress": progress},
+                trace_request_ctx={"sending": sending},
             )
         except RequestFailed as failed:
             error = failed.error
@@ -85,7 +94,7 @@ class AiohttpTransport:
                 raise not_connected_by(proxy, error) from error
             if isinstance(error, aiohttp.ClientResponseError):
                 raise NoReply(NOT_HTTP) from error
-            raise broken(error) from error
+            raise broken(await sending.tls_error() or error) from error
         self._responses.add(response)
         headers = {name.lower(): value for name, value in response.headers.items()}
         # Closing a complete response is harmless: aiohttp has returned its connection to the pool by then.
@@ -110,10 +119,9 @@ class AiohttpTransport:
             # that they are unclosed before the generator closes them.
             weakref.finalize(self, id, self._closer).atexit = False
         idle: dict[str, Any] = {"keepalive_timeout": MAX_IDLE_S} if reuses else {"force_close": True}
-        connector = aiohttp.TCPConnector(
-            limit=0, use_dns_cache=False, socket_factory=partial(_new_socket, self._sockets), **idle
-        )
+        connector = _Connector(socket_factory=partial(_new_socket, self._sockets), **idle)
         tracing = aiohttp.TraceConfig()
+        tracing.on_connection_create_start.append(_leave_handshake_to_connector)
         tracing.on_connection_create_end.append(partial(_note_connection, is_reused=False))
         tracing.on_connection_reuseconn.append(partial(_note_connection, is_reused=True))
         session = self._sessions[reuses] = aiohttp.ClientSession(
@@ -129,6 +137,119 @@ class AiohttpTransport:
             trace_configs=[tracing],
         )
         return session
+
+
+class _Sending:
+    """What the connector needs to know of a request. ``ended`` belongs to its connection, if that is new."""
+
+    def __init__(self, request: Request, progress: SendProgress, *, has_tls: bool) -> None:
+        self.request = request
+        self.progress = progress
+        self.has_tls = has_tls
+        self.ended: asyncio.Future[None] | None = None
+
+    async def tls_error(self) -> BaseException | None:
+        """Returns the error with which a new TLS connection has broken, if there is one.
+
+        With TLS 1.3, a node rejects a certificate just after the handshake. If that happens before the
+        request is written, aiohttp only reports that it can't write.
+        """
+        if self.ended is None:
+            return None
+        await asyncio.wait([self.ended], timeout=_CLOSING_S)
+        return _error_of(self.ended)
+
+
+def _error_of(future: asyncio.Future[None]) -> BaseException | None:
+    return future.exception() if future.done() and not future.cancelled() else None
+
+
+class _Made(NamedTuple):
+    """A connection for which no request has waited yet, and when it was made."""
+
+    connection: Connection
+    at: float
+    ended: asyncio.Future[None] | None
+
+    def is_usable(self) -> bool:
+        return not self.connection.closed and time.monotonic() - self.at < MAX_IDLE_S
+
+    def close(self) -> None:
+        self.connection.close()
+
+
+class _NeedsHandshake(Exception):
+    """Stops aiohttp when it has no idle connection for a request with TLS. Nothing else tells that."""
+
+    def __init__(self, sending: _Sending) -> None:
+        self.sending = sending
+
+
+class _Connector(aiohttp.TCPConnector):
+    """A connection pool that makes its TLS handshakes by the rules in ``connecting``."""
+
+    def __init__(self, **options: Any) -> None:
+        self._names = _Resolver()
+        super().__init__(
+            limit=0, use_dns_cache=False, resolver=self._names, happy_eyeballs_delay=NEXT_ADDRESS_S, **options
+        )
+        self._connecting: defaultdict[object, Connecting[_Made]] = defaultdict(
+            partial(Connecting, EventLoopRuntime(), is_usable=_Made.is_usable, close=_Made.close)
+        )
+        self._used: weakref.WeakSet[Any] = weakref.WeakSet()
+
+    async def connect(
+        self,
+        req: aiohttp.ClientRequest,
+        traces: list[Any],
+        timeout: aiohttp.ClientTimeout,
+    ) -> Connection:
+        try:
+            return await super().connect(req, traces, timeout)
+        except _NeedsHandshake as needed:
+            sending = needed.sending
+        connecting = self._connecting[req.connection_key, kind_of(sending.request)]
+        connection, _, sending.ended = await connecting.connection(partial(self._shake_hands, req, timeout))
+        sending.progress.is_connected = True
+        # The attempt may have found a connection that became idle in the meantime.
+        sending.progress.is_reused = connection.protocol in self._used
+        self._used.add(connection.protocol)
+        return connection
+
+    async def _shake_hands(self, req: aiohttp.ClientRequest, limits: aiohttp.ClientTimeout) -> _Made:
+        with suppress(TimeoutError):
+            async with asyncio.timeout(CONNECT_S):
+                connection = await super().connect(req, [], limits)
+                ended = None if connection.protocol is None else connection.protocol.closed
+                if ended is not None:
+                    # asyncio would log an error that nothing has asked for.
+                    ended.add_done_callback(_error_of)
+                return _Made(connection, time.monotonic(), ended)
+        # NB: The error of asyncio has a cancellation as its cause, which would be reported instead.
+        raise TimeoutError
+
+    async def close(self, *, abort_ssl: bool = False) -> None:
+        for each in list(self._connecting.values()):
+            await each.close()
+        await super().close(abort_ssl=abort_ssl)
+        await self._names.close()
+
+
+class _Resolver(AbstractResolver):
+    """aiohttp's resolver, with the addresses of a name in turn."""
+
+    def __init__(self) -> None:
+        self._resolver = aiohttp.DefaultResolver()
+        self._turns: defaultdict[tuple[str, int], count[int]] = defaultdict(count)
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_INET
+    ) -> list[ResolveResult]:
+        found = await self._resolver.resolve(host, port, family)
+        return in_turn(found, [each["family"] for each in found], next(self._turns[host, port]))
+
+    async def close(self) -> None:
+        await self._resolver.close()
 
 
 class RequestFailed(Exception):
@@ -158,8 +279,14 @@ def _origin_of(endpoint: str) -> str:
     return str(URL(endpoint).origin())
 
 
+async def _leave_handshake_to_connector(_: object, trace: SimpleNamespace, __: object) -> None:
+    sending: _Sending = trace.trace_request_ctx["sending"]
+    if sending.has_tls:
+        raise _NeedsHandshake(sending)
+
+
 async def _note_connection(_: object, trace: SimpleNamespace, __: object, *, is_reused: bool) -> None:
-    progress: SendProgress = trace.trace_request_ctx["progress"]
+    progress: SendProgress = trace.trace_request_ctx["sending"].progress
     progress.is_connected, progress.is_reused = True, is_reused
 
 

@@ -27,6 +27,7 @@ from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.http.exchanges import Exchanges
 from raftkv.client.http.joined_calls import ALONE, fits, join, split
 from raftkv.client.http.joining import Joiner
+from raftkv.client.http.limits import Limits
 from raftkv.client.http.paths import PathChanged
 from raftkv.client.http.retries import RetryingCall, above_zero
 from raftkv.client.http.tls import Tls, TlsSettings
@@ -77,7 +78,8 @@ class Caller:
         self.cluster = KnownCluster()
         self.availability = Availability()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.exchange, is_on=learn)
-        self._exchanges = Exchanges(runtime, transport, Tls(tls).context, only_nodes=True)
+        self.limits = Limits(runtime)
+        self._exchanges = Exchanges(runtime, transport, Tls(tls).context, only_nodes=True, limits=self.limits)
         self._keys = _write_keys() if idempotent else None
         self._joiner = Joiner(self, self._try)
 

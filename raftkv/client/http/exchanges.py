@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
-from contextlib import closing
+from contextlib import closing, nullcontext
 from math import inf
 from typing import TypeVar
 
@@ -17,6 +17,7 @@ from raftkv.base.packed_headers import PACKED
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import HEADER as CREDENTIALS
 from raftkv.client.http.endpoints import split_endpoint
+from raftkv.client.http.limits import Limits
 from raftkv.client.http.paths import send_by_name
 from raftkv.client.http.tls import CurrentContext
 from raftkv.client.http.transport import (
@@ -46,9 +47,19 @@ _CLUSTER, _PACKED = CLUSTER.lower(), PACKED.lower()
 
 class Exchanges:
     def __init__(
-        self, runtime: Runtime, transport: Transport, tls: CurrentContext, *, only_nodes: bool = False
+        self,
+        runtime: Runtime,
+        transport: Transport,
+        tls: CurrentContext,
+        *,
+        only_nodes: bool = False,
+        limits: Limits | None = None,
     ) -> None:
-        """With ``only_nodes``, a response of another server raises ``Foreign``."""
+        """With ``only_nodes``, a response of another server raises ``Foreign``.
+
+        With ``limits``, a request may have to wait for others, which counts as connecting.
+        """
+        self._limits = limits
         self._only_nodes = only_nodes
         self._runtime = runtime
         self._transport = transport
@@ -134,8 +145,8 @@ class Exchanges:
         endpoint, prefix = split_endpoint(endpoint)
         if prefix:
             request = request._replace(path=prefix + request.path)
-        if self._is_closed:
-            raise RuntimeError("this client is closed")
+        self._check_open()
+        place = nullcontext() if self._limits is None else self._limits.request(request, endpoint)
         runtime, progress, timer = self._runtime, SendProgress(), None
 
         def check_connection() -> None:
@@ -146,13 +157,21 @@ class Exchanges:
             async with runtime.timeout(limit_s) as timeout:
                 if connect_s < limit_s:
                     timer = runtime.call_at(runtime.time() + connect_s, check_connection)
-                if endpoint.startswith("https:"):
-                    response = await self._send_with_tls(request, endpoint, progress)
-                else:
-                    response = await self._transport.send(request, endpoint, None, progress)
-                if self._only_nodes and _PACKED not in response.headers and _CLUSTER not in response.headers:
-                    response = await _unless_foreign(response)
-                return await take(response)
+                with place as entered:
+                    if entered is not None and not entered.is_admitted:
+                        await entered.wait()
+                        self._check_open()
+                    if endpoint.startswith("https:"):
+                        response = await self._send_with_tls(request, endpoint, progress)
+                    else:
+                        response = await self._transport.send(request, endpoint, None, progress)
+                    if (
+                        self._only_nodes
+                        and _PACKED not in response.headers
+                        and _CLUSTER not in response.headers
+                    ):
+                        response = await _unless_foreign(response)
+                    return await take(response)
         except Closed as error:
             if progress.is_reused:
                 raise Stale(str(error)) from error
@@ -164,6 +183,10 @@ class Exchanges:
         finally:
             if timer is not None:
                 timer.cancel()
+
+    def _check_open(self) -> None:
+        if self._is_closed:
+            raise RuntimeError("this client is closed")
 
     async def _send_with_tls(self, request: Request, endpoint: str, progress: SendProgress) -> Response:
         """Sends a request over TLS. If the node rejects a new certificate, the former one is tried.

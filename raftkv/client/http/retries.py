@@ -28,7 +28,7 @@ No other layer repeats a request that may have arrived, so only this one knows t
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from math import inf
 from typing import Any, Generic, Protocol, TypeVar
 
@@ -40,6 +40,7 @@ from raftkv.client.http.availability import Availability
 from raftkv.client.http.credentials import Credentials
 from raftkv.client.http.discovery import EndpointDiscovery
 from raftkv.client.http.endpoints import Endpoints
+from raftkv.client.http.limits import Limits
 from raftkv.client.logs import logger
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.interface import Runtime, Signal, Task, Timer, cut_short, wait_for
@@ -70,6 +71,9 @@ _LAST_WRITE_S = 0.25
 # These are the pauses after each round of all nodes. The last pause repeats.
 _PAUSES_S = (0.05, 0.1, 0.2, 0.4)
 
+# While too many calls have threads for hedging, another one checks this often whether it may get them.
+_HEDGE_LATER_S = 0.05
+
 # After this many rounds, a call gives up if its endpoints are wrong, or if no server accepts its request.
 _MAX_REFUSED_ROUNDS = 4
 
@@ -96,6 +100,7 @@ class CallContext(Protocol):
     credentials: Credentials
     cluster: KnownCluster
     availability: Availability
+    limits: Limits
 
 
 class RetryingCall(Generic[T]):
@@ -219,6 +224,7 @@ class RetryingCall(Generic[T]):
         results: list[T | RaftkvError] = []
         ended = Signal(runtime)
         race: Task[T] | None = None
+        hedging: ExitStack | None = None
         timer: Timer
 
         async def own_result() -> T | RaftkvError:
@@ -226,11 +232,17 @@ class RetryingCall(Generic[T]):
             return results[0]
 
         def race_if_overdue() -> None:
-            nonlocal race, timer
+            nonlocal race, hedging, timer
             # If a part of the response has arrived, the attempt has got more time.
             if self._time() < attempt.overdue_at:
                 timer = runtime.call_at(attempt.overdue_at, race_if_overdue)
                 return
+            place = self._caller.limits.hedge(attempt.request, self._endpoints)
+            if not place.has_room:
+                timer = runtime.call_at(self._time() + _HEDGE_LATER_S, race_if_overdue)
+                return
+            hedging = ExitStack()
+            hedging.enter_context(place)
             try:
                 self._running.start(attempt, own_result())
                 race = runtime.spawn(self._race())
@@ -261,6 +273,8 @@ class RetryingCall(Generic[T]):
         finally:
             if race is not None:
                 runtime.cancel(race)
+            if hedging is not None:
+                hedging.close()
 
     def _begin(self) -> Attempt:
         request = self._request

@@ -14,10 +14,9 @@ import socket
 import ssl
 import time
 from collections.abc import AsyncGenerator, Callable
-from contextlib import suppress
 from contextvars import ContextVar
-from ipaddress import ip_address
-from typing import Any, NamedTuple, cast
+from itertools import count
+from typing import Any, cast
 from weakref import WeakSet
 
 import urllib3
@@ -25,8 +24,12 @@ from urllib3.connection import HTTPConnection, HTTPSConnection
 from urllib3.exceptions import HTTPError
 from urllib3.util import SKIP_HEADER, parse_url, wait_for_read, wait_for_write
 
-from raftkv.client.forks import disconnect, notify_after_fork
-from raftkv.client.http.proxies import Proxy, not_connected_by, proxy_for
+from raftkv.client.forks import disconnect, is_uwsgi_master, notify_after_fork
+from raftkv.client.http import sockets
+from raftkv.client.http.connecting import CONNECT_S, Connecting
+from raftkv.client.http.limits import Kind, kind_of
+from raftkv.client.http.proxies import not_connected_by, proxy_for
+from raftkv.client.http.sockets import CHECK_S, WOULD_BLOCK
 from raftkv.client.http.transport import (
     CLOSED,
     CUT_SHORT,
@@ -41,45 +44,31 @@ from raftkv.client.http.transport import (
     target_of,
 )
 from raftkv.client.requests import Request
-from raftkv.client.runtime.threads import current_waiter, start_thread
+from raftkv.client.runtime.threads import ThreadRuntime, current_waiter, finish
 
 _NO_DEFAULTS = {"Accept-Encoding": SKIP_HEADER, "User-Agent": SKIP_HEADER}
 _NO_RETRIES = urllib3.Retry(total=False)
 _PIECE_BYTES = 64 << 10
 _MAX_IDLE_CONNECTIONS = 100  # per node
 
-# A thread that waits for a socket checks this often whether it should stop.
-_CHECK_S = 0.05
-
-# A connection that takes longer than this is made in another thread.
-_QUICK_CONNECT_S = 0.5
-_SLOW_CONNECT_S = 60.0
-_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
-
-# This passes the request's progress and the transport's sockets to the connection that urllib3 chooses.
-_sending: ContextVar[tuple[SendProgress, WeakSet[_Socket]]] = ContextVar("raftkv_sending")
-
-
-class _Route(NamedTuple):
-    """The connection pool of one endpoint, and the TLS context and proxy that it uses."""
-
-    pool: urllib3.HTTPConnectionPool
-    tls: ssl.SSLContext | None
-    proxy: Proxy | None
+# This passes the request to the connection that urllib3 chooses.
+_sending: ContextVar[tuple[SendProgress, Request, _Route]] = ContextVar("raftkv_sending")
 
 
 class Urllib3Transport:
     """A ``transport.Transport`` for ``ThreadRuntime``. All threads may share it."""
 
-    def __init__(self) -> None:
+    def __init__(self, runtime: ThreadRuntime) -> None:
+        self._runtime = runtime
         self._routes: dict[tuple[str, bool], _Route] = {}
-        self._sockets: WeakSet[_Socket] = WeakSet()
+        self._sockets = _Sockets()
         notify_after_fork(self)
 
     async def send(
         self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
     ) -> Response:
-        pool, _, proxy = self._route(endpoint, tls, reuses=request.repeatable)
+        route = self._route(endpoint, tls, reuses=request.repeatable)
+        proxy = route.proxy
         # NB: http.client encodes headers as Latin-1, and nodes expect UTF-8.
         headers = _NO_DEFAULTS | {
             name: text.encode().decode("latin-1") for name, text in request.headers.items()
@@ -90,9 +79,9 @@ class Urllib3Transport:
         # With TLS, the connection is a tunnel, so the proxy doesn't read the request.
         if proxy is not None and tls is None:
             target, headers = endpoint + target, {**headers, **proxy.headers}
-        token = _sending.set((progress, self._sockets))
+        token = _sending.set((progress, request, route))
         try:
-            response = pool.urlopen(
+            response = route.pool.urlopen(
                 request.method,
                 target,
                 body=request.body,
@@ -121,13 +110,13 @@ class Urllib3Transport:
 
     def close_now(self) -> None:
         """Close all connections. Call ``ThreadRuntime.close`` first, so that no new ones are made."""
-        self._routes = {}
-        for each in list(self._sockets):
+        for each in list(self._sockets.connected):
             each.abort()
+        self._routes = {}
 
     def after_fork(self) -> None:
-        disconnect(each.fileno() for each in self._sockets)
-        self._routes, self._sockets = {}, WeakSet()
+        disconnect(each.fileno() for each in self._sockets.all)
+        self._routes, self._sockets = {}, _Sockets()
 
     def _route(self, endpoint: str, tls: ssl.SSLContext | None, *, reuses: bool) -> _Route:
         """Returns the route to an endpoint, and replaces it if the TLS context has changed.
@@ -137,15 +126,89 @@ class Urllib3Transport:
         known = self._routes.get((endpoint, reuses))
         if known is not None and known.tls is tls:
             return known
-        proxy = proxy_for(endpoint)
-        url, kept = parse_url(endpoint), _MAX_IDLE_CONNECTIONS if reuses else 0
-        pool: urllib3.HTTPConnectionPool
-        if tls is None:
-            pool = _HttpPool(str(url.host), url.port, maxsize=kept, through=proxy)
-        else:
-            pool = _HttpsPool(str(url.host), url.port, maxsize=kept, ssl_context=tls, through=proxy)
-        route = self._routes[endpoint, reuses] = _Route(pool, tls, proxy)
+        route = _Route(self._runtime, self._sockets, endpoint, tls, reuses=reuses)
+        # Threads that begin together must share one route, and its limit.
+        if known is None and (first := self._routes.setdefault((endpoint, reuses), route)).tls is tls:
+            return first
+        self._routes[endpoint, reuses] = route
         return route
+
+
+class _Sockets:
+    """The sockets of a transport. ``all`` includes those that are still connecting."""
+
+    def __init__(self) -> None:
+        self.all: WeakSet[socket.socket] = WeakSet()
+        self.connected: WeakSet[_Socket] = WeakSet()
+
+
+class _Route:
+    """The connection pool of one endpoint, and the way in which its connections are made."""
+
+    def __init__(
+        self,
+        runtime: ThreadRuntime,
+        known: _Sockets,
+        endpoint: str,
+        tls: ssl.SSLContext | None,
+        *,
+        reuses: bool,
+    ) -> None:
+        self.tls = tls
+        self.proxy = proxy_for(endpoint)
+        self._runtime = runtime
+        self._known = known
+        self._node = _address_of(endpoint)
+        self._first_hop = self._node if self.proxy is None else _address_of(self.proxy.url)
+        self._turns = count()
+        self._connecting: dict[Kind, Connecting[_Socket]] = {}
+        url, kept = parse_url(endpoint), _MAX_IDLE_CONNECTIONS if reuses else 0
+        self.pool = (_HttpPool if tls is None else _HttpsPool)(str(url.host), url.port, maxsize=kept)
+
+    async def new_socket(self, request: Request) -> _Socket:
+        """Returns an unused connection. Raises ``NotSent``."""
+        # Without TLS, a connection costs the node nearly nothing, so only a lookup is worth a thread.
+        is_cheap = self.tls is None and sockets.needs_no_lookup(self._first_hop[0])
+        if is_cheap or is_uwsgi_master():
+            return await self._connect()
+        connecting = Connecting(self._runtime, is_usable=_Socket.is_still_open, close=_Socket.abort)
+        return await self._connecting.setdefault(kind_of(request), connecting).connection(self._connect)
+
+    async def _connect(self) -> _Socket:
+        try:
+            addresses = sockets.look_up(*self._first_hop, next(self._turns))
+            async with self._runtime.timeout(CONNECT_S):
+                return self._open(addresses)
+        except (OSError, ValueError) as error:
+            raise not_connected_by(self.proxy, error) from error
+
+    def _open(self, addresses: list[Any]) -> _Socket:
+        connected = sockets.connect(addresses, self._known.all.add)
+        try:
+            if self.tls is not None:
+                host, port = self._node
+                if self.proxy is not None:
+                    sockets.open_tunnel(connected, host, port, self.proxy.headers)
+                # A certificate's names have neither a final dot, nor the zone of an IPv6 address.
+                name = host.rstrip(".").partition("%")[0]
+                connected = self.tls.wrap_socket(
+                    connected, server_hostname=name, do_handshake_on_connect=False
+                )
+                self._known.all.add(connected)
+                sockets.shake_hands(connected)
+            made = _Socket(connected)
+            self._known.connected.add(made)
+            # If the client was closed just now, nothing else would close this socket.
+            current_waiter.get().check()
+        except BaseException:
+            connected.close()
+            raise
+        return made
+
+
+def _address_of(url: str) -> tuple[str, int]:
+    parts = parse_url(url)
+    return str(parts.host).strip("[]"), parts.port or (443 if parts.scheme == "https" else 80)
 
 
 async def _pieces(response: urllib3.BaseHTTPResponse) -> AsyncGenerator[bytes]:
@@ -175,6 +238,7 @@ class _Socket:
         self._unsent = memoryview(b"")
         # The socket is closed when neither its connection nor a response uses it.
         self._users = 1
+        self._connected_s = time.monotonic()
         self._used_s: float | None = None
         self._is_awaited = self._is_aborted = False
 
@@ -191,6 +255,17 @@ class _Socket:
         is_readable = list[bool]()
         self._wait(lambda connected, wait_s: is_readable.append(wait_for_read(connected, wait_s)), 0.0)
         return is_readable == [False]
+
+    def is_still_open(self) -> bool:
+        """Whether a connection that was never used can carry a request.
+
+        Only a read can tell, because a TLS server may send session tickets after the handshake.
+        """
+        try:
+            self._socket.recv(1)
+        except (OSError, ValueError) as error:
+            return isinstance(error, WOULD_BLOCK) and time.monotonic() - self._connected_s < MAX_IDLE_S
+        return False
 
     def fileno(self) -> int:
         return self._socket.fileno()
@@ -215,7 +290,7 @@ class _Socket:
         return io.BufferedReader(_Reader(self))
 
     def _begin_sending(self) -> None:
-        progress, _sockets = _sending.get()
+        progress = _sending.get()[0]
         progress.is_connected = True
         progress.is_reused = self._used_s is not None
         self._unsent = memoryview(b"".join(self._written))
@@ -224,7 +299,7 @@ class _Socket:
     def receive_into(self, buffer: Any) -> int:
         waiter = current_waiter.get()
         while True:
-            wait_s = min(waiter.check(), _CHECK_S)
+            wait_s = min(waiter.check(), CHECK_S)
             if self._written:
                 self._begin_sending()
             was_sending = bool(self._unsent)
@@ -235,7 +310,7 @@ class _Socket:
                 self._wait(wait_for_read, wait_s)
             try:
                 size_bytes = self._socket.recv_into(buffer)
-            except _WOULD_BLOCK:
+            except WOULD_BLOCK:
                 self._wait(wait_for_write if self._unsent and not is_stuck else wait_for_read, wait_s)
             except OSError as error:
                 raise broken(error) from error
@@ -269,7 +344,7 @@ class _Socket:
         try:
             self._unsent = self._unsent[self._socket.send(self._unsent[:_PIECE_BYTES]) :]
         except OSError as error:
-            return not isinstance(error, _WOULD_BLOCK)
+            return not isinstance(error, WOULD_BLOCK)
         return False
 
     def close(self) -> None:
@@ -305,98 +380,21 @@ class _Reader(io.RawIOBase):
             self._source.close()
 
 
-def _connect(connection: _HttpConnection | _HttpsConnection, connect: Callable[[], None]) -> None:
-    """Call ``connect``, urllib3's own, and replace the socket. Raises ``NotSent``.
-
-    Neither connecting nor the lookup of a name can be interrupted. So only a quick try at an address is made
-    in this thread. The other thread gives up at about the same time as the call.
-    """
-    waiter = current_waiter.get()
-    connection.timeout = max(0.001, min(waiter.check(), _QUICK_CONNECT_S))
-    failure = _try(connect, connection.through) if _needs_no_lookup(connection.host) else NotSent()
-    # A plain ``NotSent`` means that nothing is known to be wrong with the endpoint.
-    if type(failure) is NotSent:
-        connection.timeout = max(0.001, min(waiter.left_s, _SLOW_CONNECT_S))
-        failure = _try_in_thread(connection, connect)
-    if failure is not None:
-        raise failure
-    connection.sock = _Socket(connection.sock)
-    _sending.get()[1].add(connection.sock)
-
-
-def _try(connect: Callable[[], None], proxy: Proxy | None) -> NotSent | None:
-    try:
-        connect()
-    except (HTTPError, OSError, http.client.HTTPException, UnicodeError) as error:
-        return not_connected_by(proxy, error)
-    return None
-
-
-def _try_in_thread(
-    connection: _HttpConnection | _HttpsConnection, connect: Callable[[], None]
-) -> NotSent | None:
-    waiter, results, is_abandoned = current_waiter.get(), list[NotSent | None](), False
-
-    def run() -> None:
-        results.append(_try(connect, connection.through))
-        waiter.wake()
-        if is_abandoned:
-            connection.close()
-
-    start_thread(run)
-    try:
-        waiter.wait(lambda: bool(results))
-    except BaseException:
-        is_abandoned = True
-        raise
-    return results[0]
-
-
-def _needs_no_lookup(host: str) -> bool:
-    with suppress(ValueError):
-        return bool(ip_address(host.strip("[]")))
-    return host == "localhost"
-
-
-def _first_hop(host: str, port: int | None, proxy: Proxy | None) -> tuple[str, int | None]:
-    if proxy is None:
-        return host, port
-    url = parse_url(proxy.url)
-    return str(url.host).strip("[]"), url.port or 80
-
-
 class _HttpConnection(HTTPConnection):
-    def __init__(self, host: str, port: int | None, *, through: Proxy | None, **options: Any) -> None:
-        super().__init__(*_first_hop(host, port, through), **options)
-        self.through = through
-
     def connect(self) -> None:
-        _connect(self, super().connect)
+        _, request, route = _sending.get()
+        self.sock = finish(route.new_socket(request))
 
     @property
     def is_connected(self) -> bool:
         return self.sock is not None and cast(_Socket, self.sock).is_reusable
 
 
-class _HttpsConnection(HTTPSConnection):
-    def __init__(self, host: str, port: int | None, *, through: Proxy | None, **options: Any) -> None:
-        super().__init__(*_first_hop(host, port, through), **options)
-        self.through = through
-        self._node = f"[{host}]" if ":" in host else host, port or 443
-
+class _HttpsConnection(_HttpConnection, HTTPSConnection):
     def connect(self) -> None:
-        _connect(self, self._connect_with_tls)
-
-    def _connect_with_tls(self) -> None:
-        if self.through is not None:
-            # An earlier try may have left its socket open.
-            self.close()
-            self.set_tunnel(*self._node, headers=self.through.headers)
         super().connect()
-
-    @property
-    def is_connected(self) -> bool:
-        return self.sock is not None and cast(_Socket, self.sock).is_reusable
+        # The TLS context has checked the certificate and its name.
+        self.is_verified = True
 
 
 class _IdleConnections:

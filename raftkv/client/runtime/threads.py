@@ -38,6 +38,9 @@ _GRACE_S = 1.0
 # Closing a client waits this long for the cleanups of the calls that it interrupts.
 _CLEANUP_S = 5.0
 
+# No lock can tell that a thread has closed its event loop of gevent, so that is checked this often.
+_POLL_S = 0.001
+
 
 class _Interrupted(BaseException):
     """Interrupts a wait, like ``asyncio.CancelledError``.
@@ -249,6 +252,7 @@ class ThreadRuntime:
         self._call_ended = Signal(self)
         self._calls: set[Waiter] = set()
         self._tasks: set[ThreadTask[Any]] = set()
+        self._kept = _KeptThreads()
         _runtimes.add(self)
         notify_after_fork(self)
 
@@ -290,11 +294,17 @@ class ThreadRuntime:
     def reopen(self) -> None:
         """Accepts calls again after ``close``."""
         self.is_closed = self._has_ended = False
+        self._kept = _KeptThreads()
 
     def end_tasks(self) -> None:
         """Interrupt all tasks, and their cleanup."""
         for task in self._tasks.copy():
             task.waiter.close()
+
+    def end_threads(self) -> None:
+        """Lets the threads end that were kept for reuse. Call ``close`` first, and close all sockets."""
+        calls, tasks = self._calls, self._tasks
+        self._kept.end(lambda: not calls and not tasks)
 
     def join(self) -> None:
         """Waits briefly until the tasks have ended, after ``close`` or ``end_tasks``."""
@@ -302,9 +312,12 @@ class ThreadRuntime:
         for task in filter(self.owns, self._tasks.copy()):
             task.add_done_callback(waiter.wake)
             waiter.wait(task.done, deadline)
+        if self.is_closed:
+            _wait_until(lambda: self._kept.are_gone, deadline)
 
     def after_fork(self) -> None:
         self._calls, self._tasks = set(), set()
+        self._kept = _KeptThreads()
 
     def time(self) -> float:
         return time.monotonic()
@@ -345,7 +358,11 @@ class ThreadRuntime:
         task.add_done_callback(self._tasks.discard)
         if self._has_ended:
             task.waiter.is_closed = True
-        start_thread(partial(copy_context().run, task.run))
+        run = partial(copy_context().run, task.run)
+        if gevent_monkey() is None:
+            start_thread(run)
+        else:
+            self._kept.start(run)
         task.has_thread = True
 
     def current(self) -> object:
@@ -396,6 +413,11 @@ def _real(task: Task[object]) -> ThreadTask[object]:
     return cast(ThreadTask[object], task)
 
 
+def finish(work: Coroutine[Any, Any, T]) -> T:
+    """Runs ``work`` as a part of the current call or task, for a function that a library calls."""
+    return _finish(work, current_waiter.get())
+
+
 def _finish(work: Coroutine[Any, Any, T], waiter: Waiter) -> T:
     token = current_waiter.set(waiter)
     try:
@@ -412,41 +434,98 @@ def _finish(work: Coroutine[Any, Any, T], waiter: Waiter) -> T:
 
 _runtimes: WeakSet[ThreadRuntime] = WeakSet()
 
-# Each idle thread is represented by the queue on which it waits for work.
-_idle_threads: list[Any] = []
-call_after_fork(_idle_threads.clear)
+# Under gevent, these threads are closing their event loops. Python must not shut down meanwhile.
+_ending_threads: set[object] = set()
+call_after_fork(_ending_threads.clear)
 
 
 def start_thread(run: Callable[[], object]) -> None:
     """Call ``run`` in a thread of the operating system, which doesn't keep the program from ending.
 
     gevent turns threads into greenlets, which stand still while the program computes. So its original
-    functions are used. Those threads are kept for reuse: gevent opens files for each, and never closes them.
+    functions are used.
 
     It is enough that gevent is imported: gunicorn --preload patches a worker while its views are starting,
     and a ``threading.Thread`` that is starting or running then fails.
     """
     if gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
-        return
+    else:
+        native("_thread", "start_new_thread")(_run_with_event_loop, (run,))
+
+
+def _run_with_event_loop(run: Callable[[], object]) -> None:
+    # With gevent, this gives the thread an event loop. Without one, it would let the main thread's loop take
+    # locks for it, such as those of ``logging``. A forked child would then take them, too, for good.
+    time.sleep(0)
+    name = None
     try:
-        queue = _idle_threads.pop()
-    except IndexError:
-        queue = native("queue", "SimpleQueue")()
-        native("_thread", "start_new_thread")(_serve, (queue,))
-    queue.put(run)
+        name = run()
+    finally:
+        try:
+            # gevent doesn't close the files of an event loop by itself.
+            if gevent_monkey().is_anything_patched():
+                sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+        finally:
+            _ending_threads.discard(name)
 
 
-def _serve(queue: Any) -> None:
-    while True:
-        run = queue.get()
-        # With gevent, this gives the thread an event loop. Without one, it would let the main thread's loop
-        # take locks for it, such as those of ``logging``. A forked child would then take them, too, for good.
-        time.sleep(0)
-        run()
-        # The function refers to its client, which an idle thread must not keep alive.
-        del run
-        _idle_threads.append(queue)
+class _KeptThreads:
+    """The threads of one runtime under gevent. They are reused, and only end when the runtime is closed.
+
+    A TLS socket of gevent can't even be closed without the event loop of the thread that has made it.
+    """
+
+    def __init__(self) -> None:
+        # Each idle thread is represented by the queue on which it waits for work.
+        self._idle: list[Any] = []
+        self._all: set[Any] = set()
+        self._are_sockets_closed: Callable[[], bool] | None = None
+
+    def start(self, run: Callable[[], object]) -> None:
+        try:
+            queue = self._idle.pop()
+        except IndexError:
+            queue = native("queue", "SimpleQueue")()
+            start_thread(partial(self._serve, queue))
+            self._all.add(queue)
+        queue.put(run)
+
+    def end(self, are_sockets_closed: Callable[[], bool]) -> None:
+        self._are_sockets_closed = are_sockets_closed
+        self._end_idle()
+
+    @property
+    def are_gone(self) -> bool:
+        return not self._all and not _ending_threads
+
+    def _end_idle(self) -> None:
+        with suppress(IndexError):
+            while True:
+                queue = self._idle.pop()
+                _ending_threads.add(queue)
+                self._all.discard(queue)
+                queue.put(None)
+
+    def _serve(self, queue: Any) -> object:
+        """Does the work from ``queue``, and returns the thread's name in ``_ending_threads``."""
+        while (run := queue.get()) is not None:
+            # gevent may have patched the program since the thread began.
+            time.sleep(0)
+            run()
+            # The function refers to its client, which an idle thread must not keep alive.
+            del run
+            self._idle.append(queue)
+            if self._are_sockets_closed is not None:
+                self._end_idle()
+        assert self._are_sockets_closed is not None
+        _wait_until(self._are_sockets_closed, time.monotonic() + _GRACE_S)
+        return queue
+
+
+def _wait_until(condition: Callable[[], bool], deadline: float) -> None:
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
 
 
 @atexit.register
@@ -462,3 +541,4 @@ def _leave_gevent() -> None:
         runtime.end_tasks()
     for runtime in runtimes:
         runtime.join()
+    _wait_until(lambda: not _ending_threads, time.monotonic() + _GRACE_S)

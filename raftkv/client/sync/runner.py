@@ -21,7 +21,8 @@ class Runner:
     """
 
     def __init__(self) -> None:
-        self.runtime, self.transport = ThreadRuntime(), Urllib3Transport()
+        self.runtime = ThreadRuntime()
+        self.transport = Urllib3Transport(self.runtime)
         # A client replaces this life cycle with its own.
         self.life = LifeCycle(self.runtime)
         self.run = self.runtime.run
@@ -62,3 +63,4 @@ async def next_of(items: AsyncIterator[T]) -> T:
 def _close(runtime: ThreadRuntime, transport: Urllib3Transport) -> None:
     runtime.close()
     transport.close_now()
+    runtime.end_threads()

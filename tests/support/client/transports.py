@@ -1,14 +1,16 @@
-"""Sends one request with the real transport of either client."""
+"""Sends requests with the real transport of either client."""
 
 from __future__ import annotations
 
 import asyncio
 import ssl
-from collections.abc import Awaitable, Callable, Mapping
-from contextlib import closing
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import asynccontextmanager, closing
 
 from raftkv.client.http.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.tls import CurrentContext
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.sync.runner import Runner
@@ -16,19 +18,32 @@ from raftkv.client.sync.runner import Runner
 Exchange = Callable[[Request, str, float], Awaitable[tuple[int, Mapping[str, str], bytes]]]
 
 
-def on_aiohttp() -> Exchanges:
-    return Exchanges(EventLoopRuntime(), AiohttpTransport(), ssl.create_default_context)
+def on_aiohttp(tls: CurrentContext = ssl.create_default_context) -> Exchanges:
+    return Exchanges(EventLoopRuntime(), AiohttpTransport(), tls)
+
+
+@asynccontextmanager
+async def kept_open(
+    *, blocks: bool, tls: CurrentContext = ssl.create_default_context
+) -> AsyncIterator[Exchange]:
+    """Sends all requests of the block with one transport. If that ``blocks``, each gets a thread."""
+    if not blocks:
+        connections = on_aiohttp(tls)
+        try:
+            yield connections.exchange
+        finally:
+            await connections.close()
+        return
+    with ThreadPoolExecutor(100) as threads, closing(Runner()) as runner:
+        exchanges, loop = Exchanges(runner.runtime, runner.transport, tls), asyncio.get_running_loop()
+        yield lambda *arguments: loop.run_in_executor(threads, runner.run, exchanges.exchange(*arguments))
 
 
 async def with_asyncio(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
-    connections = on_aiohttp()
-    try:
-        return await connections.exchange(request, url, timeout_s)
-    finally:
-        await connections.close()
+    async with kept_open(blocks=False) as exchange:
+        return await exchange(request, url, timeout_s)
 
 
 async def blocking(request: Request, url: str, timeout_s: float) -> tuple[int, Mapping[str, str], bytes]:
-    with closing(Runner()) as runner:
-        exchanges = Exchanges(runner.runtime, runner.transport, ssl.create_default_context)
-        return await asyncio.to_thread(runner.run, exchanges.exchange(request, url, timeout_s))
+    async with kept_open(blocks=True) as exchange:
+        return await exchange(request, url, timeout_s)

@@ -669,3 +669,44 @@ def test_a_child_does_not_send_the_calls_that_wait_in_its_parent(url: str) -> No
             assert client.get(key).text == "6"
         """
     run(url, program)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.parametrize("patches", [False, True], ids=["threads", "gevent"])
+def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str, patches: bool) -> None:
+    program = f"""
+        if {patches}:
+            from gevent import monkey; monkey.patch_all()
+        import os, socket, sys, threading, time, raftkv
+        from raftkv.client.http import attempts, limits
+        from raftkv.client.runtime import threads
+
+        attempts._FIRST_HEDGE_AFTER_S, limits.MAX_HEDGED_CALLS, limits.MAX_REQUESTS["ordinary"] = 0.5, 2, 4
+        CALLS, start, tasks, done = 60, threads.ThreadRuntime.start, [], []
+
+        def count_tasks(runtime, task):
+            start(runtime, task)
+            tasks.append(len(runtime._tasks))
+
+        def used():
+            return len(os.listdir("/proc/self/fd")), len(os.listdir("/proc/self/task"))
+
+        def read():
+            done.append(client.page(prefix="none"))
+
+        threads.ThreadRuntime.start = count_tasks
+        hanging = socket.create_server(("127.0.0.1", 0))
+        port = hanging.getsockname()[1]
+        time.sleep(0.001)
+        before = used()
+        with raftkv.Client([f"http://127.0.0.1:{{port}}", sys.argv[1]], timeout=600, learn=False) as client:
+            callers = [threading.Thread(target=read) for _ in range(CALLS)]
+            for each in callers:
+                each.start()
+            for each in callers:
+                each.join()
+        assert len(done) == CALLS and 0 < max(tasks) < CALLS, tasks
+        while used() != before:
+            time.sleep(0.01)
+        """
+    run(url, program, beginning="")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import pickle
 import shutil
 import ssl
+import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import closing
 from dataclasses import replace
@@ -171,3 +173,23 @@ def test_replaced_files_are_used(node: RestNode, tmp_path: Path) -> None:
             client.put("a", "1")
         shutil.copy(OWN_CA, own)
         client.put("a", "1", timeout=DEADLINE_S)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+def test_under_gevent_a_connection_outlasts_its_handshake_and_closing_frees_all(node: RestNode) -> None:
+    program = """if True:
+        from gevent import monkey; monkey.patch_all()
+        import gevent, os, sys, time, raftkv
+
+        time.sleep(0.001)
+        files = len(os.listdir("/proc/self/fd"))
+        client = raftkv.Client(sys.argv[1], ca=sys.argv[2], timeout=600, learn=False)
+        for _ in range(2):
+            with client:
+                gevent.joinall([gevent.spawn(client.page, prefix="k") for _ in range(10)], raise_error=True)
+            while len(os.listdir("/proc/self/fd")) > files:
+                time.sleep(0.01)
+        """
+    command = [sys.executable, "-c", program, url(node), str(OWN_CA)]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
+    assert (done.returncode, done.stderr) == (0, "")

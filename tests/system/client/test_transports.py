@@ -159,8 +159,7 @@ async def test_a_node_that_accepts_no_connection(exchange: Exchange) -> None:
     assert (type(caught.value), str(caught.value)) == (NotSent, "no connection in time")
 
 
-def test_connecting_ends_with_the_call() -> None:
-    """Otherwise, each call to a node that hangs would leave a thread and a socket behind for a long time."""
+def test_connecting_ends_with_the_client() -> None:
     with socket.create_server(("127.0.0.1", 0)) as listening:
         with pytest.raises(NotSent, match="no connection in time"):
             asyncio.run(blocking(GET, f"https://127.0.0.1:{listening.getsockname()[1]}", SHORT_S))

@@ -1,0 +1,140 @@
+"""Opens the connections of a blocking client: to any address of a name, through a proxy, and with TLS.
+
+urllib3 tries one address after the other, and can't be interrupted. Here, all waits go through the runtime's
+``Waiter``. Only the lookup of a name blocks.
+"""
+
+from __future__ import annotations
+
+import errno
+import os
+import socket
+import ssl
+import time
+from collections.abc import Callable, Mapping
+from contextlib import ExitStack, suppress
+from ipaddress import ip_address
+from typing import Any, TypeVar
+
+from urllib3.util import wait_for_read, wait_for_write
+
+from raftkv.client.forks import call_idle
+from raftkv.client.http.connecting import NEXT_ADDRESS_S, in_turn
+from raftkv.client.native import native
+from raftkv.client.runtime.threads import current_waiter
+
+T = TypeVar("T")
+
+# A thread that waits for a socket checks this often whether it should stop.
+CHECK_S = 0.05
+WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_IN_PROGRESS = (0, errno.EINPROGRESS, errno.EWOULDBLOCK)
+_MAX_HEAD_BYTES = 64 << 10
+
+
+def needs_no_lookup(host: str) -> bool:
+    with suppress(ValueError):
+        return bool(ip_address(host))
+    return host == "localhost"
+
+
+def look_up(host: str, port: int, turn: int) -> list[Any]:
+    """Returns the results of ``getaddrinfo``, in the order for the name's connection number ``turn``."""
+    # gevent would start a thread even for a numeric address.
+    find = native("socket", "getaddrinfo") if needs_no_lookup(host) else socket.getaddrinfo
+    found: list[Any] = []
+    call_idle(lambda: found.extend(find(host, port, socket.AF_UNSPEC, socket.SOCK_STREAM)))
+    return in_turn(found, [each[0] for each in found], turn)
+
+
+def connect(addresses: list[Any], note: Callable[[socket.socket], object]) -> socket.socket:
+    """Returns a non-blocking socket for the first address that accepts. ``note`` gets each new socket.
+
+    If all addresses fail, this raises the error of the last one.
+    """
+    waiter = current_waiter.get()
+    untried = addresses[::-1]
+    trying: list[socket.socket] = []
+    errors = [OSError("the host name has no address")]
+    next_at = 0.0
+    try:
+        while untried or trying:
+            wait_s = min(waiter.check(), CHECK_S)
+            try:
+                if untried and (not trying or time.monotonic() >= next_at):
+                    trying.append(_begin(untried.pop()))
+                    note(trying[-1])
+                    next_at = time.monotonic() + NEXT_ADDRESS_S
+                if (connected := _take_connected(trying, wait_s)) is not None:
+                    return connected
+            except OSError as error:
+                errors.append(error)
+    finally:
+        for each in trying:
+            each.close()
+    raise errors[-1]
+
+
+def _begin(found: Any) -> socket.socket:
+    family, kind, protocol, _, address = found
+    with ExitStack() as on_error:
+        # A socket of gevent would depend on the event loop of the thread that has made it.
+        made: socket.socket = on_error.enter_context(native("socket", "socket")(family, kind, protocol))
+        made.setblocking(False)
+        made.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        if (code := made.connect_ex(address)) not in _IN_PROGRESS:
+            raise OSError(code, os.strerror(code))
+        on_error.pop_all()
+    return made
+
+
+def _take_connected(trying: list[socket.socket], wait_s: float) -> socket.socket | None:
+    """Removes a socket whose attempt ends within ``wait_s``, and returns it, or raises its error."""
+    for each in reversed(trying):
+        if _is_ready(wait_for_write, each, wait_s / len(trying)):
+            trying.remove(each)
+            if code := each.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+                each.close()
+                raise OSError(code, os.strerror(code))
+            return each
+    return None
+
+
+def open_tunnel(proxy: socket.socket, host: str, port: int, headers: Mapping[str, str]) -> None:
+    """Asks an HTTP proxy to connect to a node. Raises ``OSError`` if it doesn't."""
+    node = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    lines = [f"CONNECT {node} HTTP/1.1", f"Host: {node}", *(": ".join(each) for each in headers.items())]
+    unsent = "\r\n".join([*lines, "", ""]).encode()
+    while unsent:
+        unsent = unsent[_when_ready(proxy, wait_for_write, proxy.send, unsent) :]
+    head = b""
+    while b"\n\r\n" not in head and b"\n\n" not in head:
+        piece = _when_ready(proxy, wait_for_read, proxy.recv, _MAX_HEAD_BYTES)
+        if not piece or len(head) > _MAX_HEAD_BYTES:
+            raise OSError("no tunnel: the proxy has sent no HTTP response")
+        head += piece
+    status = head.splitlines()[0].partition(b" ")[2].decode("latin-1")
+    if not status.startswith("2"):
+        raise OSError(f"no tunnel: {status[:100]!r}")
+
+
+def shake_hands(secured: ssl.SSLSocket) -> None:
+    _when_ready(secured, wait_for_read, secured.do_handshake)
+
+
+def _when_ready(
+    connected: socket.socket, wait: Callable[..., bool], operation: Callable[..., T], *arguments: object
+) -> T:
+    """Repeats an operation of a non-blocking socket until it no longer has to wait."""
+    while True:
+        wait_s = min(current_waiter.get().check(), CHECK_S)
+        try:
+            return operation(*arguments)
+        except WOULD_BLOCK as error:
+            _is_ready(wait_for_write if isinstance(error, ssl.SSLWantWriteError) else wait, connected, wait_s)
+
+
+def _is_ready(wait: Callable[..., bool], waited_for: socket.socket, wait_s: float) -> bool:
+    results: list[bool] = []
+    current_waiter.get().block(lambda: results.append(wait(waited_for, wait_s)))
+    return results[0]
