@@ -10,7 +10,7 @@ from raftkv.consensus.messages import Message
 from raftkv.consensus.progress import Progress
 from raftkv.consensus.resignation import Resignation
 from raftkv.consensus.types import Entry, Index, NodeId
-from raftkv.server import runtime as runtime_module
+from raftkv.server.monitors import disk_space
 from raftkv.server.monitors.disk_space import OwnSpace
 from raftkv.storage.datadir import Reserve
 
@@ -70,6 +70,6 @@ ALL: dict[str, Patch] = {
     "large entries overtake small ones": (Progress, "must_wait", _at_once),
     "a leader appends copies of what it has": (Progress, "forget_asked", _forget_all),
     "a leader stays though its disk is nearly full": (OwnSpace, "is_short", property(_never)),
-    "a full disk is a full cluster": (runtime_module, "majority_free_bytes", _own_free_bytes),
+    "a full disk is a full cluster": (disk_space, "majority_free_bytes", _own_free_bytes),
     "no room is kept for a full disk": (Reserve, "release", _never),
 }
