@@ -83,14 +83,14 @@ class Watchdog:
     ) -> subprocess.Popen[bytes]:
         """Run ``command`` in its own process group, which is watched from the beginning."""
         # NB: only this process sends deadlines. A deadline from the new process might overwrite a later one.
-        self._input.write(f"until {until_s!r}\n".encode())
+        self._input.write(_until_line(until_s))
         fds = self._input.fileno(), self._pipe_reader
         line = [*_WATCHDOG, "start", *map(str, fds), *command]
         return start_own(lambda: subprocess.Popen(line, env=env, stdin=stdin, process_group=0, pass_fds=fds))
 
     def tell(self, group: int, until_s: float) -> None:
         """Tell the watchdog to let ``group`` run until ``until_s``. Restarts the watchdog if it has ended."""
-        line = f"group {group}\nuntil {until_s!r}\n".encode()
+        line = f"group {group}\n".encode() + _until_line(until_s)
         try:
             self._input.write(line)
         except BrokenPipeError:
@@ -121,6 +121,12 @@ class Watchdog:
         self._process.wait()
         self._input.close()
         self._output.close()
+
+
+def _until_line(until_s: float) -> bytes:
+    """Return the line that tells the watchdog a ``time.monotonic()``, in the time of its own clock."""
+    suspended_s = watchdog.since_boot_s() - time.monotonic()
+    return f"until {until_s + suspended_s!r}\n".encode()
 
 
 class ProcessGroup:

@@ -5,7 +5,7 @@ modules. Usage:
 
 ``watchdog.py watch GRACE_S MARGIN_S`` runs in its own session, so that signals to the job or from the
 terminal don't reach it. Standard input has lines of ``group NUMBER`` and ``until SECONDS``; the last line of
-each kind counts. The lease certainly lasts until that time on the monotonic clock, which all processes share.
+each kind counts. The lease certainly lasts until that time of ``since_boot_s``, which all processes share.
 The group's first process gets a SIGTERM ``GRACE_S`` before that time, and the other processes when the first
 is gone. All get a SIGKILL ``MARGIN_S`` before that time. The end of the input means that the group must stop
 now: it gets a SIGTERM in the same way, and a SIGKILL at most ``GRACE_S`` later. Before either signal, a line
@@ -36,15 +36,22 @@ KILLED_S = 1.0
 UNUSED_FD = 100
 
 
+def since_boot_s() -> float:
+    """Return the time of a monotonic clock that goes on while the machine is suspended."""
+    if sys.platform == "linux":
+        return time.clock_gettime(time.CLOCK_BOOTTIME)
+    return time.clock_gettime(time.CLOCK_MONOTONIC_RAW if sys.platform == "darwin" else time.CLOCK_MONOTONIC)
+
+
 def watch(grace_s: float, margin_s: float) -> None:
     group, until_s, warned, follows, data = 0, float("inf"), False, True, b""
     all_warned = False
     while True:
-        now_s = time.monotonic()
+        now_s = since_boot_s()
         if group and now_s >= until_s - margin_s:
             report()
             end_s = now_s + KILLED_S
-            while send(group, signal.SIGKILL) and time.monotonic() < end_s:
+            while send(group, signal.SIGKILL) and since_boot_s() < end_s:
                 time.sleep(POLL_S)
             return
         if group and not warned and now_s >= until_s - grace_s:
@@ -69,7 +76,7 @@ def watch(grace_s: float, margin_s: float) -> None:
             told = dict(map(bytes.split, lines))
             group, until_s = int(told.get(b"group", group)), float(told.get(b"until", until_s))
         elif group:
-            follows, until_s = False, min(until_s, time.monotonic() + grace_s)
+            follows, until_s = False, min(until_s, since_boot_s() + grace_s)
         else:
             return
 

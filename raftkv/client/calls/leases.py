@@ -16,6 +16,7 @@ from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Runtime, Signal, cut_short
+from raftkv.client.runtime.suspends import CHECK_S, Instant, sleep_with_suspends, timeout_with_suspends
 from raftkv.client.setbacks import Setbacks, is_temporary
 from raftkv.errors import NoSuchLease, RaftkvError
 
@@ -49,8 +50,8 @@ class AsyncKeptLease(Background):
     """A lease that is renewed in the background. Get one from the client's ``kept_lease``.
 
     It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
-    was *sent*. That is never later than the cluster ends it, however slow the network is. It is also lost
-    when the cluster is restored or recovered.
+    was *sent*. That is never later than the cluster ends it, however slow the network is. A suspend of
+    the machine counts toward the TTL. The lease is also lost when the cluster is restored or recovered.
 
     A call into C code that doesn't release the interpreter lock stops the renewals, so the TTL must be longer
     than any such call.
@@ -74,7 +75,8 @@ class AsyncKeptLease(Background):
         self._why_give_up = why_give_up
         self.ttl_s = seconds(ttl)
         self._lease: int | None = None
-        self._valid_until = 0.0
+        # This is when the grant or the last confirmed renewal was sent.
+        self._renewed: Instant | None = None
         self._has_ended = False
         self._changed = Signal(self._runtime)
         self._why_lost = ""
@@ -96,12 +98,12 @@ class AsyncKeptLease(Background):
         """The ``time.monotonic()`` until which the lease certainly lives, or ``-inf`` if it is lost."""
         if self._lease is None or self._has_ended:
             return float("-inf")
-        return float("inf") if self._survives_outages else self._valid_until
+        return float("inf") if self._survives_outages else self.renewed_until
 
     @property
     def renewed_until(self) -> float:
         """The ``time.monotonic()`` at which the last confirmed renewal ends, even if the lease is lost."""
-        return self._valid_until
+        return 0.0 if self._renewed is None else self._renewed.monotonic_s + self.ttl_s
 
     @property
     def why_lost(self) -> str:
@@ -131,8 +133,8 @@ class AsyncKeptLease(Background):
             return await self._changed.until(lambda: self._has_ended, timeout_s)
 
         # The event loop that renewed the lease has ended, so the lease just runs out.
-        left_s = max(0.0, self._valid_until - time.monotonic())
-        await self._runtime.sleep(left_s if timeout_s is None else min(left_s, timeout_s))
+        left_s = max(0.0, self.renewed_until - time.monotonic())
+        await sleep_with_suspends(self._runtime, left_s if timeout_s is None else min(left_s, timeout_s))
         return timeout_s is None or left_s <= timeout_s
 
     async def start(self, *, timeout: Duration | None = None) -> None:
@@ -149,16 +151,17 @@ class AsyncKeptLease(Background):
 
         # A slow grant leaves little of the TTL, so renew at once. This happens if one node hung, and another
         # granted the lease later.
-        if (now := time.monotonic()) > sent + self.ttl_s / 2:
+        if sent.age_s > self.ttl_s / 2:
+            now = Instant()
             with suppress(RaftkvError):
                 await self._calls.keep_alive(self._lease, timeout=timeout or self.ttl_s)
                 sent = now
-        self._valid_until = sent + self.ttl_s
+        self._renewed = sent
         self._task = self._runtime.spawn(self._keep(self._lease, sent))
 
-    async def _grant(self, timeout: Duration | None) -> tuple[int, float]:
+    async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
         """Get a new lease. Returns its id, and the time at which the request was sent."""
-        sent = time.monotonic()
+        sent = Instant()
         granted = await self._calls.grant(self.ttl_s, key=self._key, timeout=timeout)
         self.ttl_s = granted.ttl_s
         return granted.lease, sent
@@ -206,25 +209,23 @@ class AsyncKeptLease(Background):
         logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, purpose, reason)
         self._note_end()
 
-    async def _keep(self, lease: int, sent: float) -> None:
+    async def _keep(self, lease: int, sent: Instant) -> None:
         with self._calls._setbacks_of(f"the renewal of lease {lease}") as setbacks:
             await self._renew(lease, sent, setbacks)
 
-    async def _renew(self, lease: int, sent: float, setbacks: Setbacks) -> None:
+    async def _renew(self, lease: int, sent: Instant, setbacks: Setbacks) -> None:
         # NB: times count from the request, not from its response. Otherwise the delays of two renewals would
         # add up.
-        due, cluster = sent + self.ttl_s / _RENEWALS, self._calls.cluster_id
+        due = sent.monotonic_s + self.ttl_s / _RENEWALS
+        cluster = self._calls.cluster_id
         while True:
-            await self._runtime.sleep(max(0.0, min(due, self.valid_until) - time.monotonic()))
+            await sleep_with_suspends(self._runtime, max(0.0, min(due, self.valid_until) - time.monotonic()))
             if reason := self._why_give_up():
                 self._lose(reason)
                 return
-            sent = time.monotonic()
-            left_s = self.ttl_s if self._survives_outages else self._valid_until - sent
+            sent = Instant()
             try:
-                if left_s <= 0:
-                    raise Unreachable("no renewal was answered in time")
-                await self._calls.keep_alive(lease, timeout=left_s)
+                await self._renew_once(lease)
             except RaftkvError as error:
                 if isinstance(error, NoSuchLease):
                     self._lose("the lease has expired or was revoked, or an earlier backup was restored")
@@ -248,7 +249,18 @@ class AsyncKeptLease(Background):
                     self._lose("the cluster was restored from a backup or recovered")
                     return
                 setbacks.succeeded()
-                self._valid_until, due = sent + self.ttl_s, sent + self.ttl_s / _RENEWALS
+                self._renewed = sent
+                due = sent.monotonic_s + self.ttl_s / _RENEWALS
+
+    async def _renew_once(self, lease: int) -> None:
+        left_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
+        if left_s > 0:
+            # Without a suspend, the call's own timeout comes first, whose error says more.
+            with suppress(TimeoutError):
+                async with timeout_with_suspends(self._runtime, left_s + CHECK_S):
+                    await self._calls.keep_alive(lease, timeout=left_s)
+                    return
+        raise Unreachable("no renewal was answered in time")
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

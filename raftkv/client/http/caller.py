@@ -34,6 +34,7 @@ from raftkv.client.http.tls import Tls, TlsSettings
 from raftkv.client.http.transport import Foreign, NoReply, NotSent, Response, Stale, Transport
 from raftkv.client.requests import Query, Reply, Request, read_error
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.suspends import Instant
 from raftkv.client.setbacks import Setbacks
 from raftkv.errors import KeyReleased, Outcome, RaftkvError, WrongCluster
 
@@ -138,6 +139,7 @@ class Caller:
             if is_free:
                 lane.occupy(call, now)
                 return await self.first_success(request, timeout_s, self._try, retry_s=retry_s)
+            joined = Instant()
             seat = self._joiner.join(lane, request, timeout_s)
 
             # Most calls have their result long before they are overdue, and so need no ``RetryingCall``.
@@ -145,6 +147,7 @@ class Caller:
             if isinstance(answer, Reply):
                 self.availability.accepted()
                 return answer
+            retry_s -= joined.suspended_s
             if answer is ALONE:
                 left_s = seat.deadline - self.runtime.time()
                 return await self.first_success(request, left_s, self._try, retry_s=retry_s)

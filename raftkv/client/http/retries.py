@@ -44,6 +44,7 @@ from raftkv.client.http.limits import Limits
 from raftkv.client.logs import logger
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.interface import Runtime, Signal, Task, Timer, cut_short, wait_for
+from raftkv.client.runtime.suspends import since_boot_s
 from raftkv.errors import (
     KeyReleased,
     LockHeld,
@@ -130,6 +131,8 @@ class RetryingCall(Generic[T]):
         self._waits_until = now + request.wait_s
         self._deadline = self._waits_until + timeout_s
         self._repeatable_until = now + retry_s if request.repeatable else -inf
+        # The cluster also forgets an idempotency key while this machine is suspended.
+        self._key_is_kept_until = inf if retry_s == inf else since_boot_s() + retry_s
         # This is the latest attempt, until it has failed or is overdue.
         self._latest: Attempt | None = None
         # The latest attempt was chosen from these endpoints.
@@ -176,6 +179,8 @@ class RetryingCall(Generic[T]):
         while runtime.has_threads and self._next_at < inf:
             if (pause_s := self._next_at - self._time()) > 0:
                 await runtime.sleep(pause_s)
+                if self._time() >= self._last_repeat_at:
+                    raise self._final_error()
             attempt = self._begin()
             result = await (self._send_here(attempt) if self._request.repeatable else self._send(attempt))
             if not isinstance(result, RaftkvError):
@@ -188,7 +193,10 @@ class RetryingCall(Generic[T]):
         try:
             while self._running or self._next_at < inf:
                 if self._time() >= self._next_at:
-                    self._start(self._begin())
+                    if self._tried and self._time() >= self._last_repeat_at:
+                        self._next_at = inf
+                    else:
+                        self._start(self._begin())
                     continue
                 latest = self._latest if self._request.repeatable else None
                 until = latest.overdue_at if latest else self._next_at
@@ -380,7 +388,9 @@ class RetryingCall(Generic[T]):
     @property
     def _last_repeat_at(self) -> float:
         """The time from which the request must not be sent again."""
-        return self._repeatable_until if self._may_be_applied else inf
+        if not self._may_be_applied:
+            return inf
+        return self._repeatable_until if since_boot_s() < self._key_is_kept_until else -inf
 
     @property
     def _is_hopeless(self) -> bool:

@@ -28,7 +28,7 @@ from raftkv.errors import RaftkvError, RevisionCompacted
 _COMPACTED_EVENT_ID = "0"
 
 # After this long without any data, heartbeats included, the stream moves to another node.
-_STALL_S = 30.0
+STALL_S = 30.0
 _PAUSES_S = (0.0, 0.05, 0.1, 0.2, 0.5)
 
 
@@ -109,9 +109,9 @@ async def follow(
             request = request._replace(query=(*request.query, *start))
         else:
             request = request._replace(headers={**request.headers, "Last-Event-ID": after})
-        head_s = min(attempt.limit_s, _STALL_S)
+        head_s = min(attempt.limit_s, STALL_S)
         try:
-            response = await caller.open(attempt.endpoint, request, head_s=head_s, stall_s=_STALL_S)
+            response = await caller.open(attempt.endpoint, request, head_s=head_s, stall_s=STALL_S)
         except RaftkvError as error:
             # After an internal error of this node, another node may succeed.
             return Unreachable(error.detail) if error.code == RaftkvError.code else error

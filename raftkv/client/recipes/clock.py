@@ -12,10 +12,11 @@ from math import inf
 from raftkv.client.calls.cluster import NodeStatus
 from raftkv.client.recipes.base import logger
 from raftkv.client.runtime.interface import Runtime
+from raftkv.client.runtime.suspends import Instant
 from raftkv.client.setbacks import is_temporary
 from raftkv.errors import NoQuorum, RaftkvError
 
-# The members' clocks may be set, and this host's monotonic clock stands still while it is suspended.
+# The members' clocks may be set.
 REFRESH_S = 10.0
 _SKEW_WARNING_S = 60.0
 
@@ -28,8 +29,9 @@ class ClusterClock:
 
     def __init__(self, runtime: Runtime, status: Callable[[], Awaitable[NodeStatus]]) -> None:
         self._runtime, self._status = runtime, status
-        # This is the cluster's time minus the monotonic clock.
+        # This is the cluster's time minus the monotonic clock, with suspends.
         self._offset_s: float | None = None
+        self._created = Instant()
         self._asked_s = -inf
         self._has_warned = False
 
@@ -38,26 +40,29 @@ class ClusterClock:
 
         During an outage, it counts on from the last answer. Without one, it raises ``RaftkvError``.
         """
-        if self._runtime.time() >= self._asked_s + REFRESH_S:
+        if self._now_s() >= self._asked_s + REFRESH_S:
             try:
                 await self._ask()
             except RaftkvError as error:
                 if self._offset_s is None or not is_temporary(error):
                     raise
-            self._asked_s = self._runtime.time()
+            self._asked_s = self._now_s()
         return self.now()
 
     def now(self) -> float:
         """Returns the current time without a request. ``read`` must have returned before."""
         assert self._offset_s is not None
-        return self._offset_s + self._runtime.time()
+        return self._offset_s + self._now_s()
+
+    def _now_s(self) -> float:
+        return self._runtime.time() + self._created.suspended_s
 
     async def _ask(self) -> None:
         # Simulated nodes have no clocks of their own: all hosts of a simulation share one.
         wall_ms = (await self._status()).get("wall_ms", time.time() * 1000)
         if wall_ms is None:
             raise NoQuorum("the node doesn't know the time yet: it hasn't heard from a majority. Try again")
-        self._offset_s = wall_ms / 1000 - self._runtime.time()
+        self._offset_s = wall_ms / 1000 - self._now_s()
         ahead_s = time.time() - wall_ms / 1000
         if abs(ahead_s) > _SKEW_WARNING_S and not self._has_warned:
             self._has_warned = True

@@ -47,6 +47,7 @@ from raftkv.client.recipes.partition_table import PartitionTable
 from raftkv.client.recipes.view import AsyncView, ViewCalls
 from raftkv.client.results import BatchResult, Holder, Item, PartitionChange, PutResult, TxnResult
 from raftkv.client.runtime.background import Background
+from raftkv.client.runtime.suspends import sleep_with_suspends, timeout_with_suspends
 from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
 from raftkv.kv.store.ring import shard_of, spread
 
@@ -336,16 +337,15 @@ class AsyncPartitions(Background):
         if until <= now and self._kept is not None:
             until = self._kept.valid_until
         with suppress(TimeoutError):
-            await self._view._until(
-                lambda: self._view.revision >= revision, max(0.0, min(until, deadline) - now)
-            )
+            async with timeout_with_suspends(self._runtime, max(0.0, min(until, deadline) - now)):
+                await self._view._until(lambda: self._view.revision >= revision, None)
 
     async def _pause(self, until: float) -> None:
         """Sleeps after an error. That also ends when the worker must begin to finish."""
         now = time.monotonic()
         if self._safe_until > now:
             until = min(until, self._safe_until)
-        await self._runtime.sleep(max(0.0, until - now))
+        await sleep_with_suspends(self._runtime, max(0.0, until - now))
 
     async def _step(self) -> PartitionChange | None:
         """Returns the next change to report, or None if this worker must wait for others."""

@@ -18,6 +18,7 @@ from raftkv.client.forks import notice_fork, notify_after_fork
 from raftkv.client.http.caller import Caller
 from raftkv.client.native import native_lock
 from raftkv.client.requests import Request, query_of
+from raftkv.client.runtime.suspends import Instant
 
 # A client has at most this many spare leases, including those that are too old to use but haven't expired.
 MAX_SPARES = 64
@@ -39,12 +40,12 @@ class Spare(NamedTuple):
     name: str
     ttl_s: float
     lease: int
-    # When the lease was requested, by ``time.monotonic()``.
-    sent_s: float
+    # When the lease was requested.
+    sent: Instant
 
     @property
     def is_recent(self) -> bool:
-        return time.monotonic() < self.sent_s + min(SOON_S, self.ttl_s * _USABLE_SHARE)
+        return self.sent.age_s < min(SOON_S, self.ttl_s * _USABLE_SHARE)
 
 
 class SpareLeases:
@@ -72,7 +73,7 @@ class SpareLeases:
             self._released_s[name] = now_s
             if len(self._released_s) > _REMEMBERED_NAMES:
                 del self._released_s[next(iter(self._released_s))]
-            self._spares = [each for each in self._spares if now_s < each.sent_s + each.ttl_s]
+            self._spares = [each for each in self._spares if each.sent.age_s < each.ttl_s]
             return is_in_demand and ttl_s <= MAX_TTL_S and len(self._spares) < MAX_SPARES
 
     def add(self, spare: Spare) -> None:
@@ -106,11 +107,11 @@ class LockLease(AsyncKeptLease):
         super().__init__(caller.runtime, calls, ttl, name)
         self._caller, self._spares, self._name, self._spare = caller, spares, name, spare
 
-    async def _grant(self, timeout: Duration | None) -> tuple[int, float]:
+    async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
         if self._spare is None:
             return await super()._grant(timeout)
         self.ttl_s = self._spare.ttl_s
-        return self._spare.lease, self._spare.sent_s
+        return self._spare.lease, self._spare.sent
 
     async def _revoke(self, lease: int, timeout: Duration) -> None:
         if not self._spares.note_release(self._name, self.ttl_s):
@@ -118,6 +119,6 @@ class LockLease(AsyncKeptLease):
             return
         query = query_of(new_ttl=duration_text(self.ttl_s), new_key=key_bytes(self._name))
         request = Request("DELETE", f"/v1/leases/{lease}", query, is_write=self._caller.idempotent)
-        sent_s = time.monotonic()
+        sent = Instant()
         if spare := (await self._caller.json(request, timeout)).get("new_lease"):
-            self._spares.add(Spare(self._name, self.ttl_s, int(spare), sent_s))
+            self._spares.add(Spare(self._name, self.ttl_s, int(spare), sent))

@@ -15,6 +15,7 @@ from raftkv.client.calls.watching import AsyncWatch
 from raftkv.client.encoding import Key, key_text
 from raftkv.client.errors import is_outage
 from raftkv.client.forks import is_uwsgi_master
+from raftkv.client.http.streams import STALL_S
 from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
 from raftkv.client.recipes.changing_mapping import ChangingMapping
@@ -23,6 +24,7 @@ from raftkv.client.recipes.view_cache import ViewCache, ViewState
 from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Runtime, Signal, Task, cut_short
+from raftkv.client.runtime.suspends import Instant
 from raftkv.client.setbacks import Setbacks, backoff_s, is_final, is_temporary
 from raftkv.errors import RaftkvError, RevisionCompacted
 
@@ -87,6 +89,8 @@ class AsyncView(Background, ChangingMapping):
         # In uWSGI's master, the view has its items, but doesn't follow them until a caller waits for that.
         self._is_resting = False
         self._is_connected = False
+        # This is when a node has last sent something.
+        self._heard = Instant()
         # ``start`` has opened this watch, and the view's task hasn't taken it yet.
         self._first_watch: AsyncWatch | None = None
         # Each callback has its time limit, a task that calls it, and that task's ``Activity``.
@@ -120,9 +124,9 @@ class AsyncView(Background, ChangingMapping):
     def is_current(self) -> bool:
         """Whether the view receives changes now. If not, it shows the last state that it knows.
 
-        A broken connection is noticed at once, and a silent one after 30 seconds.
+        A broken connection is noticed at once, and a silent one after 30 seconds, including suspends.
         """
-        return self._is_connected and self._is_following
+        return self._is_connected and self._is_following and self._heard.age_s < STALL_S
 
     @overload
     def value(self, key: Key, default: None = None) -> bytes | None: ...
@@ -310,6 +314,7 @@ class AsyncView(Background, ChangingMapping):
                 self._is_resting = False
                 self._cancel()
                 self._first_watch = watch
+                self._heard = Instant()
                 self._task = self._runtime.spawn(self._follow())
                 self._task.add_done_callback(self._moved.notify)
                 self._calling = [self._runtime.spawn(self._call(*each)) for each in self._callbacks]
@@ -454,6 +459,7 @@ class AsyncView(Background, ChangingMapping):
                             with self._lock:
                                 self._change(events)
                             await self._save(self._items, watch.revision)
+                        self._heard = Instant()
                         self._is_connected, self.revision = True, watch.revision
                         self._moved.notify()
 

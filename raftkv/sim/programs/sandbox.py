@@ -242,6 +242,11 @@ _SIMULATED: dict[Any, Callable[..., Any]] = {
     # were created since the last garbage collection.
     gc.collect: lambda loop, generation=2: 0,
 }
+# Windows has no such function.
+if hasattr(time, "clock_gettime"):
+    _SIMULATED[time.clock_gettime] = lambda loop, clock: (
+        _unix_s(loop) if clock == time.CLOCK_REALTIME else run_of(loop).read_clock(loop)
+    )
 _DATETIME_MODULE = ModuleType("datetime")
 vars(_DATETIME_MODULE).update(vars(datetime), datetime=_Datetime)
 _EVERYWHERE: dict[int, object] = {id(real): _Replaced(real, each) for real, each in _SIMULATED.items()}

@@ -47,6 +47,7 @@ def block_on(loop: MemoryLoop, patch: pytest.MonkeyPatch) -> None:
     patch.setattr(sys.modules[Steps.__module__], "ThreadTask", loop.create_task)
     patch.setattr(threads, "Thread", lambda target, daemon: SimpleNamespace(start=target))
     patch.setattr(time, "monotonic", loop.time)
+    patch.setattr(time, "clock_gettime", lambda clock: loop.time())
     patch.setattr(time, "sleep", loop.skip)
     patch.setattr(signal, "signal", lambda number, handler: signal.getsignal(number))
     patch.setattr("raftkv.cli.coordination.supervision.reap_orphans", lambda: None)

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import signal
+import sys
+import time
 from math import inf
 from types import SimpleNamespace
 
 import pytest
 
-from raftkv.cli.coordination import watchdog
+from raftkv.cli.coordination import child, watchdog
 
 
 def signals_of(
@@ -39,7 +41,7 @@ def signals_of(
         return number != signal.SIGKILL and not obeys
 
     patch.setattr(watchdog, "select", SimpleNamespace(select=wait_for_input))
-    patch.setattr(watchdog, "time", SimpleNamespace(monotonic=lambda: now_s))
+    patch.setattr(watchdog, "since_boot_s", lambda: now_s)
     patch.setattr(
         watchdog, "os", SimpleNamespace(read=lambda *_: inputs.pop(min(inputs)), write=lambda *_: 0)
     )
@@ -81,3 +83,11 @@ def test_the_rest_is_told_when_the_first_process_is_gone(monkeypatch: pytest.Mon
 def test_a_watchdog_that_was_paused_acts_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """On Linux, the timeout of ``select`` stands still during a SIGSTOP or ``docker pause``."""
     assert signals_of(monkeypatch, {0: b"group 7\nuntil 60\n"}, pause_s=100) == [("SIGKILL", 100)]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="The clocks have other names elsewhere")
+def test_deadlines_are_in_the_time_that_includes_suspends(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(time, "monotonic", lambda: 100.0)
+    monkeypatch.setattr(time, "clock_gettime", {time.CLOCK_BOOTTIME: 700.0}.get)
+    assert watchdog.since_boot_s() == 700
+    assert child._until_line(130.0) == b"until 730.0\n"

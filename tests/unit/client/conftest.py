@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import AsyncIterator
 from types import SimpleNamespace
 
@@ -12,6 +11,7 @@ from raftkv import AsyncClient
 from raftkv.client.calls import leases
 from raftkv.client.recipes import clock as cluster_clock
 from raftkv.client.recipes import partitions, schedule, spare_leases
+from raftkv.client.runtime import suspends
 from tests.support.api.node import RestNode
 from tests.support.client.account import account  # noqa: F401
 from tests.support.client.node import ROOMY_LIMITS, passing_time
@@ -22,12 +22,20 @@ _EPOCH_S = 1_800_000_000
 
 
 @pytest.fixture(autouse=True)
-def clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
-    """Replaces the module ``time`` where clients read the machine's clocks instead of the event loop's."""
+def clock(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+    """Replaces the module ``time`` where clients read the machine's clocks instead of the event loop's.
+
+    Raising its ``suspended_s`` is a suspend of the machine, during which the monotonic clock stands still.
+    """
     clock = SimpleNamespace(
-        monotonic=lambda: asyncio.get_running_loop().time(), time=lambda: _EPOCH_S + clock.monotonic()
+        suspended_s=0.0,
+        monotonic=loop.time,
+        time=lambda: _EPOCH_S + clock.monotonic() + clock.suspended_s,
+        clock_gettime=lambda _: clock.monotonic() + clock.suspended_s,
+        CLOCK_BOOTTIME=None,
+        CLOCK_MONOTONIC_RAW=None,
     )
-    for module in (cluster_clock, leases, partitions, schedule, spare_leases):
+    for module in (cluster_clock, leases, partitions, schedule, spare_leases, suspends):
         monkeypatch.setattr(module, "time", clock)
     return clock
 

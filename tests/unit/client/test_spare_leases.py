@@ -8,8 +8,8 @@ from types import SimpleNamespace
 import pytest
 
 from raftkv import AsyncClient, NoSuchLease
-from raftkv.client.recipes import spare_leases
 from raftkv.client.recipes.spare_leases import MAX_SPARES, Spare, SpareLeases
+from raftkv.client.runtime.suspends import Instant
 from raftkv.testing import Sim, simulate
 from tests.support.virtual_time import advance
 
@@ -58,10 +58,10 @@ async def test_a_spare_lease_lasts_from_its_request(client: AsyncClient) -> None
 
 
 @pytest.fixture
-def stopped_clock(monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
+def stopped_clock(clock: SimpleNamespace) -> SimpleNamespace:
     """A clock that the test sets."""
-    clock = SimpleNamespace(now_s=0.0, monotonic=lambda: clock.now_s)
-    monkeypatch.setattr(spare_leases, "time", clock)
+    clock.now_s = 0.0
+    clock.monotonic = lambda: clock.now_s
     return clock
 
 
@@ -79,7 +79,7 @@ def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
 ) -> None:
     spares = SpareLeases()
     for lease in (1, 2, 3):
-        spares.add(Spare("a", ttl_s, lease, 0.0))
+        spares.add(Spare("a", ttl_s, lease, Instant()))
     assert spares.take("b", ttl_s) is spares.take("a", ttl_s + 1) is None
     assert [spares.take("a", ttl_s).lease for _ in range(2)] == [1, 2]
     stopped_clock.now_s = too_old_s
@@ -89,7 +89,7 @@ def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
 def test_unused_ones_do_not_fill_the_table_of_leases(stopped_clock: SimpleNamespace) -> None:
     spares = SpareLeases()
     for lease in range(MAX_SPARES):
-        spares.add(Spare(str(lease), 60, lease, 0.0))
+        spares.add(Spare(str(lease), 60, lease, Instant()))
     for stopped_clock.now_s, is_wanted in ((59, False), (61, True)):
         spares.note_release("a", 60)
         assert spares.note_release("a", 60) == is_wanted
