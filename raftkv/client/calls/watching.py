@@ -190,11 +190,19 @@ class AsyncWatch:
         """End the watch, and close its connection."""
         polling, self._polling = self._polling, None
         if polling is not None:
-            await self._runtime.stop(polling)
-        for each in (self._together, self._changes, self._groups, self._received):
-            await each.aclose()
+            await self._runtime.shield(self._close_after(polling))
+        else:
+            await self._close_stream()
 
     close = aclose
+
+    async def _close_after(self, polling: Task[Event | None]) -> None:
+        await self._runtime.stop(polling)
+        await self._close_stream()
+
+    async def _close_stream(self) -> None:
+        for each in (self._together, self._changes, self._groups, self._received):
+            await each.aclose()
 
     async def __aenter__(self) -> Self:
         await self.start()
