@@ -127,7 +127,7 @@ async def test_who_waits_for_a_lock_and_loses_its_place_too_late_is_told() -> No
     async with Stub(list(steps)) as node, AsyncClient(node.url) as client:
         async with asyncio.timeout(DEADLINE_S):
             with pytest.raises(LockLost, match="place in the queue"):
-                await client.lock("l", ttl=0.3, wait=0.2).acquire()
+                await client.lock("l", ttl=0.3, wait=0.05).acquire()
 
 
 class SlowCalls:
