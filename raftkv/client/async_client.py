@@ -1351,10 +1351,7 @@ class AsyncClient(BaseClient):
         Returns:
             The registration, which isn't made yet.
         """
-        named = id or secrets.token_hex(8)
-        return AsyncRegistration(
-            self._caller, self, service, address, id=named, ttl=ttl, meta=dict(meta or {})
-        )
+        return AsyncRegistration(self._caller, self, service, address, id=id, ttl=ttl, meta=dict(meta or {}))
 
     async def add_instance(
         self,

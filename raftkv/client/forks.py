@@ -32,6 +32,12 @@ from raftkv.client.native import native, native_lock
 _LONGEST_DELAY_S = 1.0
 _POLL_S = 0.001
 
+SNAPSHOT_S = 1.0
+"""A process that has paused for this long may have been copied from a memory snapshot in the meantime.
+
+Measure it by the wall clock, because the monotonic clock may stand still while a process is saved.
+"""
+
 
 class Forked(Protocol):
     def after_fork(self) -> None:

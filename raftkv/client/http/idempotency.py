@@ -16,7 +16,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from math import inf
 
-from raftkv.client.forks import notify_after_fork
+from raftkv.client.forks import SNAPSHOT_S, notify_after_fork
 from raftkv.client.native import native_lock
 from raftkv.errors import KeyReleased
 from raftkv.kv.commands.commands import MAX_SPAN
@@ -28,10 +28,7 @@ MAX_RETRY_S = MAX_RETRY_MS / 1000
 # A write skips up to 2**36 numbers, so an id lasts for about 29,000 writes that don't overlap.
 _GAP_BITS = 36
 
-# A process that has begun no write for this long may have been copied in the meantime.
-_PAUSE_S = 1.0
-
-# That suspicion leads to a new id at most this often, so that slow writes don't fill the nodes' table.
+# A suspected snapshot leads to a new id at most this often, so that slow writes don't fill the nodes' table.
 _SUSPICION_S = 60.0
 
 
@@ -86,7 +83,7 @@ class WriteKeys:
             if not self._open:
                 self._next += self._draw_gap()
                 needs_id = False
-            elif pause_s >= _PAUSE_S and abs(now_s - self._suspected_s) >= _SUSPICION_S:
+            elif pause_s >= SNAPSHOT_S and abs(now_s - self._suspected_s) >= _SUSPICION_S:
                 # No numbers can be skipped while a write is open, so copies would go on with the same ones.
                 self._suspected_s = now_s
                 needs_id = True

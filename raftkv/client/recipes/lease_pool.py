@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import time
 from contextlib import suppress
 
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.encoding import Key
+from raftkv.client.forks import SNAPSHOT_S
 from raftkv.client.runtime.interface import Runtime, Task
 
 
@@ -13,18 +15,23 @@ class LeasePool:
     """A pool of kept leases. Unused leases end within one TTL, so the pool needn't be closed.
 
     ``key`` is one of the keys that the leases are for, which selects their shard.
+
+    A lease is only used again after a short pause. Otherwise copies of the process from a memory snapshot
+    would share it, and find each other's jobs in its receipt.
     """
 
     def __init__(self, runtime: Runtime, calls: LeaseCalls, ttl_s: float, key: Key) -> None:
         self._runtime, self._calls, self._ttl_s, self._key = runtime, calls, ttl_s, key
-        self._unused: list[AsyncKeptLease] = []
+        # Each lease has the ``time.time()`` at which it was given back.
+        self._unused: list[tuple[AsyncKeptLease, float]] = []
         self._ending: Task[None] | None = None
 
     async def take(self) -> AsyncKeptLease:
         """Returns a lease without keys. The caller must stop the lease, or give it back."""
         self._forget_abandoned()
-        while (lease := self._pop()) is not None:
-            if not lease.lost:
+        while (unused := self._pop()) is not None:
+            lease, since_s = unused
+            if not lease.lost and abs(time.time() - since_s) < SNAPSHOT_S:
                 return lease
             await lease.stop()
         lease = AsyncKeptLease(self._runtime, self._calls, self._ttl_s, self._key)
@@ -32,7 +39,7 @@ class LeasePool:
         return lease
 
     def give_back(self, lease: AsyncKeptLease) -> None:
-        self._unused.append(lease)
+        self._unused.append((lease, time.time()))
         if self._ending is None:
             self._ending = self._runtime.spawn(self._end_later())
 
@@ -50,7 +57,7 @@ class LeasePool:
         ending, self._ending = self._ending, None
         if ending is not None:
             await self._runtime.stop(ending)
-        for lease in list(iter(self._pop, None)):
+        for lease, _ in list(iter(self._pop, None)):
             # ``RuntimeError`` means that the client is closed.
             with suppress(RuntimeError):
                 await lease.stop()
@@ -60,7 +67,7 @@ class LeasePool:
         if (ending := self._ending) is not None and (ending.cancelled() or not self._runtime.owns(ending)):
             self._unused, self._ending = [], None
 
-    def _pop(self) -> AsyncKeptLease | None:
+    def _pop(self) -> tuple[AsyncKeptLease, float] | None:
         try:
             # Popping is atomic, so threads need no lock.
             return self._unused.pop()

@@ -110,7 +110,7 @@ class AsyncPartitions(Background):
         self.count = count
         self._calls = calls
         self._ttl = ttl
-        self._value = this_process() if value is None else data_bytes(value)
+        self._value = None if value is None else data_bytes(value)
         self._view = AsyncView(life.runtime, calls, prefix_of("partitions", name))
         # Each step works on its own copy of the table, because another thread may change the view.
         self._table = PartitionTable(name, {})
@@ -412,7 +412,8 @@ class AsyncPartitions(Background):
         table, count = self._table, str(self.count)
         kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, table.key, why_give_up=self._why_stalled)
         async with starting(kept, timeout):
-            register = Put(table.worker_key(kept.id), self._value, lease=kept.id)
+            value = this_process() if self._value is None else self._value
+            register = Put(table.worker_key(kept.id), value, lease=kept.id)
             as_first = Txn((CreateRevision(*table.worker_range) == 0,), (Put(table.count_key, count),))
             if_equal = Txn((Value(table.count_key) == count,), (register,), (Get(table.count_key),))
             joined = await self._calls.commit(Txn(then=(as_first, if_equal)), timeout=timeout)

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Mapping
+from functools import cached_property
 from typing import Any
 
 from raftkv.base.durations import Duration
@@ -45,19 +47,24 @@ class AsyncRegistration(Background):
         service: str,
         address: str,
         *,
-        id: str,
+        id: str | None,
         ttl: Duration,
         meta: dict[str, Any],
     ) -> None:
         super().__init__(caller.runtime)
         self.service = service
         self.address = address
-        self.id = id
+        self._given_id = id
         self.meta = meta
         self._caller = caller
         self._calls = calls
         self._ttl = ttl
         self._kept: AsyncKeptLease | None = None
+
+    @cached_property
+    def id(self) -> str:
+        """The id of the instance. A random one is drawn at its first use, so forked workers get their own."""
+        return self._given_id or secrets.token_hex(8)
 
     @property
     def listed(self) -> bool:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.encoding import duration_text, key_bytes
-from raftkv.client.forks import notice_fork, notify_after_fork
+from raftkv.client.forks import SNAPSHOT_S, notice_fork, notify_after_fork
 from raftkv.client.http.caller import Caller
 from raftkv.client.native import native_lock
 from raftkv.client.requests import Request, query_of
@@ -42,9 +42,14 @@ class Spare(NamedTuple):
     lease: int
     # When the lease was requested.
     sent: Instant
+    # The same moment, by ``time.time()``.
+    sent_wall_s: float
 
     @property
     def is_recent(self) -> bool:
+        # Copies of a process must not use the same lease, or all of them would hold the lock.
+        if abs(time.time() - self.sent_wall_s) >= SNAPSHOT_S:
+            return False
         return self.sent.age_s < min(SOON_S, self.ttl_s * _USABLE_SHARE)
 
 
@@ -120,5 +125,6 @@ class LockLease(AsyncKeptLease):
         query = query_of(new_ttl=duration_text(self.ttl_s), new_key=key_bytes(self._name))
         request = Request("DELETE", f"/v1/leases/{lease}", query, is_write=self._caller.idempotent)
         sent = Instant()
+        sent_wall_s = time.time()
         if spare := (await self._caller.json(request, timeout)).get("new_lease"):
-            self._spares.add(Spare(self._name, self.ttl_s, int(spare), sent))
+            self._spares.add(Spare(self._name, self.ttl_s, int(spare), sent, sent_wall_s))

@@ -20,7 +20,7 @@ OF_USER = {FORWARDED: "10.0.0.7", "Authorization": "Bearer of-a-user"}
 PUT = Forwarded("PUT", "/v1/kv/a", OF_USER, b"1")
 GET = Forwarded("GET", "/v1/kv/a", OF_USER, b"", is_repeatable=True)
 REPEATABLE = PUT._replace(is_repeatable=True)
-_CODES = {401: "unauthenticated", 503: "no_quorum"}
+_CODES = {401: "unauthenticated", 409: "key_released", 503: "no_quorum"}
 
 
 @dataclass

@@ -175,3 +175,59 @@ def test_no_copy_from_a_snapshot_loses_a_write(url: str, kind: str, earlier: int
         assert call("increment", "orders").value == {earlier} + 13
         """
     run(url, program)
+
+
+# The wall clock of a restored copy has moved on, while its monotonic clock has stood still.
+LATER = "time.time = lambda real=time.time: real() + 10"
+
+
+def test_copies_from_a_snapshot_do_not_hold_a_lock_together(url: str) -> None:
+    program = f"""
+        from raftkv.client.recipes import spare_leases
+
+        # By the monotonic clock, the spare lease stays recent on a busy machine, too.
+        spare_leases.SOON_S = 3600
+        client = raftkv.Client(URL, timeout=600, learn=False)
+        for _ in range(2):
+            with client.lock("report", ttl=60):
+                pass
+        assert len(client.leases()) == 1, "it has a spare lease"
+        {LATER}
+
+        def second():
+            try:
+                client.lock("report", ttl=60, wait=0).acquire()
+            except raftkv.LockHeld:
+                return
+            raise AssertionError("both copies hold the lock")
+
+        from_snapshot(client.lock("report", ttl=60, wait=0).acquire)
+        from_snapshot(second)
+        """
+    run(url, program)
+
+
+def test_copies_from_a_snapshot_take_jobs_with_leases_of_their_own(url: str) -> None:
+    """The client is asynchronous, because unlike a snapshot, a fork doesn't copy the thread of a lease."""
+    program = f"""
+        client = raftkv.AsyncClient(URL, timeout=600, learn=False)
+        wait = asyncio.new_event_loop().run_until_complete
+        jobs = client.queue("mail", ttl=600)
+        wait(jobs.put_many(["first", "second", "third"]))
+        wait(wait(jobs.get()).ack())
+        {LATER}
+        for _ in range(2):
+            from_snapshot(lambda: wait(jobs.get()))
+        assert len(wait(client.leases())) == 2
+        """
+    run(url, program)
+
+
+def test_workers_that_share_a_registration_get_ids_of_their_own(url: str) -> None:
+    program = """
+        client = raftkv.Client(URL, timeout=600, learn=False)
+        registration = client.register("web", "here:80", ttl=600)
+        join(start(registration.__enter__), start(registration.__enter__))
+        assert len(client.instances("web")) == 2
+        """
+    run(url, program)

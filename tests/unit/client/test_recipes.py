@@ -341,7 +341,7 @@ async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClien
     """As after an outage, when the cluster still has the lease."""
     queue = client.queue(NAME, ttl=600)
     assert await queue.get(wait=0) is None
-    (lease,) = queue._leases._unused
+    ((lease, _),) = queue._leases._unused
     waiting = asyncio.create_task(queue.get())
     await has_keys(client, f"queues/{{{NAME}}}/", 1)
     lease._lose("no renewal was answered")

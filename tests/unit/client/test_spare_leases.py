@@ -79,7 +79,7 @@ def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
 ) -> None:
     spares = SpareLeases()
     for lease in (1, 2, 3):
-        spares.add(Spare("a", ttl_s, lease, Instant()))
+        spares.add(Spare("a", ttl_s, lease, Instant(), stopped_clock.time()))
     assert spares.take("b", ttl_s) is spares.take("a", ttl_s + 1) is None
     assert [spares.take("a", ttl_s).lease for _ in range(2)] == [1, 2]
     stopped_clock.now_s = too_old_s
@@ -89,7 +89,7 @@ def test_it_is_used_once_for_its_lock_and_only_while_it_is_new(
 def test_unused_ones_do_not_fill_the_table_of_leases(stopped_clock: SimpleNamespace) -> None:
     spares = SpareLeases()
     for lease in range(MAX_SPARES):
-        spares.add(Spare(str(lease), 60, lease, Instant()))
+        spares.add(Spare(str(lease), 60, lease, Instant(), stopped_clock.time()))
     for stopped_clock.now_s, is_wanted in ((59, False), (61, True)):
         spares.note_release("a", 60)
         assert spares.note_release("a", 60) == is_wanted

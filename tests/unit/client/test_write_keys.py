@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
+from contextlib import ExitStack
+from copy import copy
+from itertools import count
 
 import pytest
 
-from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys
+from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys, Unreachable
 from raftkv.client.http import idempotency
 from raftkv.client.http.idempotency import WriteKeys
 from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.idempotency.numbers import NumberedKey, parse_numbered_key
+from raftkv.kv.idempotency.numbers import MAX_NUMBER, NumberedKey, parse_numbered_key
 from tests.support.client.stub import LOST, Answer, Stub, problem
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)
@@ -53,6 +57,63 @@ def test_a_forked_process_is_another_client() -> None:
         keys.after_fork()
         with keys.one() as childs:
             assert parsed(childs).client != parsed(parents).client
+
+
+def test_copies_of_a_process_keep_the_id_but_use_other_numbers() -> None:
+    keys = WriteKeys(now_s=lambda: 0.0)
+    with keys.one() as original:
+        pass
+    later = []
+    for _ in range(10):
+        with copy(keys).one() as key:
+            later.append(parsed(key))
+    assert {each.client for each in later} == {parsed(original).client}
+    assert len({each.seq for each in later}) == 10
+
+
+def ids_of(keys: WriteKeys, writes: int) -> set[str]:
+    found = set()
+    for _ in range(writes):
+        with keys.one() as key:
+            found.add(parsed(key).client)
+    return found
+
+
+def test_an_id_lasts_until_its_numbers_are_used_up() -> None:
+    assert len(ids_of(WriteKeys(now_s=lambda: 0.0), 20_000)) == 1
+    assert len(ids_of(WriteKeys(draw_gap=lambda: MAX_NUMBER // 2 - 1), 6)) == 2
+
+
+@pytest.mark.parametrize(("pause_s", "ids"), [(299, 1), (300, 3)])
+def test_only_a_long_pause_leads_to_a_new_id(pause_s: int, ids: int) -> None:
+    assert len(ids_of(WriteKeys(now_s=count(0, pause_s).__next__), 3)) == ids
+
+
+def test_a_pause_during_a_write_leads_to_a_new_id_once_a_minute() -> None:
+    """A copy can't skip numbers then."""
+    keys = WriteKeys(now_s=count().__next__)
+    with ExitStack() as writes:
+        ids = [parsed(writes.enter_context(keys.one())).client for _ in range(62)]
+    assert list(Counter(ids).values()) == [1, 60, 1]
+
+
+async def test_a_write_that_a_copy_has_overtaken_is_made_under_a_new_id() -> None:
+    script = [problem(409, "key_released"), PUT]
+    async with Stub(script) as node, AsyncClient(node.url, learn=False) as client:
+        assert (await client.put("k", "v")).revision == 7
+        assert len({parsed(each.headers["Idempotency-Key"]).client for each in node.requests}) == 2
+
+
+async def test_a_write_that_may_have_arrived_is_never_made_under_a_new_id() -> None:
+    script = [LOST, problem(409, "key_released"), PUT]
+    async with Stub(script) as node, AsyncClient(node.url, learn=False) as client:
+        with pytest.raises(Unreachable, match="a copy of this process") as failed:
+            await client.put("k", "v")
+        assert failed.value.outcome == Outcome.UNKNOWN
+        await client.put("other", "v")
+        lost, again, other = (parsed(each.headers["Idempotency-Key"]) for each in node.requests)
+        assert lost == again
+        assert other.client != lost.client
 
 
 async def test_what_was_given_up_is_settled_too() -> None:

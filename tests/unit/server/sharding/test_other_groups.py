@@ -70,6 +70,15 @@ async def test_requests_name_both_groups_and_only_calls_have_the_rights_of_the_n
     assert "Authorization" not in group.first.asked[-1]
 
 
+async def test_a_key_that_was_released_after_a_lost_attempt_leaves_the_outcome_unknown(group: Group) -> None:
+    """Otherwise the client would make the write anew."""
+    group.first.status, group.second.status = 0, 409
+    with pytest.raises(TimedOut) as failed:
+        await group.send(REPEATABLE)
+    assert failed.value.outcome is Outcome.UNKNOWN
+    assert await group.status_of(REPEATABLE) == 409
+
+
 async def test_a_health_check_counts_even_if_its_result_is_seen_late(group: Group) -> None:
     group.first.last_byte_delay_s = 2
     assert await group.others.connect([group.first.url], THEIRS).call("state", deadline=now() + 60) == 7

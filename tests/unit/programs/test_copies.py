@@ -1,0 +1,45 @@
+"""Simulated processes that begin with the client id and the numbers of one original."""
+
+from __future__ import annotations
+
+import asyncio
+from copy import copy
+
+from raftkv import AsyncClient, Outcome, RaftkvError
+from raftkv.testing import Sim, simulate
+from tests.support.scale import scaled
+
+
+@simulate(seeds=scaled(2), duration=10)
+async def test_each_increment_of_a_copy_has_its_own_result(sim: Sim) -> None:
+    original = sim.client()
+    await original.put("begun", "")
+    values: list[int] = []
+    undecided: list[None] = []
+
+    async def increment(client: AsyncClient) -> None:
+        undecided.append(None)
+        try:
+            values.append((await client.increment("orders")).value)
+        except RaftkvError as error:
+            if error.outcome != Outcome.NOT_APPLIED:
+                return
+        undecided.pop()
+
+    async def instances(client: AsyncClient) -> None:
+        for _ in range(10):
+            keys = client._caller._keys = copy(original._caller._keys)
+            keys._open = {}
+
+            # Calls at the same time are joined.
+            await asyncio.gather(*(increment(client) for _ in range(3)))
+            await asyncio.sleep(1)
+
+    for name in "abc":
+        sim.process(name, instances)
+    sim.always(lambda: len(set(values)) == len(values))
+
+    @sim.eventually
+    async def the_counter_is_exact() -> None:
+        assert len(values) > 30
+        assert len(values) <= int((await original.get("orders")).text) <= len(values) + len(undecided)
