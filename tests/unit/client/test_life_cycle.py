@@ -264,8 +264,9 @@ async def test_other_loops_go_on_when_sigterm_stops_a_worker(
                     handlers[signal.SIGTERM]()
                 await working.task
                 assert working.client.stopping
+                calls = len(waiting.began)
                 await kind.offer(working.client)
-                await waiting.has_begun(2)
+                await waiting.has_begun(calls + 1)
 
 
 async def test_a_barrier_leaves_sigterm_alone(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
