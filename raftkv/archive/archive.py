@@ -253,6 +253,7 @@ class Archive:
         def write() -> None:
             if is_new or guard.blocked is not None or guard.has_failed:
                 guard.write(flush, room_bytes, skipped)
+            guard.log_recovery(flush.began_s)
 
         # Even with nothing to write, a call in the thread waits for the earlier writes.
         await self._thread.do(write)

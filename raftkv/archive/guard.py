@@ -23,6 +23,9 @@ T = TypeVar("T")
 
 # Changes that haven't fitted on the disk for this long are dropped, so that later ones can be written.
 _MAX_WAIT_FOR_SPACE_S = 60.0
+# The log says that the archive has caught up when it hasn't been blocked for this long. On a full disk, small
+# writes may succeed between the calls that fail.
+_RECOVERED_AFTER_S = 10.0
 
 
 class Flush(NamedTuple):
@@ -58,6 +61,9 @@ class Guard:
         self._unwritten: Flush | None = None
         # This says why the archive is blocked, or is None. Only a write ends that.
         self.blocked: str | None = None
+        # The log has given this reason, and hasn't said since that the archive has caught up.
+        self._logged: str | None = None
+        self._unblocked_since_s: float | None = None
         # This says why the file was erased, until there is a new one.
         self._erased: Cause | None = None
         self.failures = 0
@@ -80,7 +86,7 @@ class Guard:
             with suppress(RevisionCompacted, TimedOut):
                 self.call(lambda: self._file.write(whole.notes, whole.revision), skipped)
                 self._unwritten = None
-                self._unblock()
+                self.blocked = None
                 return
         lacks_space = self.blocked == sqlite.NO_SPACE
         is_overdue = lacks_space and flush.began_s - whole.began_s > _MAX_WAIT_FOR_SPACE_S
@@ -138,14 +144,20 @@ class Guard:
             self._file.erase()
 
     def _block(self, reason: str) -> None:
-        if reason != self.blocked:
+        if reason != self._logged:
             logger.warning("The archive is blocked, retrying", file=str(self._file.path), reason=reason)
-        self.blocked = reason
+        self.blocked = self._logged = reason
+        self._unblocked_since_s = None
 
-    def _unblock(self) -> None:
-        if self.blocked is not None:
+    def log_recovery(self, now_s: float) -> None:
+        """Logs the end of a blockage, once it has lasted. Call it regularly with the event loop's time."""
+        if self._logged is None or self.blocked is not None:
+            return
+        if self._unblocked_since_s is None:
+            self._unblocked_since_s = now_s
+        elif now_s - self._unblocked_since_s >= _RECOVERED_AFTER_S:
             logger.info("The archive has caught up")
-        self.blocked = None
+            self._logged = None
 
 
 def blocked_error(reason: str) -> TimedOut:

@@ -211,6 +211,23 @@ async def test_a_file_that_cannot_shrink_only_goes_if_the_log_waits(
     task.cancel()
 
 
+async def test_a_blockage_is_logged_once_although_small_writes_succeed(node: Archived) -> None:
+    node.run(*[Put(b"k", bytes(1000))] * 5)
+    await node.archive.flush()
+    node.archive.free_disk_bytes = 0
+    with capture_logs() as logs:
+        for _ in range(30):
+            with failing_commits(node, apsw.FullError()), pytest.raises(TimedOut):
+                await node.archive.make_room()
+            await node.archive.flush()
+            await advance(1000)
+        assert [each["event"] for each in logs] == ["The archive is blocked, retrying"]
+        for _ in range(30):
+            await node.archive.flush()
+            await advance(1000)
+    assert [each["event"] for each in logs[1:]] == ["The archive has caught up"]
+
+
 async def test_a_small_history_is_kept_on_a_full_disk(node: Archived) -> None:
     node.archive._min_bytes = 100_000
     node.run(Put(b"k", b"1"), Put(b"k", b"2"))
