@@ -224,7 +224,7 @@ def has_empty_log(files: Files, directory: Path, identity: NodeIdentity, *, any_
     except DamageError:
         # The start repairs or reports the damage.
         return False
-    if log.entries or log.lost_end is not NOTHING_LOST:
+    if log.summary.tail.index or log.lost_end is not NOTHING_LOST:
         return False
     return any_term or log.hard_state == NO_HARD_STATE
 

@@ -139,6 +139,17 @@ def test_after_a_crash_at_any_call_it_belongs_to_no_cluster_or_has_all_of_it(
     assert members > 0 or not is_restored
 
 
+def test_a_discarded_log_is_not_empty_even_if_its_last_segment_has_no_entry() -> None:
+    """Otherwise, a node with ``--add-self`` could leave its cluster, and forget its promises."""
+    files = new_files(0)
+    identity = begin_log(files, DIRECTORY, open_identity(files, DIRECTORY, N1), BEGINNING)
+    wal = open_storage(files, DIRECTORY, CLUSTER_ID, N1).wal
+    wal.retire(wal.path)
+    wal.commit([])
+    assert wal.remove_before(Index(2)) == 1
+    assert not has_empty_log(files, DIRECTORY, identity, any_term=True)
+
+
 @pytest.mark.parametrize("tear", list(Tear))
 def test_a_power_cut_while_an_empty_directory_changes_its_cluster(tear: Tear) -> None:
     def prepared(seed: int) -> SimFiles:
