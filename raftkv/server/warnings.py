@@ -48,7 +48,7 @@ def _repair(node: str, status: Conditions) -> _Warnings:
     if status["repairing"]:
         yield (
             f"{node}/repairing",
-            f"{node} has lost entries to damage, and can't lead until it has them again",
+            f"{node} has lost entries to damage or a full disk, and can't lead until it has them again",
         )
 
 

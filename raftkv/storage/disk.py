@@ -94,6 +94,8 @@ class Disk:
         self._release_reserve = release_reserve
         # Segments up to this index can be removed.
         self._removable = Index(0)
+        # Segments up to this index are removed although their entries aren't final.
+        self._discarded = Index(0)
         self._max_bytes = float("inf")
         self._closing = threading.Event()
         wal.wait_for_space = self._wait_for_space
@@ -125,11 +127,15 @@ class Disk:
             self._queue.put((index, then))
 
     def discard_before(self, index: Index) -> None:
-        """While the log waits for space: remove the segments up to ``index``, which no snapshot covers.
+        """Remove the segments up to ``index``, which no snapshot covers, also ahead of waiting writes.
         No more entries are written until ``limit_size`` is called.
         """
         self._max_bytes = 0
+        self._discarded = index
         self._removable = max(self._removable, index)
+
+        # This wakes the thread if no write waits.
+        self.drop_before(Index(0), lambda: None)
 
     def limit_size(self, max_bytes: float) -> None:
         """Let writes wait while their entries' data would raise ``DiskStatistics.bytes`` above ``max_bytes``.
@@ -167,6 +173,8 @@ class Disk:
                 self._append_and_sync(writes)
                 if drop is not None:
                     self._wal.drop_before(drop)
+                    if self._discarded:
+                        self._wal.remove_before(self._discarded)
             except BaseException as error:
                 # After any error, nothing may be acknowledged any more.
                 self._statistics.failed = True

@@ -162,6 +162,8 @@ def carry_out(
 ) -> None:
     """Write the new log, and rename the old segments. Raises ``StartError`` (73, 74)."""
     writes = [Write(None, entries) for entries in _in_batches(repair.entries)]
+    # A snapshot that a crash has interrupted may have taken all space.
+    SnapshotFiles(files, directory, owner).remove_temporary()
     with disk_errors(directory, "repairing the log"):
         _check_space(files, directory, room_for(writes) + _SPARE_BYTES)
         old = numbered_segments(files.names(directory))
@@ -205,6 +207,15 @@ def _check_space(files: Files, directory: Path, needed_bytes: int) -> None:
             f"Nothing was changed. {NO_SPACE_ADVICE}",
             EXIT_UNUSABLE,
         )
+
+
+def finish_discarding(files: Files, directory: Path, owner: FileOwner) -> None:
+    """After a ``DiscardedLogError``, remove what is left of the discarded files, because the repair needs
+    their space. Raises ``StartError`` (73, 74).
+    """
+    snapshots = SnapshotFiles(files, directory, owner)
+    snapshots.remove_all()
+    snapshots.discarding.remove_segments()
 
 
 def _in_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:

@@ -184,12 +184,15 @@ class DamageError(StartError):
     )
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
-        self.finding = f"{path}: damaged at byte {offset}: {what}"
-        super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_DAMAGED)
         self.path = path
         # The offset of the bad record, or 0 for the header.
         self.offset = offset
         self.what = what
+        self.finding = self._finding()
+        super().__init__(f"{self.finding}. Nothing was changed. {self.advice}", EXIT_DAMAGED)
+
+    def _finding(self) -> str:
+        return f"{self.path}: damaged at byte {self.offset}: {self.what}"
 
 
 def damaged(path: Path, offset: int, what: str) -> DamageError:

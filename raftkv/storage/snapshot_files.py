@@ -11,6 +11,7 @@ from pathlib import Path
 
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.storage.datadir import Reserve
+from raftkv.storage.discarding import Discarding
 from raftkv.storage.files import Files, Space
 from raftkv.storage.segment import TEMPORARY_SUFFIX, FileOwner, disk_errors, numbered_segments
 from raftkv.storage.snapshot import DamagedSnapshotError, SnapshotReader, SnapshotWriter, snapshot_name
@@ -44,6 +45,11 @@ class SnapshotFiles:
     def reserve(self) -> Reserve:
         """The reserve of the same directory."""
         return Reserve(self._files, self._directory)
+
+    @property
+    def discarding(self) -> Discarding:
+        """The record in the same directory that the log and the snapshots may be discarded."""
+        return Discarding(self._files, self._directory)
 
     def begin(self, meta: SnapshotMeta, extra: bytes) -> SnapshotWriter:
         """Start writing a snapshot that covers the log up to ``meta``. ``extra`` is stored unchanged."""

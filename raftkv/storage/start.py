@@ -19,6 +19,7 @@ from pathlib import Path
 from raftkv.consensus.types import HardState, NodeId, SnapshotMeta, Write
 from raftkv.errors import StartError
 from raftkv.storage.datadir import Reserve
+from raftkv.storage.discarding import DiscardedLogError
 from raftkv.storage.files import Files, is_out_of_space
 from raftkv.storage.manifest import check_end, find_manifest
 from raftkv.storage.recovery import Recovery, recover
@@ -88,6 +89,7 @@ def open_storage(
         _join(wal, recovery, choice.snapshot)
     for bad in choice.damaged:
         snapshots.set_aside(bad.path)
+    snapshots.discarding.end()
     set_aside = tuple(f"{bad.path}: byte {bad.offset}: {bad.what}" for bad in choice.damaged)
     return OpenedStorage(wal, recovery, snapshots, choice.snapshot, set_aside, manifest_damage)
 
@@ -129,17 +131,21 @@ def choose_snapshot(snapshots: SnapshotFiles, recovery: Recovery) -> SnapshotCho
             continues = log.boundary.index <= meta.index
         if continues:
             return SnapshotChoice(meta, tuple(bad))
-        raise _gap(bad, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}")
+        raise _gap(snapshots, bad, recovery, f"the previous snapshot ends at {meta.index}@{meta.term}")
     if log.boundary.index:
-        raise _gap(bad, recovery, "there is no snapshot before it")
+        raise _gap(snapshots, bad, recovery, "there is no snapshot before it")
     return SnapshotChoice(None, tuple(bad))
 
 
-def _gap(bad: Sequence[DamagedSnapshotError], recovery: Recovery, why: str) -> Exception:
+def _gap(
+    snapshots: SnapshotFiles, bad: Sequence[DamagedSnapshotError], recovery: Recovery, why: str
+) -> Exception:
     boundary = recovery.log.boundary
     begins = f"the log begins after entry {boundary.index}@{boundary.term}, and {why}"
     if bad:
         return damaged(bad[0].path, bad[0].offset, f"{bad[0].what}; without it {begins}")
+    if snapshots.discarding.is_announced():
+        return DiscardedLogError(recovery.segments[0].path, 0, begins)
     return damaged(recovery.segments[0].path, 0, begins)
 
 

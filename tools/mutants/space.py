@@ -13,6 +13,7 @@ from raftkv.server.monitors.disk_space import DiskSpace
 from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import Tear
+from raftkv.storage.discarding import Discarding
 from raftkv.storage.files import Space
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant, Patch
@@ -138,6 +139,57 @@ def power_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
     _recover(cluster)
 
 
+def _restart_behind_the_leaders_log(cluster: ScriptedCluster, small: SimServer) -> None:
+    """Restart ``small`` when the leader can only send it a snapshot, which is too large for its disk."""
+    small.kill()
+    others = [each for each in cluster.nodes if each is not small]
+    for each in others:
+        each.take_snapshot()
+        cluster.wait(2_000)
+
+        # A start forgets which entries the other members need.
+        each.kill()
+        each.start()
+        cluster.converge(others)
+    leader = cluster.leader.consensus
+    assert leader is not None
+    assert leader.log.boundary.index > len(small.durable.entries), "the leader still has the entries"
+    small.start()
+
+
+@checked_scenario(limits=_WINDOW, repairs=True)
+def full_member_needs_a_snapshot(cluster: ScriptedCluster) -> None:
+    """After a restart, the member gets no entries that could wait. It must recover all the same."""
+    small, _ = overfill_while_needed(cluster)
+    _restart_behind_the_leaders_log(cluster, small)
+    cluster.wait(3_000)
+    assert small.node is not None
+    assert small.node.service.lack_of_space, f"{small.name} doesn't name its full disk"
+    _delete(cluster, _MANY_KEYS)
+    _recover(cluster)
+
+
+@checked_scenario(limits=_WINDOW, repairs=True)
+def repair_needs_a_smaller_snapshot(cluster: ScriptedCluster) -> None:
+    """The member restarts without its log, and only the history keeps the leader's snapshot from fitting."""
+    small, _ = _until_discarded(cluster)
+    cluster.wait(300)
+    _restart_behind_the_leaders_log(cluster, small)
+    _recover(cluster)
+
+
+@checked_scenario(limits=_WINDOW, repairs=True)
+def power_fails_while_the_log_is_discarded(cluster: ScriptedCluster) -> None:
+    """Most of the segments are still there, and of no use. The member must recover, and report no damage."""
+    small, _ = _until_discarded(cluster)
+    small.files.calls_until_power_cut = cluster.world.random.randint(2, 8)
+    cluster.until(_PATIENCE_MS, lambda: not small.is_up, cluster.nodes, "the power doesn't fail")
+    _restart_behind_the_leaders_log(cluster, small)
+    _recover(cluster)
+    assert small.node is not None
+    assert not small.node._damage.status()["found"], f"{small.name} reports damage"
+
+
 @checked_scenario(limits=_WINDOW, repairs=True)
 def leader_fails_after_the_log_was_discarded(cluster: ScriptedCluster) -> None:
     """The member is needed before it gets a snapshot. It must acknowledge nothing until it has one."""
@@ -203,6 +255,11 @@ def _writes_after_discarding() -> Patch:
     return DiskSpace, "_log_room_bytes", log_room_bytes
 
 
+def _discards_only_applied() -> Patch:
+    original = Snapshots.discard_log
+    return Snapshots, "discard_log", lambda self, index: original(self, self._replica.last_applied)
+
+
 def _reasons_stay() -> Patch:
     original = Fitness.avoid
 
@@ -241,7 +298,7 @@ ALL = (
     ),
     Mutant(
         "a full member never discards its log",
-        ((Snapshots, "discard_log", lambda self: None),),
+        ((Snapshots, "discard_log", lambda self, index: None),),
         scenario=power_fails_after_the_log_was_discarded,
     ),
     Mutant(
@@ -258,6 +315,26 @@ ALL = (
         "a full member acknowledges entries without its log",
         (_writes_after_discarding(),),
         scenario=leader_fails_after_the_log_was_discarded,
+    ),
+    Mutant(
+        "a member hides that the leader's snapshot doesn't fit",
+        ((Snapshots, "note_rejected", lambda self: None),),
+        scenario=repair_needs_a_smaller_snapshot,
+    ),
+    Mutant(
+        "a full member only discards what it has applied",
+        (_discards_only_applied(),),
+        scenario=full_member_needs_a_snapshot,
+    ),
+    Mutant(
+        "a start keeps the rest of a discarded log",
+        ((Discarding, "remove_segments", lambda self: None),),
+        scenario=power_fails_while_the_log_is_discarded,
+    ),
+    Mutant(
+        "a start takes a discarded log for damage",
+        ((Discarding, "announce", lambda self: None),),
+        scenario=power_fails_while_the_log_is_discarded,
     ),
     Mutant(
         "a shortage of space never ends",

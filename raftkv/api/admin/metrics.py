@@ -133,7 +133,9 @@ def _status_metrics(status: NodeStatus) -> Iterator[Metric]:
         yield _gauge("staleness_seconds", "How old a stale read may be.", status["staleness_ms"] / 1000)
     yield _gauge("disk_full", "1 if this node is short of disk space.", status.get("disk_full", False))
     yield _gauge("log_stuck", "1 if the leader can't commit its entries.", status["log_stuck"])
-    yield _gauge("repairing", "1 if this node lacks entries because of damage.", status["repairing"])
+    yield _gauge(
+        "repairing", "1 if this node lacks entries because of damage or a full disk.", status["repairing"]
+    )
     damage = status["damage"]
     yield _counter("damage_found", "Times that this node has found damage in its files.", damage["found"])
     yield _gauge("damaged_files", "Damaged files that aren't replaced yet.", len(damage["files"]))

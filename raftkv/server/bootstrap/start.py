@@ -28,10 +28,11 @@ from raftkv.errors import StartError
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import UnknownVersion
 from raftkv.server.environment import Environment
+from raftkv.storage.discarding import DiscardedLogError
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, replacement, started
 from raftkv.storage.manifest import find_manifest
-from raftkv.storage.repair import carry_out, plan_repair
+from raftkv.storage.repair import carry_out, finish_discarding, plan_repair
 from raftkv.storage.salvage import NotRepairable
 from raftkv.storage.segment import EXIT_DAMAGED, DamageError, damaged, newer, numbered_segments
 from raftkv.storage.snapshot_files import SnapshotFiles
@@ -141,7 +142,7 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
 
 
 def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedStorage, str]:
-    """Open the log and the snapshots, after a repair if needed. Also returns what was repaired, or ""."""
+    """Open the log and the snapshots, after a repair if needed. Also returns the damage, or ""."""
     directory, owner = config.data_dir, identity.owner
     open_files = partial(
         open_storage,
@@ -160,20 +161,26 @@ def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedS
 
         # Drop the traceback, because it holds all entries that were read.
         damage = error.with_traceback(None)
+    is_discarded = isinstance(damage, DiscardedLogError)
+    if is_discarded:
+        finish_discarding(files, directory, owner)
     try:
         repair = plan_repair(files, directory, identity)
     except NotRepairable as obstacle:
         logger.error("The damage can't be repaired", reason=str(obstacle))
         raise damage from None
-    logger.error(
-        "The data is damaged, repairing it. Check the disk",
-        where=damage.finding,
-        kept_index=repair.kept_end.last_index,
-        needs_other_nodes=repair.needs_peers,
-    )
+    if is_discarded:
+        logger.warning("The log was discarded because the disk was full: getting the data from the leader")
+    else:
+        logger.error(
+            "The data is damaged, repairing it. Check the disk",
+            where=damage.finding,
+            kept_index=repair.kept_end.last_index,
+            needs_other_nodes=repair.needs_peers,
+        )
     carry_out(files, directory, owner, repair, config.segment_bytes)
     del repair
-    return open_files(), damage.finding
+    return open_files(), "" if is_discarded else damage.finding
 
 
 def make_node(config: Config, begin: Start, environment: Environment, limits: Limits) -> ConsensusNode:

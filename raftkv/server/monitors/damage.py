@@ -85,8 +85,8 @@ class DamageMonitor:
     async def _follow_repair(self) -> None:
         if self._node.is_repairing:
             logger.warning(
-                "This node lacks entries because of damage, and waits for a leader that has them. Until then "
-                "it can't lead, and votes only for nodes that have them",
+                "This node lacks entries because of damage or a full disk, and waits for a leader that has "
+                "them. Until then it can't lead, and votes only for nodes that have them",
                 last_index=self._node.log.last_index,
             )
             while self._node.is_repairing:  # noqa: ASYNC110 - nothing tells it

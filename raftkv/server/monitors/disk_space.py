@@ -12,6 +12,7 @@
 - A member whose log waits for space doesn't get the deletes. So the leader sends it a snapshot once one fits.
   If the history is too large for that, the leader trims it. If the member's own files are in the way, and a
   majority has all its entries, the member discards them, and acknowledges nothing until it has a snapshot.
+- The log also counts as waiting while the leader has only a snapshot for it, and that doesn't fit.
 """
 
 from __future__ import annotations
@@ -250,6 +251,8 @@ class DiskSpace:
         # Since this time, this node's files keep a snapshot from fitting.
         self._files_block_since_s: float | None = None
 
+        self._is_discarding_announced = False
+
         # This node had acknowledged no later entry when its log had written ``_bound_at_bytes``.
         self._max_acknowledged = 0
         self._bound_at_bytes: int | None = None
@@ -267,11 +270,16 @@ class DiskSpace:
         """Measure the free space. Raises ``StartError``."""
         # What the log writes during the measurement counts twice, which is the safe side.
         written_bytes = self._disk.statistics().bytes
+        was_receiving = self._snapshots.is_receiving
         reserve, space = await self._worker.do(lambda: (self._files.reserve.sizes(), self._files.space()))
         self._disk.limit_size(written_bytes + self._log_room_bytes(space, sum(reserve)))
 
         # A snapshot doesn't use the reserve's last file.
-        self._judge(space, space.free_bytes + sum(reserve[1:]))
+        room_bytes = space.free_bytes + sum(reserve[1:])
+        if was_receiving or self._snapshots.is_receiving:
+            # Otherwise, each attempt to send a snapshot would seem to use up the room for one.
+            room_bytes = max(room_bytes, self._own.snapshot_room_bytes or 0)
+        self._judge(space, room_bytes)
 
     async def make_room(self) -> None:
         """Free disk space if it is short, else create the reserve. The leader also helps other members to
@@ -298,14 +306,24 @@ class DiskSpace:
         snapshots, now_s = self._snapshots, asyncio.get_running_loop().time()
         if not await self._are_files_in_the_way():
             self._files_block_since_s = None
+            if self._is_discarding_announced and not snapshots.is_discarded:
+                await self._worker.do(self._files.discarding.end)
+                self._is_discarding_announced = False
         elif self._files_block_since_s is None:
+            self._is_discarding_announced = True
+            await self._worker.do(self._files.discarding.announce)
             self._files_block_since_s = now_s
         elif now_s - self._files_block_since_s >= _DISCARD_AFTER_S and not snapshots.is_writing:
             logger.warning(
                 "Discarding the log to make room for a snapshot: a majority has all its entries",
                 last_index=self._node.log.last_index,
             )
-            snapshots.discard_log()
+
+            # A member that gets no entries may not learn that its own are committed, and never apply them.
+            gets_entries = self._disk.statistics().is_full
+            snapshots.discard_log(
+                self._core.replica.last_applied if gets_entries else self._node.log.last_index
+            )
 
     async def _are_files_in_the_way(self) -> bool:
         """Whether the disk holds the cluster's data only without the log and the snapshots, and they may be
@@ -361,7 +379,8 @@ class DiskSpace:
         )
         data_bytes, room_bytes = self._leaders_data_bytes(), self._own.snapshot_room_bytes or 0
         is_sent = is_behind and data_bytes is not None and data_bytes < room_bytes
-        if not is_sent and not self._snapshots.is_writing:
+        would_replace = self._core.replica.last_applied >= (self._snapshots.discarded or 0)
+        if would_replace and not is_sent and not self._snapshots.is_writing:
             await self._take_if_it_fits()
 
     def _maybe_trim(self) -> None:
@@ -460,7 +479,7 @@ class DiskSpace:
 
     def _judge(self, space: Space, snapshot_room_bytes: int) -> None:
         snapshots = self._snapshots
-        is_log_waiting = self._disk.statistics().is_full
+        is_log_waiting = snapshots.is_rejecting() or self._disk.statistics().is_full
         least_bytes = min(_MAX_MIN_FREE_BYTES, space.total_bytes // _MIN_FREE_SHARE)
         large_bytes = min(
             _RESERVED_LARGE_VALUES * snapshots.largest_entry_bytes,

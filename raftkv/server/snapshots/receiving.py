@@ -4,7 +4,8 @@
 - First the snapshot is made durable, then installed, then acknowledged: by a consensus message, sent when the
   log durably begins after the snapshot, and then by the response to the request.
 - If the log already has the snapshot's last entry, the snapshot isn't needed, and the leader is told so.
-- If the disk is full, the snapshot is rejected, and the leader sends it again later.
+- If the disk is full, the snapshot is rejected, and the leader sends it again later. Meanwhile the node
+  reports a full disk, so that room is made (``monitors/disk_space.py``).
 """
 
 from __future__ import annotations
@@ -21,6 +22,7 @@ from raftkv.kv.commands.interface import Restoring
 from raftkv.server.environment import NodeCore
 from raftkv.server.snapshots.snapshots import SnapshotFile, Snapshots, Taken
 from raftkv.server.snapshots.throttle import Throttle
+from raftkv.storage.files import is_out_of_space
 from raftkv.transport.snapshot_transfer import SnapshotRejected
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
@@ -109,6 +111,13 @@ class SnapshotReceiver:
         except StartError as error:
             logger.error("Can't remove an old snapshot", reason=str(error))
 
+    def rejection(self, error: StartError) -> SnapshotRejected:
+        """Return the answer to a snapshot that couldn't be written."""
+        logger.error("Receiving the snapshot failed", reason=str(error))
+        if is_out_of_space(error):
+            self._snapshots.note_rejected()
+        return SnapshotRejected(_DISK, str(error))
+
     def ended(self, incoming: _IncomingSnapshot) -> None:
         if self._current is incoming:
             self._current = None
@@ -151,7 +160,7 @@ class _IncomingSnapshot:
         try:
             await self.file.append([chunk])
         except StartError as error:
-            raise _disk_error(error) from error
+            raise self.receiver.rejection(error) from error
         try:
             with self.pace.work():
                 self.restoring.feed(chunk)
@@ -167,7 +176,7 @@ class _IncomingSnapshot:
             self._check()
             await self.receiver.install(self, size_bytes)
         except StartError as error:
-            raise _disk_error(error) from error
+            raise self.receiver.rejection(error) from error
 
     def abort(self) -> None:
         self.file.abort()
@@ -177,8 +186,3 @@ class _IncomingSnapshot:
         if self.ended_by:
             raise SnapshotRejected(_CONFLICT, self.ended_by)
         self.receiver.check_term(self.offer)
-
-
-def _disk_error(error: StartError) -> SnapshotRejected:
-    logger.error("Receiving the snapshot failed", reason=str(error))
-    return SnapshotRejected(_DISK, str(error))

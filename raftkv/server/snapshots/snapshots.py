@@ -68,6 +68,9 @@ _OVERFULL = 1.25
 # A snapshot that makes no progress for this long is stalled.
 _STALLED_S = 2.0
 
+# A leader sends a rejected snapshot again well within this time.
+_RESENT_S = 10.0
+
 
 @dataclass(frozen=True, slots=True)
 class Taken:
@@ -125,8 +128,11 @@ class Snapshots:
         # Whether a snapshot from the leader is being written.
         self.is_receiving = False
 
-        # Whether the log on disk was discarded, and no snapshot has replaced it yet.
-        self.is_discarded = False
+        # The leader's snapshot last didn't fit on the disk at this time, and none was installed since.
+        self._rejected_s: float | None = None
+
+        # The log on disk was discarded up to this index, and no snapshot has replaced it yet.
+        self.discarded: Index | None = None
 
         # The index of the newest snapshot when all others were last removed.
         self._only_kept = Index(0)
@@ -146,6 +152,7 @@ class Snapshots:
         """Count the entries that this turn has committed, and begin a snapshot if one is due."""
         if ready.installed is not None:
             self._applied_bytes = self.grown_bytes = 0
+            self._rejected_s = None
         if not ready.committed:
             return
         size_bytes = 0
@@ -323,9 +330,9 @@ class Snapshots:
 
     def record(self, taken: Taken) -> None:
         """Record the durable snapshot ``taken``. Can be called repeatedly."""
-        if taken is not self.newest and taken.meta.index >= self.newest.meta.index:
+        if taken is not self.newest and taken.meta.index >= (self.discarded or self.newest.meta.index):
             self.older_bytes, self.newest = self.newest.size_bytes, taken
-            self.is_discarded = False
+            self.discarded = None
             self._due_bytes = self._interval_bytes
 
     async def keep(self, taken: Taken) -> None:
@@ -349,13 +356,28 @@ class Snapshots:
         await self._worker.do(lambda: self.files.check(meta))
         await self._forget(1, min(meta.index, self._replica.last_applied))
 
-    def discard_log(self) -> None:
-        """Remove the applied log from a full disk, although no snapshot covers it (decision 114). The term,
-        the vote and the log's end stay in the last segment. So until the next snapshot, a start is a repair.
+    def note_rejected(self) -> None:
+        """Note that the leader's snapshot didn't fit on the disk."""
+        self._rejected_s = asyncio.get_running_loop().time()
+
+    def is_rejecting(self) -> bool:
+        """Whether the leader keeps sending a snapshot that doesn't fit on the disk. Call it regularly."""
+        now_s = asyncio.get_running_loop().time()
+        if self._rejected_s is not None and not self.is_receiving and now_s > self._rejected_s + _RESENT_S:
+            self._rejected_s = None
+        return self._rejected_s is not None
+
+    @property
+    def is_discarded(self) -> bool:
+        return self.discarded is not None
+
+    def discard_log(self, index: Index) -> None:
+        """Remove the log up to ``index``, although no snapshot covers it (decision 114). The term, the vote
+        and the log's end stay in the last segment. So until the next snapshot, a start is a repair.
         """
-        self.is_discarded = True
+        self.discarded = index
         self.newest, self.older_bytes = NOTHING_TAKEN, 0
-        self._core.disk.discard_before(self._replica.last_applied)
+        self._core.disk.discard_before(index)
 
     async def remove_discarded(self) -> None:
         """Remove the snapshots from before ``discard_log``. Raises ``StartError``."""

@@ -59,6 +59,9 @@ class SimDisk:
 
         # The segments up to this index can be removed.
         self._removable = Index(0)
+
+        # The segments up to this index are removed although their entries aren't final.
+        self._discarded = Index(0)
         self._reserve = Reserve(host.files, wal.path.parent)
 
     def write(self, write: Write, then: Callback) -> None:
@@ -71,7 +74,9 @@ class SimDisk:
     def discard_before(self, index: Index) -> None:
         self._durable.discard_log_before(index)
         self._max_bytes = 0
+        self._discarded = index
         self._removable = max(self._removable, index)
+        self.drop_before(Index(0), lambda: None)
 
     def limit_size(self, max_bytes: float) -> None:
         self._max_bytes = max_bytes
@@ -195,6 +200,8 @@ class SimDisk:
             if drop is not None:
                 self._durable.remove_log_before(drop)
                 self._probes["segment dropped"] += bool(self._wal.drop_before(drop))
+                if self._discarded:
+                    self._wal.remove_before(self._discarded)
         except StartError as error:
             self._fail(error)
             return

@@ -152,7 +152,7 @@ class DurableState:
     def add_snapshot(self, meta: SnapshotMeta) -> None:
         self.snapshots.add(snapshot_name(meta))
         self.covered = max(self.covered, meta.index)
-        self.lacks_snapshot = False
+        self.lacks_snapshot &= meta.index < self.discarded
 
     def is_backed(self, write: Write) -> bool:
         """Whether the installed snapshot after which ``write`` begins the log is durable."""

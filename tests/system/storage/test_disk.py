@@ -357,7 +357,8 @@ def test_a_log_at_its_limit_takes_a_vote_but_no_entry_until_the_limit_rises() ->
     owner.disk.close()
 
 
-def test_a_waiting_log_is_discarded_except_for_its_last_segment() -> None:
+@pytest.mark.parametrize("is_waiting", [True, False])
+def test_a_log_is_discarded_except_for_its_last_segment(is_waiting: bool) -> None:
     files = FaultyFiles()
     owner = Owner(files, segment_bytes=1_024)
     for index in range(1, 6):
@@ -368,10 +369,14 @@ def test_a_waiting_log_is_discarded_except_for_its_last_segment() -> None:
         return sum(name.endswith(".log") for name in files.names(DIRECTORY))
 
     assert segments() > 1
+    if is_waiting:
+        owner.disk.limit_size(0)
+        owner.write(6)
     owner.disk.discard_before(Index(5))
-    owner.write(6)
     block_until(lambda: segments() == 1)
-    assert owner.posted.empty()
+    owner.write(7 if is_waiting else 6)
+    block_until(lambda: owner.disk.statistics().is_full)
+    assert owner.disk.statistics().writes == 5
     owner.disk.close()
 
 
