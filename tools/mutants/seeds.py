@@ -57,6 +57,8 @@ SEEDS = {
     "a paused follower never resumes": 0,
     "a preview pins the revision that its member finds": 0,
     "a read joins the round under way": 10,
+    "a refusal ends what has started": 0,
+    "a refusal freezes what has started": 0,
     "a removed leader counts itself": 0,
     "a removed leader stays": 0,
     "a removed node serves stale reads": 0,

@@ -56,6 +56,7 @@ from tools.mutants import outcomes as outcome_mutants
 from tools.mutants import paxos as paxos_mutants
 from tools.mutants import races
 from tools.mutants import reads as reads_mutants
+from tools.mutants import refusals as refusal_mutants
 from tools.mutants import scripted as scripted_mutants
 from tools.mutants import self_add as self_add_mutants
 from tools.mutants import sharding as sharding_mutants
@@ -377,6 +378,7 @@ _MUTANTS: tuple[Mutant, ...] = (
     *joined_calls_mutants.ALL,
     *outcome_mutants.ALL,
     *self_add_mutants.ALL,
+    *refusal_mutants.ALL,
 )
 # Random runs notice these mutants too rarely, so each has a scenario instead.
 _RACES = {

@@ -8,10 +8,14 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from raftkv.api import RestServer
+from raftkv.api.http.connection import address_of
+from raftkv.api.http.exchange import Exchange
+from raftkv.api.http.routes import Route
 from raftkv.config import Config
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Entry, Timing
-from raftkv.database import NodeDatabase
+from raftkv.database import Database, NodeDatabase
+from raftkv.errors import RaftkvError
 from raftkv.kv.store.lease import Leases
 from raftkv.server.environment import FrontEnd, Intervals
 from raftkv.server.os_environment import limits_of
@@ -61,6 +65,8 @@ class SimCluster(Simulation):
             server.files.total_bytes = 1 << 40
         # These are the leases of the node that is furthest ahead.
         self.leases = Leases()
+        # The nodes refuse all requests of these processes with these errors.
+        self.refused: dict[str, type[RaftkvError]] = {}
         self._run = run
         self._on_applied = on_applied
 
@@ -88,5 +94,14 @@ class SimCluster(Simulation):
         return HostLoop(self._run, name)  # type: ignore[abstract]
 
     def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> FrontEnd:
-        self._run.sockets.listeners[server.name] = server.loop, RestServer(database, limits_of(config))
+        rest = RestServer(database, limits_of(config))
+        admit = rest._dispatcher._database_for
+
+        async def admit_unless_refused(exchange: Exchange, route: Route | None) -> Database:
+            if (error := self.refused.get(address_of(exchange.http.transport))) is not None:
+                raise error("an operator has locked this process out by mistake")
+            return await admit(exchange, route)
+
+        rest._dispatcher._database_for = admit_unless_refused  # type: ignore[method-assign]
+        self._run.sockets.listeners[server.name] = server.loop, rest
         return SimFrontEnd(server)

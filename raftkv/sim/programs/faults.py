@@ -17,6 +17,7 @@ from typing import Protocol
 
 from raftkv.base.durations import seconds
 from raftkv.consensus.types import NodeId
+from raftkv.errors import PermissionDenied, Unauthenticated
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.programs.cluster import SimCluster
 from raftkv.sim.programs.history import ClientCall
@@ -53,6 +54,8 @@ _WITH_BALANCER = _WITH_FOREIGN_SERVER = 1 / 5
 # Another server takes a node's address on one of these occasions, and answers with one of these statuses.
 _FOREIGN_AT = ("time", "step", "commit")
 _FOREIGN_STATUSES = ("200 OK", "302 Found", "403 Forbidden", "404 Not Found", "500 Internal Server Error")
+_WITH_REFUSAL = 1 / 4
+_REFUSED_AT = ("time", "step", "holding")
 _LAST_OCCASIONS = (10, 100, 1000)
 _MAX_RENEWED_TTL_MS = 3_600_000.0
 
@@ -112,6 +115,9 @@ class ProgramFaults:
         if random.random() < _WITH_FOREIGN_SERVER:
             count = int(random.choice(_LAST_OCCASIONS) ** random.random())
             drawn.setdefault((random.choice(_FOREIGN_AT), count), ("foreign_server", random.getrandbits(32)))
+        if (own := Random(f"refusal of {run.seed}")).random() < _WITH_REFUSAL:
+            count = int(own.choice(_LAST_OCCASIONS) ** own.random())
+            drawn.setdefault((own.choice(_REFUSED_AT), count), ("refusal", own.getrandbits(32)))
         for number, (when, fault) in enumerate(drawn.items(), 1):
             if only is None or number in only:
                 self._due[when] = ScheduledFault(number, 0.0, *fault)
@@ -234,6 +240,21 @@ class ProgramFaults:
         self._world.tell(process.name, f"is paused for {for_ms / 1000:.1f} s", "paused")
         loop.pause()
         self._later(resume, for_ms)
+
+    def _refusal(self, process: Process) -> None:
+        """Lets the nodes refuse a process for a while, as if its role were wrong or its token had expired."""
+        refused = self._run.cluster.refused
+        error = refused[process.name] = self._random.choice((PermissionDenied, Unauthenticated))
+
+        def accept() -> None:
+            refused.pop(process.name, None)
+            self._world.tell(process.name, "is accepted again")
+
+        # Nodes also end the watches and waits that are no longer allowed.
+        if process.loop is not None:
+            self._run.sockets.reset_all(process.loop)
+        self._world.tell(process.name, f"is refused with {error.__name__}")
+        self._later(accept)
 
     def _isolate(self, process: Process) -> None:
         self._cut(process.name, "is cut off from the cluster", from_clients=True)

@@ -16,5 +16,6 @@ def only(monkeypatch: pytest.MonkeyPatch, occasion: str, kind: str) -> None:
     monkeypatch.setattr(faults, "_DEPLOYED_AT", ())
     monkeypatch.setattr(faults, "_WITH_BALANCER", 0)
     monkeypatch.setattr(faults, "_WITH_FOREIGN_SERVER", 0)
+    monkeypatch.setattr(faults, "_WITH_REFUSAL", 0)
     monkeypatch.setattr(faults, "_COUNTS", (1,))
     monkeypatch.setattr(faults, "_LAST_OCCASIONS", (1,))

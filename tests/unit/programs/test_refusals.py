@@ -1,0 +1,45 @@
+"""Simulated programs meet refusals, and what has started goes on afterwards."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from raftkv import AsyncClient, PermissionDenied, Unauthenticated
+from raftkv.sim.programs import faults
+from raftkv.testing import Sim, simulate
+from tests.support.programs.faults import only
+from tests.support.scale import scaled
+from tools.mutants.refusals import everything_that_lasts
+
+
+def test_a_refusal_is_drawn_and_passes(monkeypatch: pytest.MonkeyPatch) -> None:
+    only(monkeypatch, "request", "lose_request")
+    monkeypatch.setattr(faults, "_WITH_REFUSAL", 1)
+    monkeypatch.setattr(faults, "_REFUSED_AT", ("step",))
+
+    @simulate(seeds=2, duration=4)
+    async def run(sim: Sim) -> None:
+        seen: list[str] = []
+
+        async def write(client: AsyncClient) -> None:
+            while "written" not in seen:
+                try:
+                    await client.put("k", "v")
+                    seen.append("written")
+                except (PermissionDenied, Unauthenticated):
+                    seen.append("refused")
+                    await asyncio.sleep(1)
+
+        sim.process("writer", write)
+        sim.eventually(lambda: (seen[0], seen[-1]) == ("refused", "written"))
+
+    run()
+
+
+def test_everything_that_lasts_goes_on_after_refusals_and_other_faults(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(faults, "_WITH_REFUSAL", 1)
+    simulate(seeds=scaled(2), duration=20)(everything_that_lasts)()

@@ -1,0 +1,140 @@
+"""Mutants of the rule for refusals, for ``table.py``, and the simulated program that notices them.
+
+The program has one process for each kind of thing that lasts. None of them may end with a refusal once it has
+done some work, and all must work again after the faults.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import NoReturn
+
+from raftkv import AsyncClient, PermissionDenied, RaftkvError, Unauthenticated
+from raftkv.client import setbacks
+from raftkv.client.setbacks import Setbacks, is_temporary
+from raftkv.sim.report import Report
+from raftkv.testing import Sim, SimulationFailed, simulate
+from tools.mutants.mutant import Mutant, Patch
+
+_TTL_S, _PERIOD_S = 6, 2
+_YEAR_S = 365 * 86_400
+
+Work = Callable[[], Awaitable[None]]
+
+# -- the program ---------------------------------------------------------------------------------------------
+
+
+async def _view(client: AsyncClient, work: Work) -> None:
+    async with client.view("input") as view:
+        async for _ in view.changes():
+            await work()
+
+
+async def _watch(client: AsyncClient, work: Work) -> None:
+    async with client.watch("input") as watch:
+        async for _ in watch:
+            await work()
+
+
+async def _worker(client: AsyncClient, work: Work) -> None:
+    await client.queue("jobs", ttl=_TTL_S).work(lambda _: work())
+
+
+async def _schedule(client: AsyncClient, work: Work) -> None:
+    await client.schedule("runs", f"*/{_PERIOD_S} * * * * *", lambda _: work(), ttl=_TTL_S)
+
+
+async def _campaign(client: AsyncClient, work: Work) -> None:
+    await client.run_as_leader("boss", lambda leadership, stop: work(), ttl=_TTL_S)
+
+
+async def _registration(client: AsyncClient, work: Work) -> None:
+    async with client.register("web", "host:80", ttl=_TTL_S) as registration:
+        while True:
+            if registration.listed:
+                await work()
+            await asyncio.sleep(_PERIOD_S)
+
+
+async def _partitions(client: AsyncClient, work: Work) -> None:
+    async with client.partitions("shares", 2, ttl=_TTL_S) as partitions:
+        async for owned in partitions.rounds(_PERIOD_S):
+            if owned:
+                await work()
+
+
+async def _feed(client: AsyncClient) -> NoReturn:
+    while True:
+        with suppress(RaftkvError):
+            await client.put("input", str(time.time()))
+            await client.queue("jobs").put("job")
+        await asyncio.sleep(_PERIOD_S)
+
+
+async def everything_that_lasts(sim: Sim) -> None:
+    # These parts haven't worked since the end of the faults.
+    idle: set[str] = set()
+    faults = sim._run.faults
+
+    async def run(
+        client: AsyncClient, name: str, part: Callable[[AsyncClient, Work], Awaitable[None]]
+    ) -> None:
+        has_worked = False
+
+        async def work() -> None:
+            nonlocal has_worked
+            has_worked = True
+            if faults.have_ended and faults.are_repaired:
+                idle.discard(name)
+
+        try:
+            await part(client, work)
+        except (PermissionDenied, Unauthenticated):
+            assert not has_worked, "it has given up after a refusal"
+            raise
+
+    sim.process("feeder", _feed)
+    for part in (_view, _watch, _worker, _schedule, _campaign, _registration, _partitions):
+        name = part.__name__.removeprefix("_")
+        idle.add(name)
+        sim.process(name, run, name, part)
+    sim.eventually(lambda: not idle)
+
+
+def all_are_refused(seed: int) -> Report:
+    """Each process is refused for a while, after it has started. There are no other faults."""
+
+    @simulate(replay=f"{seed}:none", duration=10)
+    async def test(sim: Sim) -> None:
+        await everything_that_lasts(sim)
+        await asyncio.sleep(3 * _PERIOD_S)
+        for process in sim._run.processes.values():
+            sim._run.faults._refusal(process)
+
+    try:
+        test()
+    except SimulationFailed as failed:
+        return Report(seed, str(failed).splitlines()[1].strip(), "", 0, 0.0, {}, 3)
+    return Report(seed, None, "", 0, 0.0, {}, 3)
+
+
+# -- the mutants ---------------------------------------------------------------------------------------------
+
+
+def _refusals_are_final() -> Patch:
+    return setbacks, "is_final", lambda error: not is_temporary(error)
+
+
+def _refusals_freeze() -> Patch:
+    """After a refusal, there is no error, but no further attempt either."""
+    original = Setbacks.note
+    return Setbacks, "note", lambda self, error: original(self, error) if is_temporary(error) else _YEAR_S
+
+
+ALL = (
+    Mutant("a refusal ends what has started", (_refusals_are_final(),), scenario=all_are_refused),
+    Mutant("a refusal freezes what has started", (_refusals_freeze(),), scenario=all_are_refused),
+)
