@@ -173,7 +173,8 @@ class BaseClient:
     def setbacks(self) -> dict[str, RaftkvError]:
         """What keeps trying after an error, such as a view or a worker, each with its latest error.
 
-        The keys are descriptions for people, such as ``"the watch of 'config/'"``. It is empty if all work.
+        The keys are descriptions for people, such as ``"the watch of 'config/'"``. A view or a worker may be
+        listed under the name of the watch that it uses. The dict is empty if everything works.
         """
         return {each.what: error for each, error in self._caller.availability.setbacks.copy().items()}
 

@@ -92,7 +92,8 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
     default = Outcome.UNKNOWN if status >= 500 else Outcome.NOT_APPLIED
     outcome = document.get("outcome", default)
     error = made(
-        str(detail or fallback),
+        # The end of a range of keys often has a null byte, which would make a log file binary.
+        str(detail or fallback).replace("\0", r"\x00"),
         outcome=Outcome(outcome) if outcome in tuple(Outcome) else Outcome.UNKNOWN,
         leader=leader if isinstance(leader, str) else None,
         retry_after_ms=retry_after_ms if isinstance(retry_after_ms, int) else None,
@@ -110,7 +111,8 @@ def foreign_answer(endpoint: str, status: int) -> BadAnswer:
     even after a 403 or a 404, the outcome is unknown.
     """
     advice = (
-        "That may not be a raftkv node: check that it is the client port of a raftkv node, not its peer port"
+        "That may not be a raftkv node: check that the URL leads to the client port of a raftkv node, and "
+        "that any proxy passes on the Raftkv- headers"
     )
     if status in (502, 503, 504):
         advice = "A proxy may have answered for it: check that the proxy reaches the nodes, and its timeouts"
@@ -118,6 +120,10 @@ def foreign_answer(endpoint: str, status: int) -> BadAnswer:
         advice = f"A key or a header may be far too long. {advice}"
     elif status in UNFIT_STATUSES:
         advice = "The request may be too large for a proxy: check the proxy's limits"
+    elif 300 <= status < 400:
+        advice = f"The client follows no redirects. {advice}"
+    elif status in (401, 403):
+        advice = f"A proxy's access rules may have refused the request. {advice}"
     elif status == 407:
         advice = "A proxy wants credentials: add them to its URL in HTTP_PROXY, or add the node to NO_PROXY"
     outcome = Outcome.NOT_APPLIED if status in _TURNED_AWAY else Outcome.UNKNOWN

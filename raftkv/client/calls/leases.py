@@ -218,6 +218,8 @@ class AsyncKeptLease(Background):
         # add up.
         due = sent.monotonic_s + self.ttl_s / _RENEWALS
         cluster = self._calls.cluster_id
+        # If the previous renewal was refused, that explains a loss better than the end of the time does.
+        refusal: RaftkvError | None = None
         while True:
             await sleep_with_suspends(self._runtime, max(0.0, min(due, self.valid_until) - time.monotonic()))
             if reason := self._why_give_up():
@@ -231,13 +233,15 @@ class AsyncKeptLease(Background):
                     self._lose("the lease has expired or was revoked, or an earlier backup was restored")
                     return
                 if time.monotonic() >= self.valid_until:
-                    self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {error}")
+                    cause = refusal or error
+                    self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}")
                     return
 
                 # The pauses depend on the TTL. A refusal gets a longer one, because a person must correct it.
                 pause_s = _MIN_PAUSE_S
-                if not is_temporary(error):
-                    setbacks.note(error)
+                refusal = None if is_temporary(error) else error
+                if refusal is not None:
+                    setbacks.note(refusal)
                     pause_s = max(pause_s, self.ttl_s / 10)
                 due = time.monotonic() + pause_s
             except RuntimeError as error:
@@ -249,7 +253,7 @@ class AsyncKeptLease(Background):
                     self._lose("the cluster was restored from a backup or recovered")
                     return
                 setbacks.succeeded()
-                self._renewed = sent
+                self._renewed, refusal = sent, None
                 due = sent.monotonic_s + self.ttl_s / _RENEWALS
 
     async def _renew_once(self, lease: int) -> None:

@@ -50,7 +50,7 @@ class Cron:
         except CronSimError as error:
             raise ValueError(
                 f"{expression!r} is not a cron expression ({error}): give minute, hour, day, month and "
-                "weekday, like '*/5 * * * *'"
+                "weekday, like '*/5 * * * *'. With six fields, the seconds come first"
             ) from None
         *_, minute, hour, _day, _month, _weekday = self.expression.split()
         self._is_interval = minute.startswith("*") or hour.startswith("*")

@@ -273,7 +273,8 @@ class AsyncView(Background, ChangingMapping):
         if not await self._moved.until(
             lambda: condition() or following.done() or self._final_error, timeout_s
         ):
-            raise TimeoutError
+            note = "" if self.is_current else ", and receives no changes now"
+            raise TimeoutError(f"the view {self._prefix!r} is still at revision {self.revision}{note}")
         if following.cancelled():
             raise RuntimeError("this view is closed")
         if following.done():

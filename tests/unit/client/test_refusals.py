@@ -29,6 +29,8 @@ async def test_a_view_says_that_it_is_refused_and_then_catches_up(
         await account.admin.put("k", "new")
         await asyncio.sleep(3600)
         assert (view.copy(), view.is_current, list(client.setbacks)) == ({}, False, ["the watch of 'k'"])
+        with pytest.raises(TimeoutError, match=r"view 'k' is still at revision \d+, and receives no changes"):
+            await view.changed(1)
         await account.allow()
         await asyncio.sleep(6)
         assert (view["k"].text, view.is_current, client.setbacks) == ("new", True, {})
@@ -125,6 +127,24 @@ async def test_a_refused_renewal_is_reported_although_the_lease_survives_outages
         await asyncio.sleep(TTL_S / 2)
         assert list(client.setbacks) == [f"the renewal of lease {lease.id}"]
         await lease.stop()
+
+
+async def test_a_lease_that_is_lost_to_a_refusal_names_it(account: Account) -> None:
+    async with account.client() as client:
+        lease = client.kept_lease(TTL_S)
+        await lease.start()
+        await account.allow(("read",))
+        await lease.wait_lost(2 * TTL_S)
+        assert "lacks the permission" in str(lease.why_lost)
+        await lease.stop()
+
+
+async def test_an_error_that_names_a_null_byte_stays_text() -> None:
+    denied = Answer({"code": "permission_denied", "detail": "watch:a..b\0"}, 403)
+    async with Stub([denied]) as node, AsyncClient(node.url) as client:
+        with pytest.raises(PermissionDenied) as caught:
+            await client.get("k")
+    assert caught.value.detail == r"watch:a..b\x00"
 
 
 @pytest.mark.parametrize("status", [200, 401, 403, 404, 502])
