@@ -5,6 +5,7 @@ A request that may have arrived is never sent again here. Only the caller knows 
 
 from __future__ import annotations
 
+import re
 import ssl
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping
 from contextlib import closing, nullcontext
@@ -41,8 +42,18 @@ U = TypeVar("U")
 # For this long, a node that has rejected a new client certificate gets the former certificate.
 _REJECTED_S = 1.0
 
-# Each response of a node has one of these headers.
+# The responses of a node have one of these headers.
 _CLUSTER, _PACKED = CLUSTER.lower(), PACKED.lower()
+
+# They are missing while a node waits for its cluster, and when it says that its port expects TLS. Then the
+# body is an error, the node's status, or the answer to a probe.
+_WAITING_BODY = re.compile(
+    rb'{"type": ?"urn:raftkv:error:'
+    rb'|{"node":"[^"]+","role":"bootstrapping"'
+    rb'|{"status":"(ok|waiting for members)","node":"'
+)
+_JSON_TYPES = ("application/json", "application/problem+json")
+_MAX_WAITING_BODY_BYTES = 64 << 10
 
 
 class Exchanges:
@@ -223,14 +234,18 @@ class Exchanges:
 
 
 async def _unless_foreign(response: Response) -> Response:
-    """Raises ``Foreign`` for a response without the headers of a node. Its body may be endless.
+    """Returns a response that lacks the headers of a node, if its body shows that it is from one anyway.
 
-    A node sends only one such response, which is returned: that its port expects TLS.
+    Raises ``Foreign`` otherwise. The body of another server may be endless.
     """
+    body = b""
     with closing(response):
-        is_problem = response.headers.get("content-type") == "application/problem+json"
-        body = await response.read() if is_problem and response.status == BadRequest.status else b""
-    if b"urn:raftkv:error:" not in body:
+        if response.headers.get("content-type") in _JSON_TYPES:
+            async for piece in response.pieces:
+                body += piece
+                if len(body) > _MAX_WAITING_BODY_BYTES:
+                    raise Foreign(response.status)
+    if _WAITING_BODY.match(body) is None:
         raise Foreign(response.status)
 
     async def pieces() -> AsyncGenerator[bytes]:
