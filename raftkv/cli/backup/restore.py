@@ -19,8 +19,6 @@ from raftkv.cli.backup.reporting import backup_errors_reported, bars, group_line
 from raftkv.cli.backup.source import check_moment, existing, source_options
 from raftkv.cli.options import output_option, with_client
 from raftkv.cli.output import Failure, reported, show
-from raftkv.storage.files import is_out_of_space
-from raftkv.storage.segment import EXIT_UNUSABLE
 
 bump_revision_option = click.option(
     "--bump-revision",
@@ -128,18 +126,20 @@ def restore(
         warn(warning)
 
 
-class _DiskFull(click.ClickException):
-    exit_code = EXIT_UNUSABLE
-
-
 @contextmanager
 def _full_disk_reported() -> Iterator[None]:
     """End the command with the exit code of ``raftkv serve`` if a disk is full."""
+    from raftkv.storage.files import is_out_of_space  # noqa: PLC0415 - the help doesn't need it
+    from raftkv.storage.segment import EXIT_UNUSABLE  # noqa: PLC0415 - the help doesn't need it
+
+    class DiskFull(click.ClickException):
+        exit_code = EXIT_UNUSABLE
+
     try:
         yield
     except BackupError as error:
         if is_out_of_space(error):
-            raise _DiskFull(str(error)) from error
+            raise DiskFull(str(error)) from error
         raise
 
 
