@@ -209,7 +209,8 @@ class _Connector(aiohttp.TCPConnector):
         except _NeedsHandshake as needed:
             sending = needed.sending
         connecting = self._connecting[req.connection_key, kind_of(sending.request)]
-        connection, _, sending.ended = await connecting.connection(partial(self._shake_hands, req, timeout))
+        made = await connecting.connection(partial(self._shake_hands, req, timeout))
+        connection, sending.ended = made.connection, made.ended
         sending.progress.is_connected = True
         # The attempt may have found a connection that became idle in the meantime.
         sending.progress.is_reused = connection.protocol in self._used

@@ -68,11 +68,13 @@ class ChangingMapping(Mapping[str, Item]):
 
 
 class _Keys(KeysView[str]):
-    _mapping: Mapping[str, Item]
+    def __init__(self, view: ChangingMapping) -> None:
+        super().__init__(view)
+        self._view = view
 
     def __iter__(self) -> Iterator[str]:
         # The base class would put a frame of its own between the mapping and the loop.
-        return iter(self._mapping)
+        return iter(self._view)
 
 
 class _Place(NamedTuple):
