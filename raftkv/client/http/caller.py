@@ -47,6 +47,9 @@ IDEMPOTENCY_KEY = "Idempotency-Key"
 _COPIED = "the write has no result, because a copy of this process has used the same client id"
 _HEADER, _FORWARDED, _MEMBERS = HEADER.lower(), FORWARDED.lower(), MEMBERS.lower()
 
+# A node answers this without a quorum. A proxy that only passes on the API might turn away ``/livez``.
+_CHECK = Request("GET", "/v1/cluster")
+
 
 class Download(NamedTuple):
     """A response whose body is still arriving: its first piece, and the rest in ``response.pieces``."""
@@ -193,6 +196,8 @@ class Caller:
 
     async def _try(self, attempt: Attempt) -> Reply | RaftkvError:
         request, endpoint, asked_for = attempt.request, attempt.endpoint, self.cluster.id
+        if not request.repeatable and (error := await self._check_for_node(attempt)):
+            return error
         try:
             reply = await self.exchange(request, endpoint, attempt.limit_s, attempt)
         except PathChanged as failure:
@@ -208,6 +213,23 @@ class Caller:
             self.discovery.note_members(endpoint, reply.headers.get(_MEMBERS))
             return reply
         return read_error(reply)
+
+    async def _check_for_node(self, attempt: Attempt) -> RaftkvError | None:
+        """Returns an error unless a node answers at the attempt's endpoint, or there is no other endpoint.
+
+        A request that can't be repeated would end at another server or a hung node, with an unknown outcome.
+        """
+        endpoint, began_s = attempt.endpoint, self.runtime.time()
+        if len(self.endpoints) == 1 or self.endpoints.is_node(endpoint):
+            return None
+        try:
+            await self.exchange(_CHECK, endpoint, attempt.connect_s)
+        except (NotSent, NoReply) as failure:
+            error = _error_of(failure, _CHECK, endpoint)
+            error.outcome = Outcome.NOT_APPLIED
+            return error
+        attempt.limit_s -= self.runtime.time() - began_s
+        return None
 
     async def _try_with_key_in_body(self, attempt: Attempt) -> Reply | RaftkvError | None:
         """Sends a get, put or delete in a form that a node of 0.1.0 knows. Returns None if there is none."""

@@ -61,8 +61,8 @@ class Endpoints:
             raise ValueError("a client needs at least one endpoint: http://host:port")
         self.all = self.given
         self.current = self.all[0]
-        # This says whether any endpoint has ever answered.
-        self._has_answered = False
+        # At these endpoints, a node has answered at some time.
+        self._answered: set[str] = set()
         # Each failing endpoint has the message and the class of its last error.
         self._failures: dict[str, tuple[str, type[Exception]]] = {}
 
@@ -70,12 +70,16 @@ class Endpoints:
         return len(self.all)
 
     def answered(self, endpoint: str) -> None:
-        self._has_answered = True
+        self._answered.add(endpoint)
         self._failures.pop(endpoint, None)
 
     def failed(self, endpoint: str, error: NotSent | NoReply) -> None:
         # The error itself isn't stored, because its traceback would keep the request alive.
         self._failures[endpoint] = str(error), type(error)
+
+    def is_node(self, endpoint: str) -> bool:
+        """Whether a node has answered the last request at ``endpoint``."""
+        return endpoint in self._answered and endpoint not in self._failures
 
     def is_foreign(self, endpoint: str) -> bool:
         """Whether the last response at ``endpoint`` wasn't from a node."""
@@ -97,7 +101,7 @@ class Endpoints:
         """
         failures = self._failures.copy()
         absent = [endpoint for endpoint, (_, kind) in failures.items() if issubclass(kind, Absent)]
-        return not self._has_answered and {*absent, *foreign}.issuperset(self.all)
+        return not self._answered and {*absent, *foreign}.issuperset(self.all)
 
     @property
     def failures(self) -> str:

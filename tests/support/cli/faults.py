@@ -43,11 +43,13 @@ class FaultyNode:
     Attributes:
         requests: The requests so far, such as ``PUT /v1/kv/a?timeout=1s``.
         bodies: Their bodies, unless they are empty.
+        passes_reads: Whether GET requests are neither recorded, nor get the relay's fault.
     """
 
     def __init__(self, node: RestNode, fault: Fault = None) -> None:
         self.node, self.service, self.store = node, node.service, node.store
         self.fault = fault
+        self.passes_reads = False
         self.requests: list[str] = []
         self.bodies: list[bytes] = []
         if isinstance(fault, Exception):
@@ -68,6 +70,9 @@ class FaultyNode:
             head = await reader.readuntil(b"\r\n\r\n")
             length = re.search(rb"(?i)\ncontent-length: (\d+)", head)
             body = await reader.readexactly(int(length[1])) if length and self.fault != HASTY else b""
+            if self.passes_reads and head.startswith(b"GET "):
+                writer.write(await self._response(head, body))
+                return
             self.requests.append(head.partition(b" HTTP/")[0].decode())
             self.bodies += [body] if body else []
             if self.fault == HANG:

@@ -15,6 +15,7 @@ def test_a_read_goes_on_and_a_write_is_unknown(thread: LoopThread, fault: Fault)
         two.store.put(b"k", b"v", None)
         endpoints = f"{DEAD_URL},{one.url},{two.url}"
         assert run_at(endpoints, "get", "k").stdout == "v"
+        one.passes_reads = True
         assert run_at(endpoints, "put", "k", "w").exit_code == 3
         assert [sum(each.startswith("PUT") for each in node.requests) for node in (one, two)] == [1, 0]
 

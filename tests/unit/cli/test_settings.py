@@ -53,7 +53,7 @@ def test_config_can_stand_in_three_places(start_node: StartNode, file: Path, whe
     environment = {"RAFTKV_CONFIG": str(file)} if where == "environment" else {}
     assert run(*arguments, **environment).exit_code == 0
     assert run(*arguments, **environment).exit_code == 1
-    assert "if_absent=true" in node.requests[0]
+    assert "if_absent=true" in node.requests[-1]
 
 
 def test_the_config_of_a_nested_command(start_node: StartNode, file: Path) -> None:

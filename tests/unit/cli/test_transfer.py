@@ -43,6 +43,7 @@ def test_no_other_node_can_lead(start_node: StartNode) -> None:
 @pytest.mark.parametrize("fault", [TimedOut("n2 did not take over", outcome=Outcome.UNKNOWN), CUT], ids=str)
 def test_tried_and_not_done_in_time(start_node: StartNode, fault: Fault) -> None:
     one, two = start_node(fault), start_node()
+    one.passes_reads = True
     result = run_at(f"{one.url},{two.url}", "transfer", "n2")
     assert result.exit_code == 3
     assert result.output.startswith("Error: outcome unknown: ")

@@ -26,6 +26,7 @@ from tests.support.cli.faults import (
     HANG,
     OTHER_DEAD_URL,
     Fault,
+    FaultyNode,
     StartNode,
     page,
 )
@@ -37,6 +38,18 @@ LATE = TimedOut("no answer in time", outcome=Outcome.UNKNOWN)
 BAD_GATEWAY = page(502, b"<html>bad gateway</html>")
 
 each_write = pytest.mark.parametrize("write", [("put", "k", "v"), ("delete", "k")], ids=["put", "delete"])
+
+
+@pytest.fixture
+def start_node(start_node: StartNode) -> StartNode:
+    """Starts a node that only records its writes, and only has its fault for them."""
+
+    def start(fault: Fault = None) -> FaultyNode:
+        node = start_node(fault)
+        node.passes_reads = True
+        return node
+
+    return start
 
 
 def test_a_write_is_done_by_the_first_endpoint_that_takes_it(start_node: StartNode) -> None:
@@ -80,6 +93,22 @@ def test_anything_ambiguous_ends_as_unknown_and_is_never_sent_again(
     assert (result.exit_code, result.stdout) == (3, ""), result.output
     assert "may have happened" in result.stderr
     assert (len(one.requests), two.requests) == (1, [])
+
+
+@pytest.mark.parametrize("fault", [page(200, b"hello"), page(404, b"?"), BAD_GATEWAY, GARBAGE, HANG], ids=str)
+def test_a_write_only_goes_where_a_node_has_answered(start_node: StartNode, fault: Fault) -> None:
+    other, without_leader, node = start_node(fault), start_node(NO_LEADER), start_node()
+    other.passes_reads = False
+    for endpoints in ([other, node], [without_leader, other, node]):
+        assert run_at(",".join(each.url for each in endpoints), "put", "k", "v").exit_code == 0
+    assert (other.requests, len(node.requests)) == (["GET /v1/cluster"] * 2, 2)
+
+
+def test_a_write_that_finds_no_node_was_not_applied(start_node: StartNode) -> None:
+    other = start_node(page(404, b"?"))
+    other.passes_reads = False
+    result = run_at(f"{other.url},{DEAD_URL}", "put", "k", "v")
+    assert (result.exit_code, "HTTP status 404" in result.stderr) == (1, True)
 
 
 @pytest.mark.parametrize("error", [TooLarge("at most 1 byte"), NotANumber("it is not a number")], ids=str)

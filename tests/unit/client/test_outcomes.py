@@ -56,6 +56,16 @@ async def test_a_write_without_a_key_is_not_repeated_but_the_next_one_goes_elsew
         assert (await client.put("k", "v")).revision == 7
 
 
+@pytest.mark.parametrize(("others", "checks"), [([], 0), ([NOBODY], 1)])
+async def test_writes_without_a_key_check_for_a_node_once_if_there_is_a_choice(
+    others: list[str], checks: int
+) -> None:
+    async with Stub([PUT]) as node, AsyncClient([node.url, *others], idempotent=False, learn=False) as client:
+        for _ in range(3):
+            await client.put("k", "v")
+        assert len(node.asked) == checks
+
+
 @pytest.mark.parametrize("status", [407, 413, 429])
 async def test_a_write_without_a_key_is_repeated_if_it_was_turned_away(status: int) -> None:
     async with (
