@@ -313,7 +313,7 @@ class AsyncJob:
                 end = partial(self._lease.stop, timeout=timeout)
                 await source.life.runtime.clean_up(self._abandon(end, releases=was_interrupted))
                 raise
-        source.leases.give_back(self._lease)
+        await source.leases.give_back(self._lease)
         return result
 
     async def _ack_and_ask(self, ack: Txn, prefetch: Prefetch, timeout: Duration | None) -> None:
@@ -336,7 +336,7 @@ class AsyncJob:
                 await source.life.runtime.clean_up(self._abandon(end, releases=may_be_applied))
                 raise
             if request.result is not None and len(request.result.results) == len(ack.then):
-                source.leases.give_back(lease)
+                await source.leases.give_back(lease)
             else:
                 await prefetch.keep(request)
 

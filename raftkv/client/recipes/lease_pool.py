@@ -38,10 +38,15 @@ class LeasePool:
         await lease.start()
         return lease
 
-    def give_back(self, lease: AsyncKeptLease) -> None:
+    async def give_back(self, lease: AsyncKeptLease) -> None:
+        """Keeps a lease for its next use. This doesn't fail, because the caller's work has succeeded."""
         self._unused.append((lease, time.time()))
         if self._ending is None:
-            self._ending = self._runtime.spawn(self._end_later())
+            try:
+                self._ending = self._runtime.spawn(self._end_later())
+            except RuntimeError:
+                # The process can't start the thread that would end the lease later.
+                await self.end_unused()
 
     async def _end_later(self) -> None:
         await self._runtime.sleep(self._ttl_s)

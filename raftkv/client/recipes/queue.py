@@ -579,7 +579,7 @@ class AsyncQueue:
                 await self._runtime.clean_up(self._leave(lease, waiter if may_release else None, timeout_s))
                 raise
             if item is None:
-                self._leases.give_back(lease)
+                await self._leases.give_back(lease)
                 return None
             if not (job := AsyncJob(self._source, item, lease))._is_hopeless:
                 return job

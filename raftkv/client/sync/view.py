@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import weakref
+from contextlib import suppress
 from types import TracebackType
 from typing import Self, TypeVar, overload
 
@@ -82,7 +83,9 @@ class View(Wrapper[AsyncView], ChangingMapping):
         self._must_start = not self._is_closed and not self._runner.runtime.is_closed
         # A view with callbacks starts at once, because this process may never read it.
         if self._must_start and self._unchecked._callbacks:
-            self._runner.runtime.spawn(self._unchecked.start())
+            # Without a thread for that, it starts at its first use, and the other views are still reset.
+            with suppress(RuntimeError):
+                self._runner.runtime.spawn(self._unchecked.start())
 
     @property
     def is_current(self) -> bool:

@@ -132,6 +132,30 @@ def test_views_go_on_from_the_first_use_after_a_fork_in_c(url: str, first_use: s
     run(url, program)
 
 
+def test_no_view_stays_frozen_in_a_child_that_had_no_threads_at_first(url: str) -> None:
+    program = """
+        from raftkv.client.runtime import threads
+
+        client, seen = raftkv.Client(URL, timeout=600, learn=False), queue.SimpleQueue()
+        views = [client.view("config/") for _ in range(2)]
+        for view in views:
+            view.on_change(seen.put)
+            seen.get()
+
+        def refuse(run):
+            raise RuntimeError("can't start new thread")
+
+        def work():
+            start_thread, threads.start_thread = threads.start_thread, refuse
+            revision = client.put("config/colour", "blue").revision
+            threads.start_thread = start_thread
+            assert [view.revision for view in views] == [revision] * 2
+
+        join(start(work))
+        """
+    run(url, program)
+
+
 def test_threads_of_a_child_may_all_be_the_first_to_use_a_client(url: str) -> None:
     program = """
         from raftkv.client import forks

@@ -36,3 +36,20 @@ def test_a_write_succeeds_although_it_cannot_be_hedged(
         monkeypatch.setattr(threads, "start_thread", start_if_spare)
         monkeypatch.setattr(retries, "plan", plan_overdue)
         assert [client.increment(key).value for _ in range(2)] == [1, 2]
+
+
+def refuse(run: Callable[[], object]) -> None:
+    raise RuntimeError("can't start new thread")
+
+
+def test_an_acknowledgement_succeeds_although_its_lease_cannot_be_kept(
+    raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with raftkv_cluster.client(timeout=60) as client:
+        queue = client.queue("without threads", ttl=600)
+        queue.put("job")
+        before = {each.lease for each in client.leases()}
+        job = queue.get()
+        monkeypatch.setattr(threads, "start_thread", refuse)
+        job.ack()
+        assert {each.lease for each in client.leases()} <= before
