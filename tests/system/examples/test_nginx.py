@@ -6,7 +6,8 @@ import asyncio
 
 import pytest
 
-from raftkv import AsyncClient, Client, ConnectionState
+from raftkv import AsyncClient, Client, ConnectionState, RaftkvError
+from tests.support.client.stub import LOST, Answer, Stub
 from tests.support.examples.programs import Site, needs
 from tests.support.waiting import DEADLINE_S, until
 
@@ -24,6 +25,16 @@ async def test_keys_and_values_arrive_unchanged(site: Site) -> None:
         assert {item.key: item.value async for item in site.client.scan("")} == values
     with Client(f"{site.url}/raftkv", learn=False, timeout=DEADLINE_S) as blocking:
         assert {key: blocking.get(key).value for key in values} == values
+
+
+async def test_nginx_does_not_repeat_a_write_whose_node_dies(site: Site) -> None:
+    async with Stub([Answer({}), LOST]) as node:
+        await site.start_nginx(instead=node.url)
+        url = f"{site.url}/raftkv"
+        async with AsyncClient(url, learn=False, idempotent=False, timeout=DEADLINE_S) as client:
+            with pytest.raises(RaftkvError):
+                await client.put("key", "value")
+        assert [each.method for each in node.requests] == ["GET", "PUT"]
 
 
 async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> None:
