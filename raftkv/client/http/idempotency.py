@@ -25,8 +25,12 @@ from raftkv.kv.idempotency.numbers import MAX_NUMBER, MAX_RETRY_MS, numbered_key
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after the first attempt a write may be sent again with such a key."""
 
-# A write skips up to 2**36 numbers, so an id lasts for about 29,000 writes that don't overlap.
+# After a pause, a write skips up to 2**36 numbers. An id lasts for about 29,000 such writes.
 _GAP_BITS = 36
+
+# Other writes skip fewer, so that a busy client keeps its id for about 30 million writes. Nodes forget an
+# unused id after ten minutes, and then no longer reject the late copies of its writes.
+_MAX_SHORT_GAP = 1 << 26
 
 # A suspected snapshot leads to a new id at most this often, so that slow writes don't fill the nodes' table.
 _SUSPICION_S = 60.0
@@ -81,7 +85,8 @@ class WriteKeys:
             pause_s = abs(now_s - self._used_s)
             self._used_s = now_s
             if not self._open:
-                self._next += self._draw_gap()
+                gap = self._draw_gap()
+                self._next += gap if pause_s >= SNAPSHOT_S else gap % _MAX_SHORT_GAP
                 needs_id = False
             elif pause_s >= SNAPSHOT_S and abs(now_s - self._suspected_s) >= _SUSPICION_S:
                 # No numbers can be skipped while a write is open, so copies would go on with the same ones.

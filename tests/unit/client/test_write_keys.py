@@ -80,8 +80,13 @@ def ids_of(keys: WriteKeys, writes: int) -> set[str]:
 
 
 def test_an_id_lasts_until_its_numbers_are_used_up() -> None:
-    assert len(ids_of(WriteKeys(now_s=lambda: 0.0), 20_000)) == 1
-    assert len(ids_of(WriteKeys(draw_gap=lambda: MAX_NUMBER // 2 - 1), 6)) == 2
+    assert len(ids_of(WriteKeys(now_s=count().__next__), 20_000)) == 1
+    assert len(ids_of(WriteKeys(draw_gap=lambda: MAX_NUMBER // 2 - 1, now_s=count().__next__), 6)) == 2
+
+
+def test_a_busy_client_keeps_its_id_for_longer() -> None:
+    """Once the nodes have forgotten an id, a paused node could apply one of its writes again."""
+    assert len(ids_of(WriteKeys(now_s=count(0, 0.001).__next__), 40_000)) == 1
 
 
 @pytest.mark.parametrize(("pause_s", "ids"), [(299, 1), (300, 3)])
