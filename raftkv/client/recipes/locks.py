@@ -9,6 +9,7 @@ has seen. The token grows with every new holder.
 from __future__ import annotations
 
 import os
+import secrets
 import socket
 from collections.abc import Callable, Mapping
 from contextlib import AbstractAsyncContextManager
@@ -52,7 +53,7 @@ class Held:
         self._sharing = sharing or {}
         self._caller = caller
         self._calls = calls
-        self._spares = spares
+        self._spares = spares if value is None else None
         self._ttl = ttl
         self._wait_s = limit(wait)
         self._value = None if value is None else data_bytes(value)
@@ -188,7 +189,8 @@ class Held:
             wait_s = None if wait_s is None else max(0.0, deadline - runtime.time())
 
     async def _acquire_once(self, setbacks: Setbacks, wait_s: float | None, timeout: Duration | None) -> int:
-        if (spare := self._spares.take(self.name, seconds(self._ttl))) is not None:
+        spare = None if self._spares is None else self._spares.take(self.name, seconds(self._ttl))
+        if spare is not None:
             began_s = self._caller.runtime.time()
             try:
                 return await self._acquire(setbacks, spare, wait_s, timeout)
@@ -210,6 +212,8 @@ class Held:
             await kept.start(timeout=timeout)
             setbacks.waits_at_start = True
             value = this_process() if self._value is None else self._value
+            if spare is not None:
+                value += f" ({secrets.token_hex(6)})".encode()
             path = name_path(self._path, self.name)
             fields = {**field("value", value), **self._sharing}
             granted = await unless_lost(
@@ -220,6 +224,9 @@ class Held:
             )
             if granted is None:
                 raise LockLost(f"the place in the queue for {self} was lost: {kept.why_lost}")
+            if spare is not None and read_field(granted, "value") != value:
+                kept.is_taken = True
+                raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
             self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
         except BaseException:
             self._kept = None

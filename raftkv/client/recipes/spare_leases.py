@@ -4,6 +4,10 @@ Each acquisition needs a lease of its own: once that lease is revoked, no delaye
 the lock again. To avoid a separate request for each new lease, the request that revokes a lease also gets the
 lease for the next acquisition. This *spare lease* has no keys and isn't renewed, so it expires if it isn't
 used.
+
+Copies of a process from a memory snapshot have the same spare leases, and a node takes a second request
+with a lease for a repetition. So an entry with a spare lease has random bytes in its value, which show whose
+it is. A lock whose value the program has chosen gets no spare lease.
 """
 
 from __future__ import annotations
@@ -47,7 +51,7 @@ class Spare(NamedTuple):
 
     @property
     def is_recent(self) -> bool:
-        # Copies of a process must not use the same lease, or all of them would hold the lock.
+        # Copies of a process shouldn't wait with the same lease, because each could end it for all.
         if abs(time.time() - self.sent_wall_s) >= SNAPSHOT_S:
             return False
         return self.sent.age_s < min(SOON_S, self.ttl_s * _USABLE_SHARE)
@@ -97,13 +101,16 @@ class SpareLeases:
 
 
 class LockLease(AsyncKeptLease):
-    """The lease of one acquisition of the lock ``name``. It is ``spare`` if given, or else newly granted."""
+    """The lease of one acquisition of the lock ``name``. It is ``spare`` if given, or else newly granted.
+
+    With ``spares``, its end may get the next spare lease.
+    """
 
     def __init__(
         self,
         caller: Caller,
         calls: LeaseCalls,
-        spares: SpareLeases,
+        spares: SpareLeases | None,
         name: str,
         ttl: Duration,
         *,
@@ -111,6 +118,8 @@ class LockLease(AsyncKeptLease):
     ) -> None:
         super().__init__(caller.runtime, calls, ttl, name)
         self._caller, self._spares, self._name, self._spare = caller, spares, name, spare
+        # If this is set, a copy of this process holds the lock with the lease, which must stay.
+        self.is_taken = False
 
     async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
         if self._spare is None:
@@ -119,7 +128,9 @@ class LockLease(AsyncKeptLease):
         return self._spare.lease, self._spare.sent
 
     async def _revoke(self, lease: int, timeout: Duration) -> None:
-        if not self._spares.note_release(self._name, self.ttl_s):
+        if self.is_taken:
+            return
+        if self._spares is None or not self._spares.note_release(self._name, self.ttl_s):
             await super()._revoke(lease, timeout)
             return
         query = query_of(new_ttl=duration_text(self.ttl_s), new_key=key_bytes(self._name))

@@ -205,28 +205,33 @@ def test_no_copy_from_a_snapshot_loses_a_write(url: str, kind: str, earlier: int
 LATER = "time.time = lambda real=time.time: real() + 10"
 
 
-def test_copies_from_a_snapshot_do_not_hold_a_lock_together(url: str) -> None:
+@pytest.mark.parametrize("clock", [LATER, ""], ids=["later", "at once"])
+@pytest.mark.parametrize("value", [None, "same"])
+def test_copies_from_a_snapshot_do_not_hold_a_lock_together(url: str, clock: str, value: str | None) -> None:
     program = f"""
         from raftkv.client.recipes import spare_leases
 
         # By the monotonic clock, the spare lease stays recent on a busy machine, too.
         spare_leases.SOON_S = 3600
+        time.time = lambda now=time.time(): now
         client = raftkv.Client(URL, timeout=600, learn=False)
+        lock = lambda: client.lock("report", ttl=60, wait=0, value={value!r})
         for _ in range(2):
-            with client.lock("report", ttl=60):
+            with lock():
                 pass
-        assert len(client.leases()) == 1, "it has a spare lease"
-        {LATER}
+        assert len(client.leases()) == {int(value is None)}, "it has a spare lease"
+        {clock}
 
         def second():
             try:
-                client.lock("report", ttl=60, wait=0).acquire()
+                lock().acquire()
             except raftkv.LockHeld:
                 return
             raise AssertionError("both copies hold the lock")
 
-        from_snapshot(client.lock("report", ttl=60, wait=0).acquire)
+        from_snapshot(lock().acquire)
         from_snapshot(second)
+        assert client.lock_info("report").holder is not None
         """
     run(url, program)
 
