@@ -112,8 +112,13 @@ class Admission:
         try:
             database = await credentials.find_user(deadline)
         except (Unauthenticated, PermissionDenied):
+            # Hashing a password may have used up the time. A healthy node still has to say that it is wrong.
+            has_leader = accounts.are_known(for_write=True)
+            if has_leader:
+                deadline = asyncio.get_running_loop().time() + timeout_s
+
             # The credentials may have been created since this node last heard from a leader.
-            is_doubtful = credentials.may_be_new() or not accounts.are_known(for_write=True)
+            is_doubtful = credentials.may_be_new() or not has_leader
             if is_doubtful and not must_catch_up and credentials.depend_on_accounts():
                 await self._catch_up(deadline)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterator
 from contextlib import closing
@@ -9,7 +10,8 @@ from math import inf
 
 import pytest
 
-from raftkv.errors import NoQuorum
+from raftkv.api.http.logins import HttpCredentials
+from raftkv.errors import NoQuorum, Unauthenticated
 from raftkv.replica.waiting import too_far_behind
 from tests.support.api.accounts import ROOT_TOKEN, Accounts, bearer, create_accounts
 from tests.support.api.barriers import HeldBarriers
@@ -76,6 +78,25 @@ def test_a_node_that_was_just_cut_off_rejects_no_new_token(node: RestNode, sent:
     node.service.barrier_error = NoQuorum("no leader")
     with Connection(node) as client:
         assert client.request(method, path, token, body).status == 503
+
+
+def test_a_slow_check_of_credentials_leaves_time_to_catch_up(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    time_left_s = []
+
+    async def find_slowly(*_: object) -> None:
+        await asyncio.sleep(1.0)
+        raise Unauthenticated("the password is wrong")
+
+    async def barrier(deadline: float) -> None:
+        time_left_s.append(deadline - asyncio.get_running_loop().time())
+
+    monkeypatch.setattr(HttpCredentials, "find_user", find_slowly)
+    monkeypatch.setattr(node.service, "barrier", barrier)
+    with Connection(node) as client:
+        assert client.request("GET", "/v1/status", [("Authorization", "Basic YTpi")]).status == 401
+    assert min(time_left_s) > 0
 
 
 @in_each_api
