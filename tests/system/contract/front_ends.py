@@ -14,7 +14,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, closing, contextmanager
 from dataclasses import dataclass
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -375,14 +375,19 @@ class AsyncClient(FrontEnd):
         with _client_errors():
             async with (
                 self._client.watch(prefix=prefix) as watch,
-                aclosing(self._changes(partial(anext, aiter(watch)))) as changes,
+                aclosing(self._changes(watch.poll)) as changes,
             ):
                 yield changes
 
-    async def _changes(self, next_event: Callable[[], Any]) -> AsyncIterator[Change]:
+    async def _changes(self, poll: Callable[[float], Any]) -> AsyncIterator[Change]:
+        """A client's watch waits until it is permitted again, so its refusal is taken from the setbacks."""
         while True:
-            event = await self._call(next_event)
-            yield Change(event.key, event.item and event.item.text)
+            if (event := await self._call(poll, 0.05)) is not None:
+                yield Change(event.key, event.item and event.item.text)
+                continue
+            for error in self._client.setbacks.values():
+                if isinstance(error, raftkv.PermissionDenied):
+                    raise Failure(error.code, error.outcome, error.detail)
 
     async def close(self) -> None:
         await self._call(self._client.close)
@@ -406,7 +411,7 @@ class Client(AsyncClient):
     @asynccontextmanager
     async def watch(self, prefix: str) -> AsyncIterator[AsyncIterator[Change]]:
         watch = await self._call(self._client.watch(prefix=prefix).__enter__)
-        async with aclosing(self._changes(partial(next, watch))) as changes:
+        async with aclosing(self._changes(watch.poll)) as changes:
             yield changes
         await self._call(watch.close)
 
