@@ -159,7 +159,7 @@ async def check_permissions(node: Node, client: AsyncClient) -> None:
         assert (await ada.get(b"\0")).value == b"\0"
         assert len((await ada.page(prefix=b"\0\0\1")).items) == 1
         assert await ada.get(b"\0auth/user/ada") is None
-        with pytest.raises(PermissionDenied, match="read:\0\1"):
+        with pytest.raises(PermissionDenied, match=r"read:\\x00\x01"):
             await ada.get(b"\0\1")
         await client.roles.set("some", [Permission(("read",), prefix="\0")])
         with pytest.raises(PermissionDenied):
