@@ -141,6 +141,10 @@ class BaseClient:
     def _setbacks_of(self, what: str) -> Setbacks:
         return self._caller.setbacks_of(what)
 
+    def _group_of(self, lease: int) -> str:
+        """Returns a name for the group of nodes that has the lease, as far as this client knows it."""
+        return self._caller.discovery.endpoints_for(Request("GET", f"/v1/leases/{lease}")).all[0]
+
     def _releasing(self) -> AbstractAsyncContextManager[None]:
         return self._life.releases.limited()
 

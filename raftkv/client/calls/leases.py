@@ -6,6 +6,7 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from datetime import UTC, datetime
+from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
@@ -15,7 +16,7 @@ from raftkv.client.errors import LeaseLost, Unreachable
 from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
-from raftkv.client.runtime.interface import Runtime, Signal, cut_short
+from raftkv.client.runtime.interface import Pause, Runtime, Signal, cut_short
 from raftkv.client.runtime.suspends import CHECK_S, Instant, sleep_with_suspends, timeout_with_suspends
 from raftkv.client.setbacks import Setbacks, is_temporary
 from raftkv.errors import NoSuchLease, RaftkvError
@@ -44,6 +45,8 @@ class LeaseCalls(Protocol):
     def _releasing(self) -> AbstractAsyncContextManager[None]: ...
 
     def _setbacks_of(self, what: str) -> Setbacks: ...
+
+    def _group_of(self, lease: int) -> str: ...
 
 
 class AsyncKeptLease(Background):
@@ -80,6 +83,8 @@ class AsyncKeptLease(Background):
         self._has_ended = False
         self._changed = Signal(self._runtime)
         self._why_lost = ""
+        # If the previous renewal was refused, that explains a loss better than the end of the time does.
+        self._refusal: RaftkvError | None = None
 
     @property
     def id(self) -> int:
@@ -157,7 +162,7 @@ class AsyncKeptLease(Background):
                 await self._calls.keep_alive(self._lease, timeout=timeout or self.ttl_s)
                 sent = now
         self._renewed = sent
-        self._task = self._runtime.spawn(self._keep(self._lease, sent))
+        self._keep(self._lease)
 
     async def _grant(self, timeout: Duration | None) -> tuple[int, Instant]:
         """Get a new lease. Returns its id, and the time at which the request was sent."""
@@ -209,52 +214,59 @@ class AsyncKeptLease(Background):
         logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, purpose, reason)
         self._note_end()
 
-    async def _keep(self, lease: int, sent: Instant) -> None:
-        with self._calls._setbacks_of(f"the renewal of lease {lease}") as setbacks:
-            await self._renew(lease, sent, setbacks)
+    def _keep(self, lease: int) -> None:
+        setbacks = self._calls._setbacks_of(f"the renewal of lease {lease}")
+        renew = partial(self._renew, lease, self._calls.cluster_id, setbacks)
+        self._refusal = None
+        self._task = self._runtime.repeat(renew, self._next_pause())
+        self._task.add_done_callback(lambda _: setbacks.clear())
 
-    async def _renew(self, lease: int, sent: Instant, setbacks: Setbacks) -> None:
-        # NB: times count from the request, not from its response. Otherwise the delays of two renewals would
-        # add up.
-        due = sent.monotonic_s + self.ttl_s / _RENEWALS
-        cluster = self._calls.cluster_id
-        # If the previous renewal was refused, that explains a loss better than the end of the time does.
-        refusal: RaftkvError | None = None
-        while True:
-            await sleep_with_suspends(self._runtime, max(0.0, min(due, self.valid_until) - time.monotonic()))
-            if reason := self._why_give_up():
-                self._lose(reason)
-                return
+    def _next_pause(self, delay_s: float | None = None) -> Pause:
+        """Returns the pause before the next renewal. Without ``delay_s``, that is the regular one."""
+        now = time.monotonic()
+        if delay_s is None:
+            # NB: times count from the request, not from its response. Otherwise the delays of two renewals
+            # would add up.
+            delay_s = self.renewed_until - self.ttl_s + self.ttl_s / _RENEWALS - now
+        left_s = self.valid_until - now
+
+        # A renewal only waits behind those with a similar TTL, which leave a silent node just as early.
+        lane = self._calls._group_of(self.id), int(self.ttl_s).bit_length()
+        return Pause(max(0.0, min(delay_s, left_s)), left_s, lane)
+
+    async def _renew(self, lease: int, cluster: str, setbacks: Setbacks) -> Pause | None:
+        """Tries one renewal. Returns the pause before the next one, or None if the lease is lost."""
+        if not (reason := self._why_give_up()):
             sent = Instant()
             try:
                 await self._renew_once(lease)
+            except NoSuchLease:
+                reason = "the lease has expired or was revoked, or an earlier backup was restored"
             except RaftkvError as error:
-                if isinstance(error, NoSuchLease):
-                    self._lose("the lease has expired or was revoked, or an earlier backup was restored")
-                    return
-                if time.monotonic() >= self.valid_until:
-                    cause = refusal or error
-                    self._lose(f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}")
-                    return
-
-                # The pauses depend on the TTL. A refusal gets a longer one, because a person must correct it.
-                pause_s = _MIN_PAUSE_S
-                refusal = None if is_temporary(error) else error
-                if refusal is not None:
-                    setbacks.note(refusal)
-                    pause_s = max(pause_s, self.ttl_s / 10)
-                due = time.monotonic() + pause_s
+                if not self.lost:
+                    return self._pause_after(error, setbacks)
+                cause = self._refusal or error
+                reason = f"the lease could not be renewed within its TTL of {self.ttl_s:g} s: {cause}"
             except RuntimeError as error:
                 # The client was closed.
-                self._lose(f"the lease can't be renewed: {error}")
-                return
+                reason = f"the lease can't be renewed: {error}"
             else:
-                if self._calls.cluster_id != cluster:
-                    self._lose("the cluster was restored from a backup or recovered")
-                    return
-                setbacks.succeeded()
-                self._renewed, refusal = sent, None
-                due = sent.monotonic_s + self.ttl_s / _RENEWALS
+                if self._calls.cluster_id == cluster:
+                    setbacks.succeeded()
+                    self._renewed, self._refusal = sent, None
+                    return self._next_pause()
+                reason = "the cluster was restored from a backup or recovered"
+        self._lose(reason)
+        return None
+
+    def _pause_after(self, error: RaftkvError, setbacks: Setbacks) -> Pause:
+        self._refusal = None if is_temporary(error) else error
+        if self._refusal is None:
+            return self._next_pause(_MIN_PAUSE_S)
+
+        # A refusal gets a longer pause, because a person must correct it.
+        setbacks.note(error)
+        return self._next_pause(max(_MIN_PAUSE_S, self.ttl_s / 10))
 
     async def _renew_once(self, lease: int) -> None:
         left_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()

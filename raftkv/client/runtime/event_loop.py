@@ -15,7 +15,8 @@ from contextlib import suppress
 from math import inf
 from typing import Any, TypeVar, cast
 
-from raftkv.client.runtime.interface import Task
+from raftkv.client.runtime.interface import Pause, Step, Task
+from raftkv.client.runtime.suspends import Instant, sleep_with_suspends
 
 T = TypeVar("T")
 
@@ -50,6 +51,15 @@ class EventLoopRuntime:
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> asyncio.Task[T]:
         return asyncio.create_task(work)
+
+    def repeat(self, step: Step, pause: Pause) -> asyncio.Task[None]:
+        return self.spawn(self._repeat(step, pause, Instant()))
+
+    async def _repeat(self, step: Step, first: Pause, began: Instant) -> None:
+        # The program may have blocked the event loop before this task had its first turn.
+        await sleep_with_suspends(self, max(0.0, first.delay_s - began.age_s))
+        while (pause := await step()) is not None:
+            await sleep_with_suspends(self, pause.delay_s)
 
     def current(self) -> object:
         return asyncio.current_task()

@@ -7,10 +7,10 @@ uses. Times are in seconds.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine, Iterator
+from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager
 from math import inf
-from typing import Any, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
@@ -46,6 +46,21 @@ class Event(Protocol):
     async def wait(self) -> object: ...
 
 
+class Pause(NamedTuple):
+    """The time before the next step of a repeated task. A suspend of the machine counts toward it.
+
+    The step may have to wait for others of its ``lane``, but only until ``latest_s`` have passed. A step that
+    begins after that time must not wait for anything.
+    """
+
+    delay_s: float
+    latest_s: float
+    lane: Hashable
+
+
+Step = Callable[[], Coroutine[Any, Any, Pause | None]]
+
+
 class Runtime(Protocol):
     has_threads: bool
     """Whether each task is a thread, and so worth avoiding."""
@@ -66,6 +81,9 @@ class Runtime(Protocol):
 
     def spawn(self, work: Coroutine[Any, Any, T]) -> Task[T]:
         """Run ``work`` in the background."""
+
+    def repeat(self, step: Step, pause: Pause) -> Task[None]:
+        """Runs ``step`` in the background after ``pause``, and again after each pause that it returns."""
 
     def current(self) -> object:
         """Returns an object that identifies the caller's task or thread."""

@@ -1,5 +1,5 @@
 """The runtime of ``Client``, without an event loop. Its waits block, so coroutines never suspend: ``run``
-takes one to its end in the caller's thread. Each background task has a thread of the operating system.
+takes one to its end in the caller's thread. A background task runs in a thread of the operating system.
 
 All waits, also those for sockets, go through ``Waiter.check``. It calls the timers that are due, and
 interrupts work that is cancelled, out of time, or whose client is closed.
@@ -21,9 +21,17 @@ from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, cast
 from weakref import WeakSet
 
-from raftkv.client.forks import busy, call_after_fork, call_idle, notice_fork, notify_after_fork
+from raftkv.client.forks import (
+    busy,
+    call_after_fork,
+    call_idle,
+    is_uwsgi_master,
+    notice_fork,
+    notify_after_fork,
+)
 from raftkv.client.native import gevent_monkey, native
-from raftkv.client.runtime.interface import Signal, Task, wait_for
+from raftkv.client.runtime.interface import Pause, Signal, Step, Task, wait_for
+from raftkv.client.runtime.repeating import Repeater
 
 T = TypeVar("T")
 
@@ -68,6 +76,10 @@ class Waiter:
     def left_s(self) -> float:
         """The time until the first of its timeouts expires."""
         return min((each.when for each in self.timeouts), default=inf) - time.monotonic()
+
+    @property
+    def must_end(self) -> bool:
+        return self.is_closed or self._is_cancelled
 
     def check(self) -> float:
         """Raises an exception if the work must end. Returns how long it may block until the next check."""
@@ -184,32 +196,18 @@ class _Event:
         self._waiter.wait(lambda: self._is_set)
 
 
-class ThreadTask(Generic[T]):
+class _BaseTask(Generic[T]):
     _result: T
 
-    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+    def __init__(self) -> None:
         self.waiter = Waiter()
-        self.has_thread = False
-        # A thread takes the work out of this list, which is atomic, so the work runs only once.
-        self._work = [work]
         self.process = os.getpid()
         self._is_done = False
         self._error: BaseException | None = None
         self._callbacks: dict[Callable[[Any], object], bool] = {}
 
-    def run(self) -> None:
-        try:
-            work = self._work.pop()
-        except IndexError:
-            # ``start`` was interrupted and repeated, so another thread has taken the work.
-            return
-        with busy():
-            try:
-                self._result = _finish(work, self.waiter)
-            except BaseException as error:
-                self._error = error
-            self._is_done = True
-            self._call_back()
+    def end_if_paused(self) -> None:
+        """Ends the task if its waiter says so, and it has no thread that would notice that."""
 
     def done(self) -> bool:
         return self._is_done
@@ -240,6 +238,66 @@ class ThreadTask(Generic[T]):
                 callback(self)
 
 
+class ThreadTask(_BaseTask[T]):
+    def __init__(self, work: Coroutine[Any, Any, T]) -> None:
+        super().__init__()
+        self.has_thread = False
+        # A thread takes the work out of this list, which is atomic, so the work runs only once.
+        self._work = [work]
+
+    def run(self) -> None:
+        try:
+            work = self._work.pop()
+        except IndexError:
+            # ``start`` was interrupted and repeated, so another thread has taken the work.
+            return
+        with busy():
+            try:
+                self._result = _finish(work, self.waiter)
+            except BaseException as error:
+                self._error = error
+            self._is_done = True
+            self._call_back()
+
+
+class _RepeatedTask(_BaseTask[None]):
+    """A task that only has a thread during its steps."""
+
+    def __init__(self, step: Step, repeater: Repeater) -> None:
+        super().__init__()
+        self._result = None
+        self._step = step
+        self._repeater = repeater
+        self._context = copy_context()
+
+    def pause(self, pause: Pause) -> None:
+        # A closed runtime can't run the thread that waits.
+        if self.waiter.must_end:
+            self._end(_Interrupted())
+            return
+        self._repeater.add(self, pause)
+        self.end_if_paused()
+
+    def take_step(self) -> None:
+        with busy():
+            try:
+                if (pause := self._context.run(_finish, self._step(), self.waiter)) is None:
+                    self._end(None)
+                else:
+                    self.pause(pause)
+            except BaseException as error:
+                self._end(error)
+
+    def end_if_paused(self) -> None:
+        if self.waiter.must_end and self._repeater.remove(self):
+            self._end(_Interrupted())
+
+    def _end(self, error: BaseException | None) -> None:
+        self._error = error
+        self._is_done = True
+        self._call_back()
+
+
 class ThreadRuntime:
     """An ``interface.Runtime`` that all threads may share."""
 
@@ -251,8 +309,9 @@ class ThreadRuntime:
         self._has_ended = False
         self._call_ended = Signal(self)
         self._calls: set[Waiter] = set()
-        self._tasks: set[ThreadTask[Any]] = set()
+        self._tasks: set[_BaseTask[Any]] = set()
         self._kept = _KeptThreads()
+        self._repeater = Repeater(self, self._start_thread)
         _runtimes.add(self)
         notify_after_fork(self)
 
@@ -300,6 +359,8 @@ class ThreadRuntime:
         """Interrupt all tasks, and their cleanup."""
         for task in self._tasks.copy():
             task.waiter.close()
+            task.end_if_paused()
+        self._repeater = Repeater(self, self._start_thread)
 
     def end_threads(self) -> None:
         """Lets the threads end that were kept for reuse. Call ``close`` first, and close all sockets."""
@@ -318,6 +379,7 @@ class ThreadRuntime:
     def after_fork(self) -> None:
         self._calls, self._tasks = set(), set()
         self._kept = _KeptThreads()
+        self._repeater = Repeater(self, self._start_thread)
 
     def time(self) -> float:
         return time.monotonic()
@@ -354,16 +416,32 @@ class ThreadRuntime:
         """
         if task.has_thread:
             return
+        self._register(task)
+        self._start_thread(partial(copy_context().run, task.run))
+        task.has_thread = True
+
+    def repeat(self, step: Step, pause: Pause) -> Task[None]:
+        """Raises ``RuntimeError`` if the process can't start another thread."""
+        task = _RepeatedTask(step, self._repeater)
+        self._register(task)
+        try:
+            task.pause(pause)
+        except RuntimeError:
+            self._tasks.discard(task)
+            raise
+        return task
+
+    def _register(self, task: _BaseTask[Any]) -> None:
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         if self._has_ended:
             task.waiter.is_closed = True
-        run = partial(copy_context().run, task.run)
+
+    def _start_thread(self, run: Callable[[], object]) -> None:
         if gevent_monkey() is None:
             start_thread(run)
         else:
             self._kept.start(run)
-        task.has_thread = True
 
     def current(self) -> object:
         return threading.get_ident()
@@ -382,12 +460,15 @@ class ThreadRuntime:
 
     def cancel(self, task: Task[object]) -> bool:
         _real(task).waiter.cancel()
+        _real(task).end_if_paused()
         return True
 
     async def stop(self, task: Task[object]) -> None:
         if self.owns(task):
             self.cancel(task)
             await wait_for(self, task)
+            if is_uwsgi_master():
+                _wait_until(lambda: not self._repeater.has_unneeded_thread, time.monotonic() + _CLEANUP_S)
 
     async def clean_up(self, work: Coroutine[Any, Any, None]) -> None:
         error = sys.exception()
@@ -409,8 +490,8 @@ class ThreadRuntime:
         """Returns at once, because ``end_calls`` waits for them."""
 
 
-def _real(task: Task[object]) -> ThreadTask[object]:
-    return cast(ThreadTask[object], task)
+def _real(task: Task[object]) -> _BaseTask[object]:
+    return cast(_BaseTask[object], task)
 
 
 def finish(work: Coroutine[Any, Any, T]) -> T:

@@ -710,3 +710,27 @@ def test_a_failover_needs_few_threads_and_files_and_closing_frees_them(url: str,
             time.sleep(0.01)
         """
     run(url, program, beginning="")
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")
+@pytest.mark.parametrize("patches", [False, True], ids=["threads", "gevent"])
+def test_hundreds_of_leases_are_renewed_by_a_few_threads(url: str, patches: bool) -> None:
+    program = f"""
+        if {patches}:
+            from gevent import monkey; monkey.patch_all()
+        import os, sys, time, raftkv
+        from raftkv.client.calls import leases as calls
+
+        # Renewals are due each second, but no lease is lost on a busy machine.
+        calls._RENEWALS = 600
+        with raftkv.Client(sys.argv[1], timeout=600, learn=False) as client:
+            leases = [client.kept_lease(600) for _ in range(200)]
+            for lease in leases:
+                lease.start()
+            granted, threads = [lease.valid_until for lease in leases], 0
+            while any(lease.valid_until < until + 0.5 for lease, until in zip(leases, granted)):
+                threads = max(threads, len(os.listdir("/proc/self/task")))
+                time.sleep(0.01)
+            assert 0 < threads < 100, threads
+        """
+    run(url, program, beginning="")

@@ -158,6 +158,9 @@ class SlowCalls:
     def _setbacks_of(self, what: str) -> Setbacks:
         return Setbacks(what, time.monotonic, {})
 
+    def _group_of(self, lease: int) -> str:
+        return "g1"
+
     def _releasing(self) -> nullcontext[None]:
         return nullcontext()
 

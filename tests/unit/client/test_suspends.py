@@ -42,6 +42,15 @@ async def test_a_short_suspend_brings_the_renewal_forward(
         assert not lease.lost
 
 
+async def test_the_time_before_the_first_turn_counts_toward_the_first_renewal(
+    client: AsyncClient, clock: SimpleNamespace
+) -> None:
+    async with client.kept_lease(TTL_S) as lease:
+        clock.suspended_s += TTL_S - 5
+        await asyncio.sleep(10)
+        assert not lease.lost
+
+
 async def test_a_renewal_without_an_answer_is_given_up(clock: SimpleNamespace) -> None:
     async with Stub([GRANTED, HANGS]) as node, AsyncClient(node.url, learn=False) as client:
         lease = client.kept_lease(TTL_S)
