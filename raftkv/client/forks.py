@@ -96,8 +96,7 @@ def notice_fork() -> None:
 def is_uwsgi_master() -> bool:
     """Whether this is the master process of uWSGI, in which a client avoids threads of its own.
 
-    The master forks without holding the GIL. If another thread holds it then, the worker hangs for good,
-    before it can run any Python code (findings/uwsgi-forks-without-the-gil.sh).
+    Workers of uWSGI 2.0.31 have hung at their start, without a message.
     """
     master = getattr(sys.modules.get("uwsgi"), "masterpid", None)
     return master is not None and master() == os.getpid()

@@ -19,7 +19,7 @@ import raftkv
 
 URL = sys.argv[1]
 
-# A thread that asks for the GIL during such a fork would block the child for good.
+# Other threads must stay idle during such a fork.
 sys.setswitchinterval(1000)
 
 def start(work, keeps_id=False):

@@ -1,4 +1,4 @@
-"""In uWSGI's master, a running thread can make workers hang. ``scripts/e2e web-servers`` has the real one."""
+"""In uWSGI's master, a client avoids threads of its own. ``scripts/e2e web-servers`` has the real one."""
 
 from __future__ import annotations
 
