@@ -71,7 +71,7 @@ def encode_envelope(envelope: Envelope) -> bytes:
 
 def join_envelopes(encoded: Iterable[bytes]) -> bytes:
     """One frame of the results of ``encode_envelope``. Raises ``WireError`` if it exceeds a limit."""
-    frame = _JoinedFrame([Raw(each) for each in encoded])
+    frame = _JoinedFrame(list(map(Raw, encoded)))
     _check_count(len(frame.envelopes), "envelopes")
     return encode(frame, "frame", MAX_FRAME_BYTES)
 
@@ -98,6 +98,7 @@ def _check_count(count: int, what: str, limit: int = MAX_ARRAY_ITEMS) -> None:
 
 
 def _checked(frame: _EnvelopeFrame) -> list[Envelope]:
+    envelopes = []
     entries = 0
     try:
         for sent in frame.envelopes:
@@ -109,9 +110,10 @@ def _checked(frame: _EnvelopeFrame) -> list[Envelope]:
             elif isinstance(message, ChangeMembers) and isinstance(message.change, RegisterRun):
                 check_name(message.change.run.directory)
                 check_name(message.change.run.id)
+            envelopes.append(Envelope(sent.sender, sent.receiver, sent.term, message))
     except ValueError as error:
         raise WireError(str(error)) from None
-    return [Envelope(s.sender, s.receiver, s.term, s.message) for s in frame.envelopes]
+    return envelopes
 
 
 def _check_entries(message: AppendEntries | Promise, sender_term: Term) -> None:

@@ -39,13 +39,15 @@ def encode(value: object, what: str, max_bytes: int) -> bytes:
         data = _ENCODER.encode(value)
     except (EncodeError, TypeError, ValueError, OverflowError) as error:
         raise WireError(f"can't encode the {what}: {one_line(error, 200)}") from error
-    _check_size(len(data), what, max_bytes)
+    if len(data) > max_bytes:
+        raise _too_large(data, what, max_bytes)
     return data
 
 
 def decode(decoder: Decoder[T], data: bytes, what: str, max_bytes: int) -> T:
     """Decodes ``data``. Raises ``WireError``, in which ``what`` names the data."""
-    _check_size(len(data), what, max_bytes)
+    if len(data) > max_bytes:
+        raise _too_large(data, what, max_bytes)
     try:
         return decoder.decode(data)
     except Exception as error:
@@ -53,6 +55,5 @@ def decode(decoder: Decoder[T], data: bytes, what: str, max_bytes: int) -> T:
         raise WireError(f"invalid {what}: {one_line(error, 200)}") from error
 
 
-def _check_size(size_bytes: int, what: str, max_bytes: int) -> None:
-    if size_bytes > max_bytes:
-        raise WireError(f"the {what} of {size_bytes} bytes exceeds the limit of {max_bytes}")
+def _too_large(data: bytes, what: str, max_bytes: int) -> WireError:
+    return WireError(f"the {what} of {len(data)} bytes exceeds the limit of {max_bytes}")

@@ -60,6 +60,8 @@ async def test_messages_arrive_in_order() -> None:
     async with running(one, two):
         await until(lambda: one.connected() and two.connected() and one.bulk_up and two.bulk_up)
         one.network.send([envelope("n1", "n2", number) for number in range(3000)])
+        # The link was idle, so nothing waits for a later pass of the event loop.
+        assert one.network._links[two.name].main.queue.take() is None
         await until(lambda: len(two.rounds) == 3000)
         assert two.rounds == list(range(3000))
 

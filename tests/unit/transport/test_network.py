@@ -46,12 +46,11 @@ async def test_delivers_in_order_both_ways() -> None:
         assert one.network.dropped_messages() == {N2: 0}
 
 
-async def test_what_is_sent_in_one_turn_is_one_frame() -> None:
+async def test_what_is_sent_together_is_one_frame() -> None:
     one, two = pair()
     async with running(one, two):
         await until(one.connected)
-        one.network.send([envelope("n1", "n2", 1), envelope("n1", "n2", 2)])
-        one.network.send([envelope("n1", "n2", 3)])
+        one.network.send([envelope("n1", "n2", number) for number in (1, 2, 3)])
         await until(lambda: two.rounds == [1, 2, 3])
         assert len(two.frames) == 1
 

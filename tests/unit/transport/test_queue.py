@@ -169,7 +169,7 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
     one = Node("n1", {"n2": f"127.0.0.1:{server.addresses[0][1]}"}, limits=limits)
     async with running(one):
         await until(lambda: ("n2", "out", True) in one.changes)
-        queue = one.network._links[N2].queue
+        queue = one.network._links[N2].main.queue
         written = 0
         while not one.network.dropped_messages()[N2]:
             one.network.send([blob(50_000)])
@@ -190,7 +190,7 @@ async def test_a_peer_that_never_reads_costs_bounded_memory() -> None:
 
 
 async def test_a_deaf_peer_is_found_by_its_silence() -> None:
-    """... even while the writer waits for it to read."""
+    """... even while the sender waits for it to read."""
     limits = LinkLimits(ping_interval_ms=100, backoff_min_ms=5)
 
     async def deaf(request: aiohttp.web.BaseRequest) -> aiohttp.web.StreamResponse:

@@ -1,0 +1,110 @@
+"""An idle connection sends at once, and a busy one keeps the order."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftkv.consensus.types import NodeId
+from raftkv.transport.limits import LinkLimits
+from raftkv.transport.queue import SendQueue
+from raftkv.transport.sender import Sender
+from raftkv.transport.wire.codec import decode_envelopes
+from tests.support.transport.nodes import envelope, pair, running
+from tests.support.waiting import until
+
+
+class Connection:
+    """A sender with a socket that records the rounds in each frame. It waits while ``has_room`` isn't set."""
+
+    def __init__(self) -> None:
+        self.sender = Sender(SendQueue(NodeId("n2"), LinkLimits()))
+        self.sender.queue.open()
+        self.frames: list[list[int]] = []
+        self.error: Exception | None = None
+        self.has_room = asyncio.Event()
+        self.has_room.set()
+
+    async def open(self) -> asyncio.Task[str]:
+        socket: Any = self
+        serving = asyncio.create_task(self.sender.serve(socket))
+        await asyncio.sleep(0)
+        return serving
+
+    def send(self, number: int) -> None:
+        self.sender.queue.push(envelope("n1", "n2", number))
+        self.sender.flush()
+
+    async def send_bytes(self, frame: bytes) -> None:
+        self.frames.append([each.message.round for each in decode_envelopes(frame)])
+        await self.has_room.wait()
+        if self.error is not None:
+            raise self.error
+
+
+async def test_an_idle_link_sends_at_once_without_a_task() -> None:
+    one, two = pair()
+    async with running(one, two):
+        await until(lambda: one.bulk_up and two.bulk_up)
+        tasks = asyncio.all_tasks()
+        one.network.send([envelope("n1", "n2", 1), envelope("n1", "n2", 2)])
+        one.network.publish({"n": 1})
+        assert one.network._links[two.name].main.queue.take() is None
+        assert asyncio.all_tasks() == tasks
+        await until(lambda: two.network.views()[0].status)
+        assert two.rounds == [1, 2]
+
+
+async def test_messages_wait_for_a_slow_peer_and_then_share_a_frame() -> None:
+    connection = Connection()
+    serving = await connection.open()
+    connection.has_room.clear()
+    for number in range(3):
+        connection.send(number)
+    await asyncio.sleep(1)
+    assert connection.frames == [[0]]
+    connection.has_room.set()
+    connection.send(3)
+    await asyncio.sleep(1)
+    connection.send(4)
+    assert connection.frames == [[0], [1, 2, 3], [4]]
+    serving.cancel()
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+async def test_a_closed_connection_is_not_used_again(is_slow: bool) -> None:
+    connection = Connection()
+    tasks = asyncio.all_tasks()
+    serving = await connection.open()
+    if is_slow:
+        connection.has_room.clear()
+    connection.send(0)
+    serving.cancel()
+    await asyncio.wait([serving])
+    assert asyncio.all_tasks() == tasks
+    connection.has_room.set()
+    connection.send(1)
+    await asyncio.sleep(1)
+    assert connection.frames == [[0]]
+
+    serving = await connection.open()
+    assert connection.frames == [[0], [1]]
+    serving.cancel()
+
+
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("error", [ConnectionResetError(), TypeError()], ids=["lost", "bug"])
+async def test_an_error_ends_the_connection_and_not_the_caller(error: Exception, is_slow: bool) -> None:
+    connection = Connection()
+    serving = await connection.open()
+    connection.error = error
+    if is_slow:
+        connection.has_room.clear()
+    connection.send(0)
+    connection.send(1)
+    connection.has_room.set()
+    (result,) = await asyncio.gather(serving, return_exceptions=True)
+    assert result == ("connection lost" if isinstance(error, OSError) else error)
+    assert connection.frames == [[0]]
