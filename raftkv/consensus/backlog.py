@@ -43,6 +43,12 @@ class Backlog:
             leader.backlog.append((sender, batch))
             self.append_waiting(leader)
 
+    def takes_own(self, leader: Leader) -> bool:
+        """Whether a batch of the leader's own clients would be appended or queued now."""
+        if not leader.backlog:
+            return self._replication.accepts_entries(leader)
+        return leader.transfer is None and self._room(leader, self._core.node_id) > 0
+
     def add_own(self, leader: Leader, batches: Sequence[bytes]) -> bool:
         """Queue the leader's own batches behind the waiting batches, which would otherwise take all room that
         becomes free. Returns False during a leadership transfer, or if the leader's share of the backlog is

@@ -78,6 +78,11 @@ class PendingReads:
         groups = [self.waiting, *[waiters for _, waiters in self.granted]]
         return [*groups, self.group.waiters] if self.group is not None else groups
 
+    @property
+    def can_ask(self) -> bool:
+        """Whether reads wait for which a turn would ask the leader now."""
+        return bool(self.waiting) and self.group is None and self._node.leader is not None
+
     def requeue(self) -> None:
         """Queue the pending group again for the new leader, because the leader or the term has changed."""
         if self.group is not None:

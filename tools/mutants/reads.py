@@ -8,6 +8,7 @@ from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.reads import Reads
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.roles import Leader, ReadRequest
+from raftkv.replica.reads import PendingReads
 from raftkv.replica.replica import Replica
 
 Patch = tuple[Any, str, Any]
@@ -51,4 +52,5 @@ ALL: dict[str, Patch] = {
     "a read joins the round under way": round_under_way_joined(),
     "fresh before it is applied": fresh_before_applied(),
     "who hears its leader votes for others": without_stickiness(),
+    "waiting reads ask for no turn": (PendingReads, "can_ask", property(lambda _: False)),
 }

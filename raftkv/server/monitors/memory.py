@@ -108,10 +108,9 @@ class MemoryMonitor:
         self._pause(snapshots.is_log_overfull and not leads)
 
     def _pause(self, is_paused: bool) -> None:
-        node = self._core.replica.node
-        if is_paused == node.is_paused:
+        if is_paused == self._core.replica.node.is_paused:
             return
-        node.pause_replication(is_paused)
+        self._core.driver.pause_replication(is_paused)
         if is_paused:
             logger.warning("Replication paused until the snapshot is finished: the log is full")
         else:

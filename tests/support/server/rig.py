@@ -22,7 +22,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.messages import Heartbeat as HeartbeatMessage
 from raftkv.consensus.ready import Ready
-from raftkv.consensus.types import Entry, EntryKind, Index, Membership, NodeId, Term, Write
+from raftkv.consensus.types import Entry, EntryKind, Index, Limits, Membership, NodeId, Term, Write
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
@@ -44,7 +44,7 @@ class CountingReplica(Replica):
 class Rig:
     """``events`` has, in order, what the driver asked of its disk and links: "write", or the message sent."""
 
-    def __init__(self, *voters: str) -> None:
+    def __init__(self, *voters: str, limits: Limits = Limits()) -> None:
         loop = asyncio.get_running_loop()
         self.events: list[Any] = []
         self.fatal: list[BaseException] = []
@@ -56,6 +56,7 @@ class Rig:
             uniform=lambda least, _: least,
             now_ms=loop.time() * 1000,
             log=Log(),
+            limits=limits,
         )
         self.replica = CountingReplica(node, self.machine, incarnation=1)
         self.driver = Driver(self.replica, self, self, on_fatal=self.fatal.append)

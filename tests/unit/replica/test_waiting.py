@@ -74,7 +74,22 @@ def test_a_node_is_as_fresh_as_what_it_has_applied() -> None:
 
 
 def test_who_leaves_a_batch_that_others_wait_for_is_told_that_its_outcome_is_open() -> None:
-    """No leader has taken the batch yet, but one will, with all that is in it."""
+    cluster = Cluster()
+    leader = cluster.elect()
+    cluster.drop = {AppendEntries}
+    leader.put(b"impatient", timeout_ms=100)
+    leader.put(b"patient")
+    cluster.advance(200)
+    cluster.drop = set()
+    cluster.advance(1000)
+    assert leader.answer(b"patient") == PutResult(2, 1)
+    assert leader.machine.store.get(b"impatient") is not None
+    answer = leader.answer(b"impatient")
+    assert isinstance(answer, TimedOut)
+    assert answer.outcome is Outcome.UNKNOWN
+
+
+def test_a_write_for_which_the_leader_had_no_room_in_time_is_not_applied() -> None:
     cluster = Cluster(node_limits=Limits(max_pending_bytes=100))
     leader = cluster.elect()
     cluster.drop = {AppendEntries}
@@ -85,11 +100,11 @@ def test_who_leaves_a_batch_that_others_wait_for_is_told_that_its_outcome_is_ope
     cluster.advance(200)
     cluster.drop = set()
     cluster.advance(1000)
-    assert leader.answer(b"patient") == PutResult(3, 1)
-    assert leader.machine.store.get(b"impatient") is not None
+    assert leader.answer(b"patient") == PutResult(2, 1)
+    assert leader.machine.store.get(b"impatient") is None
     answer = leader.answer(b"impatient")
     assert isinstance(answer, TimedOut)
-    assert answer.outcome is Outcome.UNKNOWN
+    assert answer.outcome is Outcome.NOT_APPLIED
 
 
 def test_a_leader_that_had_no_room_takes_its_own_large_value_soon() -> None:

@@ -1,0 +1,106 @@
+"""Work that can go on does so at once: it waits for no heartbeat, and for no other timer."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.consensus.messages import (
+    AppendEntries,
+    AppendEntriesReply,
+    LeaseRead,
+    Propose,
+    ReadIndex,
+    ReadIndexReply,
+)
+from raftkv.consensus.types import Index, Limits, NodeId, Remove
+from raftkv.kv.commands.results import PutResult
+from tests.support.server.rig import Heartbeat, Rig, append, outcome
+from tests.support.virtual_time import advance, after, settle
+
+
+async def following() -> Rig:
+    rig = Rig("n1", "n2", "n3")
+    await rig.hear("n2", append(1, 1, commit=1))
+    await rig.complete()
+    return rig
+
+
+@pytest.mark.parametrize("by_lease", [False, True])
+async def test_a_read_is_sent_when_the_one_before_it_is_granted(by_lease: bool) -> None:
+    rig = await following()
+    first = rig.driver.barrier(after(5000), by_lease=by_lease)
+    await settle()
+    rig.driver.barrier(after(5000), by_lease=by_lease)
+    await settle()
+    (asked,) = rig.sent(ReadIndex, LeaseRead)
+    assert isinstance(asked, (ReadIndex, LeaseRead))
+    await rig.hear("n2", ReadIndexReply(asked.context, Index(1)))
+    assert first.done()
+    assert len(rig.sent(ReadIndex, LeaseRead)) == 2
+
+
+async def test_a_write_is_sent_when_the_one_before_it_is_applied() -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.lead()
+    for key in (b"a", b"b", b"c"):
+        rig.put(key)
+        await settle()
+    assert rig.replica.node.log.last_index == 3, "two batches are in flight"
+    await rig.complete()
+    await rig.hear("n2", AppendEntriesReply(Index(2)))
+    assert rig.replica.node.log.last_index == 4
+
+
+async def test_a_small_batch_waits_for_a_larger_one_only_until_that_may_be_lost() -> None:
+    rig = await following()
+    rig.put(b"a")
+    rig.put(b"b")
+    await settle()
+    rig.put(b"c")
+    await advance(49)
+    assert len(rig.sent(Propose)) == 1
+    await advance(3)
+    assert len(rig.sent(Propose)) == 2
+
+
+async def test_a_write_is_appended_when_the_disk_of_the_leader_makes_room() -> None:
+    rig = Rig("n1", "n2", "n3", limits=Limits(max_pending_bytes=1))
+    await rig.lead()
+    first = rig.put(b"a")
+    await settle()
+    for follower in ("n2", "n3"):
+        await rig.hear(follower, AppendEntriesReply(Index(2)))
+    assert outcome(first) == PutResult(1, 1)
+    rig.events.clear()
+    rig.put(b"b")
+    await settle()
+    assert rig.sent(AppendEntries) == []
+    await rig.complete()
+    assert len(rig.sent(AppendEntries)) == 2
+
+
+async def test_a_write_is_sent_when_a_pause_ends() -> None:
+    rig = await following()
+    rig.driver.pause_replication(True)
+    rig.put()
+    await settle()
+    assert rig.sent(Propose) == []
+    rig.driver.pause_replication(False)
+    await settle()
+    assert len(rig.sent(Propose)) == 1
+
+
+async def test_a_read_is_confirmed_when_the_member_that_it_waits_for_is_removed() -> None:
+    rig = Rig("n1", "n2")
+    await rig.lead()
+    rig.driver.change_members(Remove(NodeId("n2")), force=False, deadline=after(5000))
+    await settle()
+    await rig.complete()
+    read = rig.driver.barrier(after(5000))
+    await settle()
+    assert rig.sent(Heartbeat)
+    assert not read.done()
+
+    # This commits the joint membership, and is the last message of the removed member.
+    await rig.hear("n2", AppendEntriesReply(Index(2)))
+    assert read.done()
