@@ -151,16 +151,15 @@ class Configurations:
     the initial membership or that of the snapshot, followed by the memberships in the log.
     """
 
-    __slots__ = ("_known",)
+    __slots__ = ("_known", "current")
 
     def __init__(self, membership: Membership, since: Index, later: Iterable[Entry] = ()) -> None:
         """``membership`` is in force at ``since``; ``later`` are the entries after that."""
         self._known = [(since, membership)]
-        self.add(later)
 
-    @property
-    def current(self) -> Membership:
-        return self._known[-1][1]
+        # This is the last membership of ``_known``. It is stored, because every message needs it.
+        self.current = membership
+        self.add(later)
 
     @property
     def since(self) -> Index:
@@ -213,9 +212,10 @@ class Configurations:
         for entry in entries:
             if entry.kind is EntryKind.CONFIG:
                 try:
-                    self._known.append((entry.index, decode_membership(entry.data)))
+                    self.current = decode_membership(entry.data)
                 except ValueError as error:
                     raise InvariantBroken(f"entry {entry.index} has no valid membership: {error}") from None
+                self._known.append((entry.index, self.current))
 
     def cut(self, index: Index) -> None:
         """Drop the memberships from ``index`` on, where the log was truncated. The previous membership is in
@@ -223,6 +223,7 @@ class Configurations:
         """
         while len(self._known) > 1 and self._known[-1][0] >= index:
             self._known.pop()
+            self.current = self._known[-1][1]
 
     def forget(self, index: Index) -> None:
         """Drop the memberships that were replaced at or before ``index``, up to which the log was

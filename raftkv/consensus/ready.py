@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from msgspec import Struct
+
 from raftkv.consensus.messages import ChangeMembersReply, Envelope, TransferRejected
 from raftkv.consensus.types import Entry, Index, Mark, Membership, NodeId, SnapshotMeta, Term, Write
 
 
-@dataclass(frozen=True, slots=True)
-class ReadGrant:
+class ReadGrant(Struct, frozen=True):
     """Permission to answer the reads registered as ``read_id`` once ``index`` is applied here
     (thesis 6.4).
     """
@@ -26,10 +27,14 @@ class ChangeReply:
     reply: ChangeMembersReply
 
 
-# This class isn't frozen, because a frozen dataclass takes five times as long to create.
-@dataclass(slots=True)
-class Ready:
-    """The output of a turn. The caller must do the following:
+_NO_MARK = Mark(Term(0), Index(0), 0)
+
+
+# A ``Struct`` is several times as fast to create as a dataclass.
+class Ready(Struct):
+    """The output of a turn. It begins empty, and the node sets only what the turn has produced.
+
+    The caller must do the following:
 
     1. Send ``messages`` at once.
     2. Make ``write`` durable. Writes complete in order.
@@ -46,15 +51,15 @@ class Ready:
        entry is truncated.
     """
 
-    messages: tuple[Envelope, ...]
-    write: Write | None
-    promises: tuple[Envelope, ...]
+    messages: tuple[Envelope, ...] = ()
+    write: Write | None = None
+    promises: tuple[Envelope, ...] = ()
 
     # Identifies ``write``, and says how far the log is durable after it.
-    mark: Mark
+    mark: Mark = _NO_MARK
 
-    committed: tuple[Entry, ...]
-    reads: tuple[ReadGrant, ...]
+    committed: tuple[Entry, ...] = ()
+    reads: tuple[ReadGrant, ...] = ()
     installed: SnapshotMeta | None = None
     snapshots_for: tuple[NodeId, ...] = ()
     membership: Membership | None = None

@@ -19,7 +19,10 @@ from typing import Any, NamedTuple
 
 from raftkv.consensus.messages import AppliedIndex, ReportApplied
 from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, NodeId
+from raftkv.errors import RaftkvError
+from raftkv.replica.agenda import Agenda
 from raftkv.replica.waiting import Answer
 
 
@@ -33,10 +36,12 @@ class Confirmations:
     """Tracks this replica's requests that wait for confirmations, and answers the questions of other members.
 
     The answer to a request is the sorted list of the members that haven't confirmed. It is empty on success.
+    Implements ``agenda.Part``.
     """
 
-    def __init__(self, node: ConsensusNode, *, resend_ms: float) -> None:
+    def __init__(self, node: ConsensusNode, agenda: Agenda, *, resend_ms: float) -> None:
         self._node = node
+        self._agenda = agenda
         self._resend_ms = resend_ms
         # The requests are in the order of their indexes.
         self._requests: deque[_Request] = deque()
@@ -45,6 +50,9 @@ class Confirmations:
         self._resend_due_ms = inf
         self._expiry_due_ms = inf
         self._questions: dict[NodeId, ReportApplied] = {}
+
+        # What was applied at the last call of ``end_turn``.
+        self._applied = Index(0)
 
     def __len__(self) -> int:
         return len(self._requests)
@@ -62,23 +70,26 @@ class Confirmations:
         """Add a request. ``index`` must be applied here, and not be lower than that of an earlier request."""
         self._requests.append(_Request(index, ticket, deadline_ms))
         self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
+        self._agenda.parts[self] = None
 
     def step(self, sender: NodeId, message: ReportApplied | AppliedIndex) -> None:
         if isinstance(message, ReportApplied):
             self._questions[sender] = message
+            self._agenda.parts[self] = None
         elif self._requests:
             self._confirmed[sender] = max(message.index, self._confirmed.get(sender, Index(0)))
 
-    def end_turn(self, applied: Index, now_ms: float) -> list[Answer]:
-        """Reply to the other members, and ask them. Returns the answers that are due."""
+    def end_turn(self, applied: Index, now_ms: float) -> None:
+        """Reply to the other members, ask them, and answer the requests that are confirmed or late."""
+        self._applied = applied
         own = min(applied, self._node.durable_index)
         self._reply(own)
         if not self._requests:
-            return []
+            return
         self._confirmed[self._node.node_id] = own
         progress = self._progress()
         everywhere = min(progress.values())
-        answers: list[Answer] = []
+        answers = self._agenda.answers
         while self._requests and self._requests[0].needed <= everywhere:
             answers.append((self._requests.popleft().ticket, []))
         if now_ms >= self._expiry_due_ms:
@@ -88,7 +99,13 @@ class Confirmations:
         else:
             self._confirmed.clear()
             self._asked_index, self._resend_due_ms, self._expiry_due_ms = Index(0), inf, inf
-        return answers
+
+    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+        return applied != self._applied and self.is_active
+
+    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+        """Answer with the members that haven't confirmed. That is no error: the writes are applied."""
+        self._agenda.answers += self.give_up()
 
     def give_up(self, until_ms: float = inf) -> list[Answer]:
         """Answer the requests whose deadline is at ``until_ms`` or earlier."""

@@ -16,10 +16,10 @@ from typing import Any
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.messages import ChangeMembersReply
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.ready import ChangeReply
+from raftkv.consensus.ready import ChangeReply, Ready
 from raftkv.consensus.types import Change, ChangeStatus, Entry, Index, NodeId, Term
 from raftkv.errors import ChangeRefused, NoQuorum, Outcome, RaftkvError, TimedOut, TooManyRequests
-from raftkv.replica.waiting import Answer
+from raftkv.replica.agenda import Agenda
 
 MAX_PENDING_CHANGES = 100
 
@@ -31,7 +31,7 @@ class _Request:
     force: bool
     deadline_ms: float
 
-    # The leader to which the request was sent, and its term. It is None until the request is sent.
+    # The leader at the last attempt to send the request, and its term. It is None until the first attempt.
     asked: tuple[NodeId | None, Term] | None = None
 
     # When to send the request again.
@@ -65,26 +65,26 @@ class _Request:
 
 class PendingMembershipChanges:
     """Sends requested changes to the leader, and answers them when they are applied. ``first_context`` must
-    be larger than any context that this node has used before.
+    be larger than any context that this node has used before. Implements ``agenda.Part``.
     """
 
-    def __init__(self, node: ConsensusNode, first_context: int, *, resend_ms: float) -> None:
+    def __init__(self, node: ConsensusNode, agenda: Agenda, first_context: int, *, resend_ms: float) -> None:
         self._node = node
+        self._agenda = agenda
         self._next_context = first_context
         self._resend_ms = resend_ms
         self._requests: list[_Request] = []
-        self._answers: list[Answer] = []
-        self._now_ms = -inf
 
     def __len__(self) -> int:
         return len(self._requests)
 
     @property
+    def is_active(self) -> bool:
+        return bool(self._requests)
+
+    @property
     def due_ms(self) -> float:
-        """The latest time at which ``end_turn`` must be called."""
-        if not self._requests:
-            return inf
-        return min(min(each.deadline_ms, each.ask_due_ms) for each in self._requests)
+        return min((min(each.deadline_ms, each.ask_due_ms) for each in self._requests), default=inf)
 
     def add(self, change: Change, force: bool, ticket: Any, deadline_ms: float) -> None:
         """Add a request. ``ticket`` is later answered with the index of the change, or with a
@@ -93,12 +93,9 @@ class PendingMembershipChanges:
         if len(self._requests) >= MAX_PENDING_CHANGES:
             raise TooManyRequests("Too many pending membership changes", retry_after_ms=1000)
         self._requests.append(_Request(ticket, change, force, deadline_ms))
+        self._agenda.parts[self] = None
 
-    def end_turn(self, now_ms: float) -> list[Answer]:
-        """Called at the end of each turn: send requests to the leader, and return the due answers."""
-        self._now_ms = now_ms
-        if not (self._requests or self._answers):
-            return []
+    def end_turn(self, applied: Index, now_ms: float) -> None:
         routed = (self._node.leader, self._node.current_term)
         for request in list(self._requests):
             if now_ms >= request.deadline_ms:
@@ -110,14 +107,11 @@ class PendingMembershipChanges:
                 request.accepted, request.is_joint, request.done_at = None, False, None
                 request.asked, request.ask_due_ms = None, -inf
             if now_ms >= request.ask_due_ms:
-                self._ask(request, routed)
-        answers, self._answers = self._answers, []
-        return answers
+                self._ask(request, routed, now_ms)
 
-    def fail_all(self, error: type[RaftkvError], detail: str) -> list[Answer]:
-        """Answer all requests because this node stops."""
-        requests, self._requests = self._requests, []
-        return [(request.ticket, error(detail, outcome=request.outcome)) for request in requests]
+    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+        for request in list(self._requests):
+            self._end(request, error(detail, outcome=request.outcome))
 
     def replied(self, answers: Iterable[ChangeReply]) -> None:
         """Process replies of a leader."""
@@ -139,23 +133,17 @@ class PendingMembershipChanges:
             elif not is_joint and (request.is_joint or (entry.index, entry.term) == request.accepted):
                 self._end(request, entry.index)
 
-    def caught_up(self, last_applied: Index) -> list[Answer]:
-        """Return the answers that are due now that the log is applied up to ``last_applied``."""
-        if not (self._requests or self._answers):
-            return []
+    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
         for request in list(self._requests):
-            if request.done_at is not None and request.done_at <= last_applied:
+            if request.done_at is not None and request.done_at <= applied:
                 self._end(request, request.done_at)
-            elif (
-                request.accepted is not None and not request.is_joint and request.accepted[0] <= last_applied
-            ):
+            elif request.accepted is not None and not request.is_joint and request.accepted[0] <= applied:
                 # The entry was lost, came in a snapshot, or was applied before the reply arrived. Ask the
                 # leader again, which knows the result.
                 request.accepted, request.ask_due_ms = None, -inf
-        answers, self._answers = self._answers, []
-        return answers
+        return self.due_ms <= now_ms
 
-    def _ask(self, request: _Request, routed: tuple[NodeId | None, Term]) -> None:
+    def _ask(self, request: _Request, routed: tuple[NodeId | None, Term], now_ms: float) -> None:
         request.ask_due_ms = inf
         if request.accepted is not None or request.done_at is not None:
             return
@@ -163,8 +151,10 @@ class PendingMembershipChanges:
         if self._node.change_members(context, request.change, force=request.force):
             self._next_context += 1
             request.unanswered.add(context)
-            request.asked = routed
-        request.ask_due_ms = self._now_ms + self._resend_ms
+
+        # Without a leader, nothing was sent. Then this makes the request go out as soon as there is one.
+        request.asked = routed
+        request.ask_due_ms = now_ms + self._resend_ms
 
     def _handle_reply(self, request: _Request, reply: ChangeMembersReply, term: Term) -> None:
         match reply.status:
@@ -189,4 +179,4 @@ class PendingMembershipChanges:
 
     def _end(self, request: _Request, answer: Index | RaftkvError) -> None:
         self._requests.remove(request)
-        self._answers.append((request.ticket, answer))
+        self._agenda.answers.append((request.ticket, answer))

@@ -8,14 +8,18 @@ the leader's lease.
 from __future__ import annotations
 
 from collections import deque
+from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf
+from typing import Any
 
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.ready import ReadGrant
+from raftkv.consensus.ready import ReadGrant, Ready
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index
-from raftkv.replica.waiting import Waiter
+from raftkv.errors import Outcome, RaftkvError
+from raftkv.replica.agenda import Agenda
+from raftkv.replica.waiting import ReplicaLimits, Route, Waiter, too_far_behind, too_late, too_many
 
 # A replica has this many instances. Each numbers its requests in steps of this size, so that ids don't
 # collide.
@@ -37,25 +41,33 @@ class ReadGroup:
     # Whether the request was sent to the current leader, and not too long ago.
     asked: bool = False
 
-    sent_ms: float = -inf
-
     # A grant covers everything that was acknowledged before this time.
     first_sent_ms: float = inf
 
 
 class PendingReads:
     """Groups the waiting reads of one kind, asks the leader about them, and releases them when they may be
-    answered.
+    answered. Implements ``agenda.Part``.
     """
 
-    def __init__(self, node: ConsensusNode, first_id: int, *, by_lease: bool, resend_ms: float) -> None:
+    def __init__(
+        self, node: ConsensusNode, agenda: Agenda, first_id: int, *, by_lease: bool, limits: ReplicaLimits
+    ) -> None:
         """``first_id`` must be larger than any id of earlier runs, and differ between instances modulo
         ``KINDS``.
         """
         self._node = node
+        self._agenda = agenda
         self._by_lease = by_lease
-        self._resend_ms = resend_ms
+        self._limits = limits
         self._next_id = first_id
+        self._route: Route = (None, 0)
+
+        # No read has a deadline before this time.
+        self._expiry_due_ms = inf
+
+        # When to repeat the request of ``group``.
+        self._resend_due_ms = inf
 
         # The reads that aren't in a group yet.
         self.waiting: list[Waiter] = []
@@ -72,61 +84,98 @@ class PendingReads:
         # Everything that was acknowledged before this time is applied here.
         self.read_confirmed_ms = -inf
 
+    def __len__(self) -> int:
+        return sum(map(len, self._lists))
+
     @property
-    def groups(self) -> list[list[Waiter]]:
+    def _lists(self) -> list[list[Waiter]]:
         """All waiting reads."""
-        groups = [self.waiting, *[waiters for _, waiters in self.granted]]
-        return [*groups, self.group.waiters] if self.group is not None else groups
+        lists = [self.waiting, *[waiters for _, waiters in self.granted]]
+        return [*lists, self.group.waiters] if self.group is not None else lists
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self.group or self.waiting or self.granted or self._granted_times)
+
+    @property
+    def due_ms(self) -> float:
+        return min(self._expiry_due_ms, self._resend_due_ms)
 
     @property
     def can_ask(self) -> bool:
         """Whether reads wait for which a turn would ask the leader now."""
-        return bool(self.waiting) and self.group is None and self._node.leader is not None
+        return self.group is None and bool(self.waiting) and self._node.leader is not None
 
-    def requeue(self) -> None:
+    def add(self, ticket: Any, deadline_ms: float) -> None:
+        """Add a read. Raises ``TooManyRequests``."""
+        if len(self.waiting) >= self._limits.max_waiting_requests:
+            raise too_many()
+        self.waiting.append(Waiter(ticket, deadline_ms))
+        self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
+        self._agenda.parts[self] = None
+
+    def end_turn(self, applied: Index, now_ms: float) -> None:
+        if now_ms >= self._expiry_due_ms:
+            self._expire(now_ms)
+        if now_ms >= self._resend_due_ms:
+            self._prepare_resend(now_ms)
+        leader = self._node.leader
+        route = (leader, self._node.current_term)
+        if route != self._route:
+            self._route = route
+            if leader is not None:
+                self._requeue()
+        if leader is None:
+            return
+        if self.group is None and self.waiting:
+            self.group = ReadGroup(self._next_id, self.waiting)
+            self.waiting = []
+        if self.group is not None and not self.group.asked:
+            self._ask(self.group, now_ms)
+
+    def _requeue(self) -> None:
         """Queue the pending group again for the new leader, because the leader or the term has changed."""
         if self.group is not None:
             self.waiting[:0] = self.group.waiters
             self.group = None
 
-    def ask(self, now_ms: float) -> float:
-        """Send a request to the leader, if reads are waiting. Returns when to check for its reply."""
-        if self.group is None and not self.waiting:
-            return inf
-        if self._node.leader is None:
-            return inf
-        if self.group is None:
-            self.group = ReadGroup(self._next_id, self.waiting)
-            self.waiting = []
-        group = self.group
-        if group is None or group.asked:
-            return inf
+    def _ask(self, group: ReadGroup, now_ms: float) -> None:
+        self._resend_due_ms = now_ms + self._limits.resend_ms
 
         # A leader that doesn't answer may be of an older release without leases, so retries don't use the
         # lease.
-        by_lease = self._by_lease and group.sent_ms == -inf
-        if not self._node.read(self._next_id, by_lease=by_lease):
-            return inf
-        group.asked, group.sent_ms = True, now_ms
-        group.first_sent_ms = min(group.first_sent_ms, now_ms)
+        is_first = group.first_sent_ms == inf
+        if not self._node.read(self._next_id, by_lease=self._by_lease and is_first):
+            return
+        group.asked = True
+        if is_first:
+            group.first_sent_ms = now_ms
         self._next_id += KINDS
-        return now_ms + self._resend_ms
 
-    def resend(self, now_ms: float) -> float:
-        """Prepare to repeat a request that got no reply for long, as a message may have been lost. Returns
-        when to check again.
+    def _prepare_resend(self, now_ms: float) -> None:
+        """Prepare to repeat a request that got no reply for long, as a message may have been lost.
 
         NB: a leader's request to itself isn't lost while it leads.
         """
-        group, leads = self.group, isinstance(self._node.role, Leader)
-        if group is not None and group.sent_ms <= now_ms - self._resend_ms and not leads:
+        group = self.group
+        if group is not None and not isinstance(self._node.role, Leader):
             group.asked = False
             if not group.waiters:
                 # All of the group's reads have timed out, so later reads needn't wait for the reply.
                 self.group = None
-        return inf if self.group is None else now_ms + self._resend_ms
+        self._resend_due_ms = inf if self.group is None else now_ms + self._limits.resend_ms
 
-    def take(self, grant: ReadGrant) -> None:
+    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+        for grant in ready.reads:
+            self._take(grant)
+        while self._granted_times and self._granted_times[0][0] <= applied:
+            self.read_confirmed_ms = max(self.read_confirmed_ms, self._granted_times.popleft()[1])
+        if self.granted:
+            for waiter in take_released(self.granted, applied):
+                self._agenda.answers.append((waiter.ticket, None))
+        return self.can_ask
+
+    def _take(self, grant: ReadGrant) -> None:
         """Accept ``grant`` if it answers a request for the pending group."""
         group = self.group
         if group is None or grant.read_id < group.first_id or (grant.read_id - group.first_id) % KINDS:
@@ -134,14 +183,29 @@ class PendingReads:
         self.granted.append((grant.index, group.waiters))
         self._granted_times.append((grant.index, group.first_sent_ms))
         self.group = None
+        self._resend_due_ms = inf
 
-    def released(self, applied: Index) -> list[Waiter]:
-        """Remove and return the reads that can be answered now that ``applied`` is applied."""
-        if not self.granted and not self._granted_times:
-            return []
-        while self._granted_times and self._granted_times[0][0] <= applied:
-            self.read_confirmed_ms = max(self.read_confirmed_ms, self._granted_times.popleft()[1])
-        return take_released(self.granted, applied)
+    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+        for waiters in self._lists:
+            self._fail(waiters, lambda _: True, error(detail, outcome=Outcome.NOT_APPLIED))
+
+    def _expire(self, now_ms: float) -> None:
+        leader = self._node.leader
+        lack_of_space = self._agenda.lack_of_space
+
+        def is_late(waiter: Waiter) -> bool:
+            return waiter.deadline_ms <= now_ms
+
+        for _, waiters in self.granted:
+            self._fail(waiters, is_late, too_far_behind(leader, lack_of_space))
+        for waiters in self._lists:
+            self._fail(waiters, is_late, too_late(leader, Outcome.NOT_APPLIED, lack_of_space, is_read=True))
+        deadlines = [waiter.deadline_ms for waiters in self._lists for waiter in waiters]
+        self._expiry_due_ms = min(deadlines, default=inf)
+
+    def _fail(self, waiters: list[Waiter], matches: Callable[[Waiter], bool], error: RaftkvError) -> None:
+        self._agenda.answers += [(waiter.ticket, error) for waiter in waiters if matches(waiter)]
+        waiters[:] = [waiter for waiter in waiters if not matches(waiter)]
 
 
 def take_released(granted: list[tuple[Index, list[Waiter]]], applied: Index) -> list[Waiter]:

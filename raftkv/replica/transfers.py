@@ -7,16 +7,15 @@ user must decide that.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
 from dataclasses import dataclass
 from math import inf
 from typing import Any
 
-from raftkv.consensus.messages import TransferRejected
 from raftkv.consensus.node import ConsensusNode
-from raftkv.consensus.types import NodeId, Term
+from raftkv.consensus.ready import Ready
+from raftkv.consensus.types import Index, NodeId, Term
 from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, RaftkvError, TimedOut
-from raftkv.replica.waiting import Answer
+from raftkv.replica.agenda import Agenda
 
 # A request waits for this many maximum election timeouts. By then the leader has given up, or is unreachable.
 PATIENCE = 2
@@ -41,9 +40,12 @@ class _Request:
 
 
 class TransferRequests:
-    def __init__(self, node: ConsensusNode, context: int) -> None:
+    """Implements ``agenda.Part``."""
+
+    def __init__(self, node: ConsensusNode, agenda: Agenda, context: int) -> None:
         """Requests are numbered from ``context`` on, which must be unique over all runs of this node."""
         self._node = node
+        self._agenda = agenda
         self._context = context
         self._requests: list[_Request] = []
 
@@ -52,6 +54,10 @@ class TransferRequests:
 
     def __len__(self) -> int:
         return len(self._requests)
+
+    @property
+    def is_active(self) -> bool:
+        return bool(self._requests)
 
     def add(self, target: NodeId | None, ticket: Any, deadline_ms: float) -> None:
         """Add a request. ``ticket`` is later answered with (leader, its term), or with an error. Raises
@@ -63,33 +69,30 @@ class TransferRequests:
         self._context += 1
         self._requests.append(_Request(ticket, target, deadline_ms, self._node.leader, self._context))
         self.due_ms = min(self.due_ms, deadline_ms)
+        self._agenda.parts[self] = None
 
-    def end_turn(self, now_ms: float) -> list[Answer]:
-        """Called at the end of each turn: send new requests to the leader, and return the due answers."""
-        if not self._requests:
-            return []
-        return self._answered([(each, self._result_of(each, now_ms)) for each in self._requests])
+    def end_turn(self, applied: Index, now_ms: float) -> None:
+        """Send new requests to the leader, and answer those that have succeeded or failed."""
+        self._answer([(each, self._result_of(each, now_ms)) for each in self._requests])
 
-    def rejected(self, rejections: Iterable[TransferRejected]) -> list[Answer]:
-        """Return the answers to the requests that the leader has rejected."""
-        reasons = {each.context: each.reason for each in rejections}
-        return self._answered(
+    def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
+        """Answer the requests that the leader has rejected."""
+        reasons = {each.context: each.reason for each in ready.transfer_rejections}
+        self._answer(
             [
                 (each, _rejection(each, reasons[each.context]) if each.context in reasons else None)
                 for each in self._requests
             ]
         )
+        return False
 
-    def fail_all(self, error: RaftkvError) -> list[Answer]:
-        requests, self._requests = self._requests, []
-        return [(each.ticket, error) for each in requests]
+    def fail_all(self, error: type[RaftkvError], detail: str) -> None:
+        self._answer([(each, error(detail, outcome=Outcome.UNKNOWN)) for each in self._requests])
 
-    def _answered(
-        self, judged: list[tuple[_Request, tuple[NodeId, Term] | RaftkvError | None]]
-    ) -> list[Answer]:
+    def _answer(self, judged: list[tuple[_Request, tuple[NodeId, Term] | RaftkvError | None]]) -> None:
         self._requests = [request for request, answer in judged if answer is None]
         self.due_ms = min((each.deadline_ms for each in self._requests), default=inf)
-        return [(request.ticket, answer) for request, answer in judged if answer is not None]
+        self._agenda.answers += [(request.ticket, answer) for request, answer in judged if answer is not None]
 
     def _result_of(self, request: _Request, now_ms: float) -> tuple[NodeId, Term] | RaftkvError | None:
         node = self._node

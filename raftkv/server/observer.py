@@ -27,15 +27,16 @@ def role_name(role: Role) -> str:
 
 
 class Observer:
-    """Compares the node's state after each turn with its previous state, at the cost of one tuple
-    comparison.
-    """
+    """Compares the node's state after each turn with its previous state."""
 
     def __init__(self, replica: Replica, histograms: NodeHistograms) -> None:
         self._histograms = histograms
         self._node = replica.node
         self._seen = ("follower", self._node.current_term, self._node.leader)
         self._unfit = ""
+
+        # The role in the last turn. Each new term, and each change of role, creates a new object.
+        self._role: Role | None = None
 
         # The last leadership transfer that was logged.
         self._transfer: Transfer | None = None
@@ -47,12 +48,23 @@ class Observer:
         self._unsafe_lag_ms = self._node.timing.election_timeout_min_ms / 3
 
     def turn(self) -> None:
+        role = self._node.role
+        if isinstance(role, Leader):
+            if role.transfer is not None and role.transfer is not self._transfer:
+                self._note_transfer(role.transfer)
+        elif isinstance(role, Follower) and role.leader != self._seen[2]:
+            self._note_role()
+        if role is not self._role:
+            self._role = role
+            self._note_role()
+
+    def _note_transfer(self, transfer: Transfer) -> None:
+        self._transfer = transfer
+        logger.info("Transferring leadership", to=transfer.target)
+        self._histograms.events.add("transfer", self._node.current_term, transfer.target)
+
+    def _note_role(self) -> None:
         node = self._node
-        transfer = node.role.transfer if isinstance(node.role, Leader) else None
-        if transfer is not None and transfer is not self._transfer:
-            self._transfer = transfer
-            logger.info("Transferring leadership", to=transfer.target)
-            self._histograms.events.add("transfer", node.current_term, transfer.target)
         now = (role_name(node.role), node.current_term, node.leader)
         if now == self._seen:
             return

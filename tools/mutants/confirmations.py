@@ -10,7 +10,6 @@ from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.errors import RaftkvError
 from raftkv.replica.confirmations import Confirmations
 from raftkv.replica.replica import Replica
-from raftkv.replica.waiting import Answer
 from raftkv.sim.node.server import SimServer
 from tools.mutants.cluster import ScriptedCluster, checked_scenario
 from tools.mutants.mutant import Mutant
@@ -126,8 +125,8 @@ def _always_a_member(self: Replica) -> None:
     self._is_member = True
 
 
-def _stored_is_confirmed(self: Confirmations, applied: Index, now_ms: float) -> list[Answer]:
-    return _END_TURN(self, self._node.log.last_index, now_ms)
+def _stored_is_confirmed(self: Confirmations, applied: Index, now_ms: float) -> None:
+    _END_TURN(self, self._node.log.last_index, now_ms)
 
 
 ALL = (

@@ -161,9 +161,9 @@ def boundary_not_written() -> Patch:
     original = Core.take_write
 
     def take_write(self: Core) -> Any:
-        kept, self.installed = self.installed, None
+        kept, self.ready.installed = self.ready.installed, None
         taken = original(self)
-        self.installed = kept
+        self.ready.installed = kept
         return taken
 
     return Core, "take_write", take_write

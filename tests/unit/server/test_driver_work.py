@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
+from unittest import mock
+
 import pytest
 
 from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesReply,
+    ChangeMembers,
+    Envelope,
+    HeartbeatReply,
     LeaseRead,
     Propose,
     ReadIndex,
     ReadIndexReply,
 )
-from raftkv.consensus.types import Index, Limits, NodeId, Remove
+from raftkv.consensus.types import Index, Limits, NodeId, Remove, Term
 from raftkv.kv.commands.results import PutResult
-from tests.support.server.rig import Heartbeat, Rig, append, outcome
+from raftkv.replica.reads import PendingReads
+from raftkv.replica.writes import PendingWrites
+from tests.support.server.rig import N1, Heartbeat, Rig, append, outcome
 from tests.support.virtual_time import advance, after, settle
 
 
@@ -104,3 +111,49 @@ async def test_a_read_is_confirmed_when_the_member_that_it_waits_for_is_removed(
     # This commits the joint membership, and is the last message of the removed member.
     await rig.hear("n2", AppendEntriesReply(Index(2)))
     assert read.done()
+
+
+async def test_a_change_of_members_is_sent_when_a_leader_is_known() -> None:
+    rig = Rig("n1", "n2", "n3")
+    rig.driver.change_members(Remove(NodeId("n3")), force=False, deadline=after(5000))
+    await settle()
+    await rig.hear("n2", append(1, 1))
+    assert len(rig.sent(ChangeMembers)) == 1
+
+
+@pytest.mark.parametrize("disk_is_last", [False, True])
+async def test_a_write_is_answered_in_the_pass_that_commits_it(disk_is_last: bool) -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.lead()
+    ticket = rig.put()
+    await settle()
+    reply = Envelope(NodeId("n2"), N1, Term(1), AppendEntriesReply(Index(2)))
+    events = [rig.under_way.popleft()[1], lambda: rig.driver.on_envelopes([reply])]
+    for event in reversed(events) if disk_is_last else events:
+        event()
+    assert outcome(ticket) == PutResult(1, 1)
+
+
+async def test_a_message_joins_the_turn_that_requests_have_scheduled() -> None:
+    rig = Rig("n1", "n2", "n3")
+    await rig.lead()
+    rig.put(b"a")
+    rig.driver.on_envelopes([Envelope(NodeId("n2"), N1, Term(1), HeartbeatReply(1))])
+    rig.put(b"b")
+    await settle()
+    assert rig.replica.node.log.last_index == 2, "both writes are in one entry"
+
+
+async def test_a_turn_visits_only_the_parts_that_have_requests() -> None:
+    rig = await following()
+    read = rig.driver.barrier(after(5000))
+    with mock.patch.object(PendingWrites, "end_turn") as writes_visited:
+        await settle()
+        (asked,) = rig.sent(ReadIndex)
+        assert isinstance(asked, ReadIndex)
+        await rig.hear("n2", ReadIndexReply(asked.context, Index(1)))
+        assert read.done()
+        with mock.patch.object(PendingReads, "end_turn") as reads_visited:
+            await rig.hear("n2", Heartbeat(Index(1), Index(1), 1))
+    writes_visited.assert_not_called()
+    reads_visited.assert_not_called()
