@@ -13,6 +13,9 @@ PACKED = "Raftkv-Packed"
 PREFER, PREFERENCE = "Prefer", "raftkv-packed"
 """The header and value that ask for packed headers (RFC 7240). A node or a proxy may ignore them."""
 
+OFFERS_SOCKET = "Raftkv-Socket"
+"""This header is only sent packed. It says that the node accepts calls over a WebSocket."""
+
 _PREFIX = "raftkv-"
 _PACKED = PACKED.lower()
 _FOR_CACHES = frozenset({"cache-control", "etag", "vary"})

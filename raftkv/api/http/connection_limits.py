@@ -112,6 +112,7 @@ class Clients:
         # Every response has these headers.
         self.common_headers: Headers = {HEADER: cluster_id, "Server": "raftkv"}
         self.keep_alive_s = limits.keep_alive_s
+        self.accepts_sockets = limits.websocket
         self.budget = ByteBudget(limits.max_buffer_bytes)
 
         # This counts the open connections above the limit. See ``Refusal``.

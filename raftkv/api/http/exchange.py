@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from http import HTTPStatus
+from typing import Any
 
 from aiohttp import HttpVersion11, web
+from multidict import MultiMapping
 
 from raftkv.api.http.allowance import Allowance
 from raftkv.api.http.audit import AuditRecord
@@ -13,7 +16,7 @@ from raftkv.api.http.budget import ByteBudget
 from raftkv.api.http.connection import Connection
 from raftkv.api.http.response import Headers
 from raftkv.base.cluster_id import FORWARDED
-from raftkv.base.packed_headers import PREFER, is_preferred, pack
+from raftkv.base.packed_headers import OFFERS_SOCKET, PREFER, is_preferred, pack
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import RaftkvError
 
@@ -24,23 +27,24 @@ JOINED_BYTES = 16 << 10
 class Exchange:
     """One request on a connection, from its headers until its response is sent."""
 
-    __slots__ = (
-        "_pieces",
-        "allowance",
-        "connection",
-        "error",
-        "extra_headers",
-        "http",
-        "path",
-        "record",
-    )
+    # A call on a WebSocket has arrived with its whole ``body``, and its response can't be a stream.
+    is_call = False
+    body: bytes | None = None
+
+    # ``error`` is set if the response reports an error.
+    error: RaftkvError | None = None
 
     def __init__(
         self, http: web.BaseRequest, connection: Connection, budget: ByteBudget, record: AuditRecord
     ) -> None:
+        # ``http`` says who sends the request. The fields after it say what is requested.
         self.http = http
+        self.method: str = http.method
+        self.headers: MultiMapping[str] = http.headers
+        self.raw_path = record.path
+        self.raw_query = http.rel_url.raw_query_string
 
-        # This is the percent-encoded path. A named path is replaced with the one that it stands for.
+        # This path is percent-encoded, too. A named path is replaced with the one that it stands for.
         self.path = record.path
         self.connection = connection
         self.allowance = Allowance(budget, is_forwarded=FORWARDED in http.headers)
@@ -51,13 +55,27 @@ class Exchange:
         # These headers are added to the response, even to an error.
         self.extra_headers: Headers = {}
 
-        # ``error`` is set if the response reports an error.
-        self.error: RaftkvError | None = None
-
         # ``in_pieces`` keeps a large response and its body here until ``send``.
         self._pieces: tuple[web.StreamResponse, deque[bytes]] | None = None
 
     # -- the request ---------------------------------------------------------------------------------------
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether the client has left or the node is stopping, so that the request may no longer wait."""
+        return self.connection.has_ended
+
+    def cancel_if_abandoned(self, task: asyncio.Task[Any]) -> None:
+        """Cancel ``task`` when the client leaves, or now if it has left."""
+        when_lost = self.connection.when_lost
+        when_lost.add(task)
+        task.add_done_callback(when_lost.discard)
+        if self.is_abandoned:
+            task.cancel()
+
+    def cut_short(self) -> None:
+        """Cancel the request, and answer it now: the node is stopping."""
+        self.connection.cut_short()
 
     def ask_for_body(self) -> None:
         """Tell a client that waits for permission to send its body. Raises ``ConnectionError``."""
@@ -90,6 +108,8 @@ class Exchange:
         # stored, and also serves that response to clients that can't unpack them.
         may_pack = PREFER in http.headers and response.status != HTTPStatus.NOT_MODIFIED
         if may_pack and is_preferred(http.headers.getall(PREFER)):
+            if self.connection.accepts_sockets:
+                headers[OFFERS_SOCKET] = "true"
             packed = pack(headers.items(), http.method)
             headers.clear()
             headers.extend(packed)

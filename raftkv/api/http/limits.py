@@ -25,6 +25,7 @@ class ApiLimits:
     allow_host: tuple[str, ...]
     allow_origin: tuple[str, ...]
     client_cert_auth: bool
+    websocket: bool
 
     # A client may read nothing of its response for this long.
     max_stall_ms: float = 30_000.0

@@ -128,6 +128,9 @@ class Route:
     # The route helps to confirm groups, so it works in a group that isn't a member of its store.
     confirms_groups: bool = False
 
+    # The route may be called over a WebSocket, so its response is never a stream.
+    on_socket: bool = False
+
     # The route is a write that does no harm if it is applied twice.
     is_repeatable: bool = False
     # A request is admitted like a read, so the handler must check ``Session.is_recent`` before it writes.

@@ -1,0 +1,43 @@
+"""``GET /v1/socket``: opens a WebSocket that carries calls (``http/call_socket.py``)."""
+
+from __future__ import annotations
+
+from aiohttp import web
+
+from raftkv.api.http.request import Request
+from raftkv.api.http.routes import Returns, Routes
+from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, PATH
+from raftkv.errors import BadRequest
+
+routes = Routes("nodes", served_by="own_cluster")
+
+# The node waits this long for a client to confirm that a socket is closed.
+_CLOSING_S = 1.0
+
+# Sending never waits: the byte budget counts what the client hasn't read.
+_NO_LIMIT = 1 << 62
+
+
+@routes.add(f"GET {PATH}", returns=Returns("The connection is a WebSocket now", {}, status=101))
+async def open_socket(request: Request) -> web.StreamResponse:
+    """Open a WebSocket that carries requests for keys, transactions, leases and locks.
+
+    The Python clients use it, because it is faster. It offers nothing that ordinary requests don't.
+    """
+    if not request.limits.websocket:
+        raise BadRequest(
+            "this node accepts no calls over a WebSocket (--no-websocket): send ordinary requests"
+        )
+    socket = web.WebSocketResponse(
+        timeout=_CLOSING_S,
+        autoping=False,
+        compress=False,
+        max_msg_size=MAX_MESSAGE_BYTES,
+        writer_limit=_NO_LIMIT,
+    )
+    if request.exchange.method != "GET" or request.is_forwarded or not socket.can_prepare(request.http):
+        raise BadRequest(
+            f"{PATH} needs the handshake of a WebSocket (RFC 6455). A proxy must pass on the headers "
+            "Upgrade and Connection"
+        )
+    return socket

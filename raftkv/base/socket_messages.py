@@ -1,0 +1,54 @@
+"""The messages of the WebSocket at ``/v1/socket``, which carries REST requests as calls (decision 130).
+
+All messages are binary, in msgpack. The node begins with a ``Hello``. Each message of the client is a list of
+calls. A number in that list cancels the call with that number, as closing its connection cancels a request.
+Each further message of the node is a list of answers, in any order. Every call gets exactly one answer.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+from msgspec import Meta, Struct
+
+PATH = "/v1/socket"
+
+MAX_MESSAGE_BYTES = 64 << 10
+"""A client's message must be smaller than this."""
+
+USE_REST = 0
+"""The status of a call that the node hasn't executed, because it must be sent as a request."""
+
+CANCELLED = 499
+"""The status of a call whose wait was cancelled."""
+
+
+class Hello(Struct):
+    """The node's first message. At most ``max_calls`` calls of this socket may be without an answer."""
+
+    max_calls: Annotated[int, Meta(ge=1)]
+
+
+class Call(Struct, array_like=True, gc=False):
+    """A request. ``target`` is its percent-encoded path and query.
+
+    Its credentials are those of the request that has opened the socket.
+    """
+
+    number: int
+    method: Literal["GET", "PUT", "POST", "DELETE"]
+    target: Annotated[str, Meta(pattern=r'\A/[!-"$-~]*\Z')]
+    headers: dict[Literal["Accept", "Content-Type", "Idempotency-Key"], str]
+    body: bytes
+
+
+class Answer(Struct, array_like=True, gc=False):
+    """The response to the call with this ``number``. ``headers`` have lower-case names.
+
+    With ``connection: close``, the node is stopping, and the client should send no further calls.
+    """
+
+    number: int
+    status: int
+    headers: dict[str, str] = {}
+    body: bytes = b""
