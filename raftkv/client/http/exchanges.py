@@ -22,6 +22,8 @@ from raftkv.client.http.limits import Limits
 from raftkv.client.http.paths import send_by_name
 from raftkv.client.http.tls import CurrentContext
 from raftkv.client.http.transport import (
+    NO_CONNECTION_IN_TIME,
+    NO_REPLY_IN_TIME,
     CertificateRejected,
     Closed,
     Foreign,
@@ -189,8 +191,8 @@ class Exchanges:
             raise
         except TimeoutError:
             if progress.is_connected:
-                raise NoReply("no response in time") from None
-            raise NotSent("no connection in time") from None
+                raise NoReply(NO_REPLY_IN_TIME) from None
+            raise NotSent(NO_CONNECTION_IN_TIME) from None
         finally:
             if timer is not None:
                 timer.cancel()

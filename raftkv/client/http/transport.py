@@ -11,16 +11,19 @@ import re
 import socket
 import ssl
 from collections.abc import AsyncGenerator, Callable, Mapping
+from functools import lru_cache
 from typing import NamedTuple, Protocol
 from urllib.parse import quote
 
 from raftkv.client.http.tls import why_no_tls
-from raftkv.client.requests import Request
+from raftkv.client.requests import Query, Request
 
 # A connection isn't reused after this much idle time. Nodes close idle connections only later.
 MAX_IDLE_S = 15.0
 CLOSED = "the connection was closed without a response"
 CUT_SHORT = "the connection was closed in the middle of the response"
+NO_CONNECTION_IN_TIME = "no connection in time"
+NO_REPLY_IN_TIME = "no response in time"
 NOT_HTTP = "the response is not HTTP"
 
 _REJECTED_CERTIFICATE = frozenset(
@@ -116,18 +119,24 @@ class Transport(Protocol):
         """Close all connections."""
 
 
-def target_of(request: Request) -> str:
-    """Returns the percent-encoded path and query of a request.
+def target_of(request: Request, more: Query = ()) -> str:
+    """Returns the percent-encoded path and query of a request, with ``more`` added to the query.
 
     The segments "." and ".." are encoded, too, because proxies and libraries would resolve them.
     """
     path = request.path
     if "/." in path:
         path = _DOT_SEGMENT.sub(lambda dots: "%2E" * len(dots[0]), path)
-    query = "&".join([f"{name}={quote(value, safe='')}" for name, value in request.query])
+    query = _encoded(request.query + more)
     if not query:
         return path
     return f"{path}{'&' if '?' in path else '?'}{query}"
+
+
+# Most queries are the same few, such as the format and the timeout of a get.
+@lru_cache(maxsize=64)
+def _encoded(query: Query) -> str:
+    return "&".join([f"{name}={quote(value, safe='')}" for name, value in query])
 
 
 def not_connected(error: BaseException) -> NotSent:
@@ -138,7 +147,7 @@ def not_connected(error: BaseException) -> NotSent:
             return TlsFailed("this node doesn't use TLS: write http:// instead of https://")
         return TlsFailed(why_no_tls(cause))
     if isinstance(cause, TimeoutError):
-        return NotSent("no connection in time")
+        return NotSent(NO_CONNECTION_IN_TIME)
     if isinstance(cause, socket.gaierror) and cause.errno == socket.EAI_NONAME:
         return Absent("unknown host name")
     # NB: if a name has several addresses, their errors may be joined into one text.

@@ -13,8 +13,9 @@ import queue
 import socket
 import ssl
 import time
-from collections.abc import AsyncGenerator, Callable
+from collections.abc import AsyncGenerator
 from contextvars import ContextVar
+from functools import partial
 from itertools import count
 from typing import Any, cast
 from weakref import WeakSet
@@ -27,9 +28,11 @@ from urllib3.util import SKIP_HEADER, parse_url, wait_for_read, wait_for_write
 from raftkv.client.forks import disconnect, is_uwsgi_master, notify_after_fork
 from raftkv.client.http import sockets
 from raftkv.client.http.connecting import CONNECT_S, Connecting
+from raftkv.client.http.endpoints import split_endpoint
 from raftkv.client.http.limits import Kind, kind_of
 from raftkv.client.http.proxies import not_connected_by, proxy_for
-from raftkv.client.http.sockets import CHECK_S, WOULD_BLOCK
+from raftkv.client.http.socket_calls import Handshake, WebSockets
+from raftkv.client.http.sockets import CHECK_S, PIECE_BYTES, WOULD_BLOCK, Connection
 from raftkv.client.http.transport import (
     CLOSED,
     CUT_SHORT,
@@ -48,7 +51,6 @@ from raftkv.client.runtime.threads import ThreadRuntime, current_waiter, finish
 
 _NO_DEFAULTS = {"Accept-Encoding": SKIP_HEADER, "User-Agent": SKIP_HEADER}
 _NO_RETRIES = urllib3.Retry(total=False)
-_PIECE_BYTES = 64 << 10
 _MAX_IDLE_CONNECTIONS = 100  # per node
 
 # This passes the request to the connection that urllib3 chooses.
@@ -56,7 +58,7 @@ _sending: ContextVar[tuple[SendProgress, Request, _Route]] = ContextVar("raftkv_
 
 
 class Urllib3Transport:
-    """A ``transport.Transport`` for ``ThreadRuntime``. All threads may share it."""
+    """A ``socket_calls.ClientTransport`` for ``ThreadRuntime``. All threads may share it."""
 
     def __init__(self, runtime: ThreadRuntime) -> None:
         self._runtime = runtime
@@ -104,6 +106,16 @@ class Urllib3Transport:
         found = {name.lower(): value for name, value in response.headers.items()}
         # Closing a complete response is harmless: urllib3 has returned its connection to the pool by then.
         return Response(response.status, found, _pieces(response), response.close)
+
+    def websockets(self, handshake: Handshake) -> WebSockets:
+        # This import is slow, and a short program never gets here.
+        from raftkv.client.http.blocking_websockets import BlockingWebSockets  # noqa: PLC0415
+
+        return BlockingWebSockets(handshake, partial(self._take_idle, handshake))
+
+    def _take_idle(self, handshake: Handshake) -> Connection | None:
+        route = self._routes.get((split_endpoint(handshake.endpoint)[0], True))
+        return route.take_idle() if route is not None and route.tls is handshake.tls else None
 
     async def close(self) -> None:
         self.close_now()
@@ -165,6 +177,18 @@ class _Route:
         url, kept = parse_url(endpoint), _MAX_IDLE_CONNECTIONS if reuses else 0
         self.pool = (_HttpPool if tls is None else _HttpsPool)(str(url.host), url.port, maxsize=kept)
 
+    def take_idle(self) -> Connection | None:
+        """Removes an idle connection from the pool, and returns it, if there is one."""
+        try:
+            idle: HTTPConnection = cast(_IdleConnections, self.pool.pool).get()
+        except queue.Empty:
+            return None
+        if not idle.is_connected:
+            idle.close()
+            return None
+        taken, idle.sock = idle.sock, None
+        return cast(_Socket, taken)
+
     async def new_socket(self, request: Request) -> _Socket:
         """Returns an unused connection. Raises ``NotSent``."""
         # Without TLS, a connection costs the node nearly nothing, so only a lookup is worth a thread.
@@ -213,7 +237,7 @@ def _address_of(url: str) -> tuple[str, int]:
 
 async def _pieces(response: urllib3.BaseHTTPResponse) -> AsyncGenerator[bytes]:
     try:
-        while piece := response.read1(_PIECE_BYTES):
+        while piece := response.read1(PIECE_BYTES):
             yield piece
             if response.closed:
                 break
@@ -224,23 +248,20 @@ async def _pieces(response: urllib3.BaseHTTPResponse) -> AsyncGenerator[bytes]:
 # -- connections ---------------------------------------------------------------------------------------------
 
 
-class _Socket:
-    """A socket for http.client whose waits can be interrupted.
+class _Socket(Connection):
+    """A socket for http.client.
 
     A request is only sent while its response is awaited. So its head and body share a packet, and a node can
     reject a large body before it has read it.
     """
 
     def __init__(self, connected: socket.socket) -> None:
-        connected.setblocking(False)
-        self._socket = connected
+        super().__init__(connected)
         self._written: list[bytes] = []
-        self._unsent = memoryview(b"")
         # The socket is closed when neither its connection nor a response uses it.
         self._users = 1
         self._connected_s = time.monotonic()
         self._used_s: float | None = None
-        self._is_awaited = self._is_aborted = False
 
     @property
     def is_reusable(self) -> bool:
@@ -266,9 +287,6 @@ class _Socket:
         except (OSError, ValueError) as error:
             return isinstance(error, WOULD_BLOCK) and time.monotonic() - self._connected_s < MAX_IDLE_S
         return False
-
-    def fileno(self) -> int:
-        return self._socket.fileno()
 
     def getpeername(self) -> Any:
         """Returns the node's address, which OpenTelemetry asks for."""
@@ -318,49 +336,10 @@ class _Socket:
                 self._used_s = time.monotonic()
                 return size_bytes
 
-    def _wait(self, wait: Callable[[socket.socket, float], object], wait_s: float) -> None:
-        self._is_awaited = True
-        try:
-            current_waiter.get().block(self._wait_if_open, wait, wait_s)
-        finally:
-            self._is_awaited = False
-            if self._is_aborted:
-                self._socket.close()
-
-    def _wait_if_open(self, wait: Callable[[socket.socket, float], object], wait_s: float) -> None:
-        try:
-            if not self._is_aborted:
-                wait(self._socket, wait_s)
-        except (OSError, ValueError):
-            # If the socket was closed, the next read reports that.
-            if self.fileno() >= 0:
-                raise
-
-    def _send_some(self) -> bool:
-        """Sends a piece of the request, and returns whether the connection is broken.
-
-        Data that has arrived before the connection broke can still be read.
-        """
-        try:
-            self._unsent = self._unsent[self._socket.send(self._unsent[:_PIECE_BYTES]) :]
-        except OSError as error:
-            return not isinstance(error, WOULD_BLOCK)
-        return False
-
     def close(self) -> None:
         self._users -= 1
         if not self._users:
             self.abort()
-
-    def abort(self) -> None:
-        """Closes the socket. Any thread may call this.
-
-        If another thread waits for the socket, that thread closes it. Otherwise gevent's event loop would
-        abort the process.
-        """
-        self._is_aborted = True
-        if not self._is_awaited:
-            self._socket.close()
 
 
 class _Reader(io.RawIOBase):

@@ -14,8 +14,8 @@ from typing import Any, Self
 from raftkv.base.durations import Duration
 from raftkv.client.async_client import AsyncClient, BaseClient
 from raftkv.client.encoding import Data
+from raftkv.client.http.socket_calls import ClientTransport
 from raftkv.client.http.tls import File
-from raftkv.client.http.transport import Transport
 from raftkv.client.recipes.leader import check_function, check_result, run_as_leader
 from raftkv.client.recipes.life_cycle import GRACE_S
 from raftkv.client.recipes.locks import AsyncLeadership
@@ -49,12 +49,16 @@ class _OnThreads(AsyncClient):
     """An ``AsyncClient`` whose coroutines block instead of suspending."""
 
     def __init__(
-        self, runtime: Runtime, transport: Transport, endpoints: str | Sequence[str] | None, **settings: Any
+        self,
+        runtime: Runtime,
+        transport: ClientTransport,
+        endpoints: str | Sequence[str] | None,
+        **settings: Any,
     ) -> None:
         self._given_io = runtime, transport
         super().__init__(endpoints, **settings)
 
-    def _io(self) -> tuple[Runtime, Transport]:
+    def _io(self) -> tuple[Runtime, ClientTransport]:
         return self._given_io
 
 
@@ -95,6 +99,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         timeout: Duration | None = None,
         idempotent: bool = True,
         learn: bool = True,
+        websocket: bool = True,
         ca: File | None = None,
         cert: File | None = None,
         key: File | None = None,
@@ -113,6 +118,8 @@ class Client(BaseClient, Wrapper[AsyncClient]):
                 write whose outcome is unknown is not retried.
             learn: Whether to learn the URLs of the other members. Turn this off if only the given endpoints
                 can be reached, for example behind a load balancer.
+            websocket: Whether frequent calls use a WebSocket, which is faster. Without one, and wherever a
+                node or a proxy refuses it, each call is an ordinary request.
             ca: For ``https://`` endpoints, a PEM file with the CAs that sign the nodes' certificates. ""
                 means the system's CAs, and None means the file in ``RAFTKV_CA``.
             cert: A PEM file with this client's certificate. None means the file in ``RAFTKV_CERT``.
@@ -130,7 +137,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
         given |= {"token": token, "user": user, "password": password}
         given |= {} if timeout is None else {"timeout": timeout}
         runner = Runner()
-        given |= {"idempotent": idempotent, "learn": learn}
+        given |= {"idempotent": idempotent, "learn": learn, "websocket": websocket}
         inner = _OnThreads(runner.runtime, runner.transport, endpoints, **given)
         runner.life = inner._life
         BaseClient.__init__(self, inner._caller, inner._life)

@@ -1,0 +1,157 @@
+"""The WebSockets of a blocking client. Each call takes a socket for itself, so no thread reads for another.
+
+No thread opens them, either. An idle REST connection gets the handshake, and a later call finds the response.
+Threads share the sockets without a lock, because a signal handler may make a call at any time.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from math import inf
+from weakref import WeakSet
+
+from raftkv.base.socket_messages import Call
+from raftkv.client.forks import notify_after_fork
+from raftkv.client.http.connecting import CONNECT_S
+from raftkv.client.http.limits import MAX_REQUESTS
+from raftkv.client.http.socket_calls import REFUSED_S, Handshake
+from raftkv.client.http.sockets import CHECK_S, Connection
+from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
+from raftkv.client.http.websocket import WebSocket
+from raftkv.client.requests import Reply, Request
+from raftkv.client.runtime.threads import current_waiter
+
+# This limit is for each endpoint.
+MAX_SOCKETS = MAX_REQUESTS["ordinary"]
+
+
+class _Socket:
+    """A socket, and the ``socket_calls.SentCall`` that it carries."""
+
+    has_left = True
+
+    def __init__(self, connection: Connection, handshake: Handshake, idle: list[_Socket]) -> None:
+        self.websocket = WebSocket(handshake)
+        self.used_s = time.monotonic()
+        self.result: Reply | NotSent | NoReply | None = None
+        self._connection = connection
+        self._idle = idle
+        self._number = 0
+        connection.send(self.websocket.unsent())
+
+    def is_usable(self) -> bool:
+        """Reads what has arrived while the socket was idle. Returns whether it can carry a call."""
+        while not self.websocket.is_closed and self._read(0.0):
+            pass
+        return not self.websocket.is_closed and time.monotonic() - self.used_s < MAX_IDLE_S
+
+    def send(self, request: Request, target: str, headers: Mapping[str, str]) -> None:
+        self.result = None
+        self._number += 1
+        call = Call(self._number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
+        self._connection.send(self.websocket.encode((call,)))
+
+    async def wait_briefly(self) -> None:
+        self._read(min(current_waiter.get().check(), CHECK_S))
+
+    async def wait(self) -> None:
+        while self.result is None:
+            await self.wait_briefly()
+
+    def close(self) -> None:
+        """Ends the call. Without an answer, the socket is closed, which also ends a wait at the node."""
+        if self.result is None or self.websocket.is_closed or self.websocket.is_retired:
+            self.abort()
+        else:
+            self.result, self.used_s = None, time.monotonic()
+            self._idle.append(self)
+
+    def abort(self) -> None:
+        self._connection.abort()
+
+    def _read(self, wait_s: float) -> bool:
+        """Returns whether anything has arrived within ``wait_s``."""
+        websocket = self.websocket
+        if (data := self._connection.receive(wait_s)) is None:
+            return False
+        if not data:
+            websocket.is_closed = True
+        else:
+            for answer in websocket.receive(data):
+                if answer.number == self._number:
+                    self.result = websocket.result_of(answer)
+            if unsent := websocket.unsent():
+                self._connection.send(unsent)
+        if websocket.is_closed and self.result is None:
+            self.result = Stale(CLOSED)
+        return True
+
+
+class BlockingWebSockets:
+    """A ``socket_calls.WebSockets``. ``take_idle`` removes an idle connection from the pool of REST."""
+
+    def __init__(self, handshake: Handshake, take_idle: Callable[[], Connection | None]) -> None:
+        self._handshake = handshake
+        self._take_idle = take_idle
+        self._refused_until = -inf
+        self.after_fork()
+        notify_after_fork(self)
+
+    def after_fork(self) -> None:
+        """Forgets the sockets. The transport disconnects them."""
+        self._all: WeakSet[_Socket] = WeakSet()
+        self._idle: list[_Socket] = []
+        self._opening: list[_Socket] = []
+
+    def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _Socket | None:
+        if self._opening:
+            self._finish_opening()
+        while True:
+            try:
+                socket = self._idle.pop()
+            except IndexError:
+                return None
+            if socket.is_usable():
+                socket.send(request, target, headers)
+                return socket
+            socket.abort()
+
+    def open(self) -> None:
+        if self._idle or self._opening or len(self._all) >= MAX_SOCKETS:
+            return
+        if time.monotonic() >= self._refused_until and (connection := self._take_idle()) is not None:
+            socket = _Socket(connection, self._handshake, self._idle)
+            self._all.add(socket)
+            self._opening.append(socket)
+
+    @property
+    def is_in_use(self) -> bool:
+        return bool(self._all)
+
+    def retire(self) -> None:
+        self._refused_until = inf
+        for socket in list(self._all):
+            socket.websocket.is_retired = True
+        for sockets in (self._idle, self._opening):
+            with suppress(IndexError):
+                while True:
+                    sockets.pop().abort()
+
+    async def close(self) -> None:
+        self.retire()
+
+    def _finish_opening(self) -> None:
+        try:
+            socket = self._opening.pop()
+        except IndexError:
+            return
+        socket.is_usable()
+        if socket.websocket.max_calls:
+            self._idle.append(socket)
+        elif socket.websocket.is_closed or time.monotonic() - socket.used_s >= CONNECT_S:
+            self._refused_until = time.monotonic() + REFUSED_S
+            socket.abort()
+        else:
+            self._opening.append(socket)

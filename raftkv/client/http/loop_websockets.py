@@ -1,0 +1,324 @@
+"""The WebSocket of ``AsyncClient``: all calls to an endpoint share one. It only needs ``create_connection``
+of the event loop, so it also runs in the simulator.
+
+Rules:
+
+- The calls of one pass of the event loop share a message.
+- If the node's limit of calls is reached, further ones wait here. Those that are urgent or may wait at the
+  node use REST instead.
+- A socket gets no calls while it is silent although an answer is due. So one that has died unnoticed only
+  delays the calls that it has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import weakref
+from collections import deque
+from collections.abc import AsyncGenerator, Mapping
+from contextlib import suppress
+from math import inf
+from typing import cast
+from urllib.parse import urlsplit
+
+from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, Call
+from raftkv.client.forks import disconnect, notice_fork, notify_after_fork
+from raftkv.client.http.connecting import CONNECT_S
+from raftkv.client.http.socket_calls import BRIEF_S, MAX_CALL_BYTES, REFUSED_S, Handshake, NeedsRest
+from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
+from raftkv.client.http.websocket import WebSocket
+from raftkv.client.requests import Reply, Request
+
+# A socket counts as silent if an answer has been due for this long.
+SILENT_S = 0.5
+
+# A message is sent once it has this many calls. Then the node can begin to work on them.
+_CALLS_AT_ONCE = 16
+
+# One more call fits into a message of this size, with room to spare for the encoding.
+_FULL_BYTES = MAX_MESSAGE_BYTES - 2 * MAX_CALL_BYTES
+
+# After a fork, inherited sockets are kept alive here, because only the parent process may close them.
+_inherited: list[object] = []
+
+
+class _LoopCall:
+    """A ``socket_calls.SentCall``."""
+
+    result: Reply | NotSent | NoReply | None = None
+    has_left = False
+    _is_brief = False
+    _woken: asyncio.Future[None] | None = None
+
+    def __init__(self, socket: _Socket, call: Call, *, polls: bool) -> None:
+        self.call = call
+        self.polls = polls
+        self._socket = socket
+
+    async def wait_briefly(self) -> None:
+        self._is_brief = True
+        self._woken = self._socket.loop.create_future()
+        await self._woken
+
+    async def wait(self) -> None:
+        self._is_brief = False
+        if self.result is None:
+            self._woken = self._socket.loop.create_future()
+            await self._woken
+
+    def end(self, result: Reply | NotSent | NoReply) -> None:
+        self.result = result
+        if self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    def end_brief_wait(self) -> None:
+        if self._is_brief and self._woken is not None and not self._woken.done():
+            self._woken.set_result(None)
+
+    def close(self) -> None:
+        if self.result is None:
+            self.end(Stale(CLOSED))
+            self._socket.cancel(self)
+
+
+class _Socket(asyncio.Protocol):
+    def __init__(self, handshake: Handshake) -> None:
+        self.loop = asyncio.get_running_loop()
+
+        # The result says whether the socket has opened.
+        self.opened: asyncio.Future[bool] = self.loop.create_future()
+
+        # The socket gets calls until this time.
+        self.usable_until = -inf
+        self.transport: asyncio.Transport | None = None
+        self._websocket = WebSocket(handshake)
+        self._number = 0
+
+        # These calls have a caller, and are in the order of their numbers.
+        self._calls: dict[int, _LoopCall] = {}
+        self._unsent: deque[_LoopCall] = deque()
+        self._cancelled: list[Call | int] = []
+
+        # This counts the calls that were sent and have no answer, also if they were cancelled.
+        self._unanswered = 0
+        self._sending: asyncio.Handle | None = None
+        self._waking: asyncio.TimerHandle | None = None
+
+    # -- events of the transport ---------------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        self.transport.write(self._websocket.unsent())
+
+    def data_received(self, data: bytes) -> None:
+        websocket, calls = self._websocket, self._calls
+        if self.transport is None:
+            return
+        for answer in websocket.receive(data):
+            self._unanswered -= 1
+            if (call := calls.pop(answer.number, None)) is not None:
+                call.end(websocket.result_of(answer))
+        if unsent := websocket.unsent():
+            self.transport.write(unsent)
+        if websocket.is_closed or (websocket.is_retired and not calls):
+            self.abort()
+        elif websocket.max_calls:
+            self.usable_until = -inf if websocket.is_retired else self.loop.time() + MAX_IDLE_S
+            if self._unsent:
+                self._send()
+            if not self.opened.done():
+                self.opened.set_result(True)
+
+    def eof_received(self) -> None:
+        self.abort()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self.transport = None
+        self.abort()
+
+    # -- calls ---------------------------------------------------------------------------------------------
+
+    def add(self, request: Request, target: str, headers: Mapping[str, str]) -> _LoopCall | None:
+        """Sends a call in this pass of the event loop, or when the node has room for it."""
+        unsent = self._unsent
+        if (request.is_urgent or request.polls) and self._unanswered + len(
+            unsent
+        ) >= self._websocket.max_calls:
+            return None
+        self._number = number = self._number + 1
+        message = Call(number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
+        call = self._calls[number] = _LoopCall(self, message, polls=request.polls)
+        unsent.append(call)
+        if len(unsent) == _CALLS_AT_ONCE:
+            self._send()
+        elif self._sending is None:
+            self._sending = self.loop.call_soon(self._send_now)
+        if self._waking is None:
+            self._waking = self.loop.call_later(BRIEF_S / 2, self._wake, number)
+        return call
+
+    def cancel(self, call: _LoopCall) -> None:
+        if self._calls.pop(call.call.number, None) is None or self.loop.is_closed():
+            return
+        if self._websocket.is_retired and not self._calls:
+            self.abort()
+        elif call.has_left:
+            self._cancelled.append(call.call.number)
+            self._sending = self._sending or self.loop.call_soon(self._send_now)
+
+    def _send_now(self) -> None:
+        self._sending = None
+        self._send()
+
+    def _send(self) -> None:
+        """Sends the cancellations, and as many calls as the node accepts."""
+        unsent, most = self._unsent, self._websocket.max_calls
+        while self.transport is not None and (self._cancelled or (unsent and self._unanswered < most)):
+            message, self._cancelled = self._cancelled, []
+            size_bytes, is_answer_due = 0, bool(message)
+            while unsent and self._unanswered < most and size_bytes < _FULL_BYTES:
+                call = unsent.popleft()
+                if call.result is None:
+                    call.has_left = True
+                    is_answer_due = is_answer_due or not call.polls
+                    self._unanswered += 1
+                    message.append(sent := call.call)
+                    size_bytes += len(sent.target) + len(sent.body) + sum(map(len, sent.headers.values()))
+            if message:
+                self.transport.write(self._websocket.encode(message))
+            if is_answer_due:
+                self.usable_until = min(self.usable_until, self.loop.time() + SILENT_S)
+
+    def _wake(self, last: int) -> None:
+        """Ends the brief waits of the calls up to number ``last``, which have waited since the last time."""
+        for number, call in self._calls.items():
+            if number > last:
+                self._waking = self.loop.call_later(BRIEF_S / 2, self._wake, self._number)
+                return
+            call.end_brief_wait()
+        self._waking = None
+
+    # -- the end -------------------------------------------------------------------------------------------
+
+    def retire(self) -> None:
+        self._websocket.is_retired, self.usable_until = True, -inf
+        if not self._calls:
+            self.abort()
+
+    def abort(self) -> None:
+        transport, self.transport = self.transport, None
+        calls, self._calls = self._calls, {}
+        self.usable_until = -inf
+        self._unsent.clear()
+        if self.loop.is_closed():
+            return
+        if transport is not None:
+            transport.abort()
+        if self._waking is not None:
+            self._waking.cancel()
+        if not self.opened.done():
+            self.opened.set_result(False)
+        for call in calls.values():
+            call.end(Stale(CLOSED) if call.has_left else NeedsRest())
+
+
+class LoopWebSockets:
+    """A ``socket_calls.WebSockets``, for whichever event loop the client is used on.
+
+    If it isn't closed, it closes itself when that loop ends, or when it is garbage-collected.
+    """
+
+    def __init__(self, handshake: Handshake) -> None:
+        self._handshake = handshake
+        self._loop: asyncio.AbstractEventLoop | None = None
+        self._refused_until = -inf
+
+        # The last socket gets the calls. The others are retired.
+        self._sockets: list[_Socket] = []
+        self._opening: asyncio.Task[None] | None = None
+        self._closer: AsyncGenerator[None] | None = None
+        notify_after_fork(self)
+
+    def after_fork(self) -> None:
+        transports = [each.transport for each in self._sockets if each.transport is not None]
+        found = [each.get_extra_info("socket") for each in transports]
+        disconnect(each.fileno() for each in found if each is not None)
+        _inherited.append((transports, self._opening, self._closer))
+        for each in self._sockets:
+            each.transport, each.usable_until = None, -inf
+        self._loop = None
+
+    def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _LoopCall | None:
+        loop = asyncio.get_running_loop()
+        if loop is self._loop and self._sockets and loop.time() < self._sockets[-1].usable_until:
+            return self._sockets[-1].add(request, target, headers)
+        return None
+
+    def open(self) -> None:
+        loop = asyncio.get_running_loop()
+        if loop is not self._loop:
+            self._loop, self._refused_until = loop, -inf
+            self._sockets, self._opening, self._closer = [], None, None
+        is_opening = self._opening is not None and not self._opening.done()
+        is_usable = self._sockets and loop.time() < self._sockets[-1].usable_until
+        if not (is_opening or is_usable or loop.time() < self._refused_until):
+            self._opening = loop.create_task(self._open(loop))
+
+    @property
+    def is_in_use(self) -> bool:
+        return any(each.transport is not None for each in self._sockets)
+
+    def retire(self) -> None:
+        if self._loop is asyncio.get_running_loop():
+            if self._opening is not None:
+                self._opening.cancel()
+            for each in self._sockets:
+                each.retire()
+
+    async def close(self) -> None:
+        if self._loop is not asyncio.get_running_loop():
+            return
+        if self._opening is not None:
+            self._opening.cancel()
+            await asyncio.wait([self._opening])
+        if self._closer is not None:
+            await self._closer.aclose()
+
+    async def _open(self, loop: asyncio.AbstractEventLoop) -> None:
+        if self._closer is None:
+            self._closer = _close_at_end(self._sockets)
+            await anext(self._closer)
+            # The finalizer keeps the generator out of garbage cycles, in which a transport would warn first.
+            weakref.finalize(self, id, self._closer).atexit = False
+        for each in self._sockets:
+            each.retire()
+        socket, is_open = _Socket(self._handshake), False
+        self._sockets[:] = [*(each for each in self._sockets if each.transport is not None), socket]
+        url, tls = urlsplit(self._handshake.endpoint), self._handshake.tls
+        host, port = str(url.hostname), url.port or (80 if tls is None else 443)
+
+        # A certificate's names have neither a final dot, nor the zone of an IPv6 address.
+        name = None if tls is None else host.rstrip(".").partition("%")[0]
+        try:
+            with suppress(OSError, ValueError):
+                async with asyncio.timeout(CONNECT_S):
+                    await loop.create_connection(lambda: socket, host, port, ssl=tls, server_hostname=name)
+                    is_open = await socket.opened
+        finally:
+            if not is_open:
+                self._refused_until = loop.time() + REFUSED_S
+                socket.abort()
+
+
+async def _close_at_end(sockets: list[_Socket]) -> AsyncGenerator[None]:
+    """Closes the sockets when this generator is closed.
+
+    asyncio closes a generator when it is garbage-collected, and after the last task of its event loop.
+    """
+    try:
+        yield
+    finally:
+        # A child must not close the connections of its parent.
+        notice_fork()
+        for each in sockets:
+            each.abort()

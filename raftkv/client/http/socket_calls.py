@@ -1,0 +1,217 @@
+"""Decides which requests are sent as calls over a WebSocket, and when one is opened (decision 130).
+
+Rules:
+
+- A socket only carries the first attempt of a request that is frequent, small and repeatable. Everything else
+  uses REST, so a socket that breaks costs one attempt.
+- No call waits for a socket to open. One is opened when a node that offers it has answered two such requests
+  over REST within a short time.
+- A socket has the credentials and the certificate with which it was opened. If they change, it is replaced.
+
+This module does no I/O itself, and imports no library: a short program never needs a socket.
+"""
+
+from __future__ import annotations
+
+import ssl
+import sys
+from collections.abc import Mapping
+from math import inf
+from typing import NamedTuple, Protocol
+
+from raftkv.base.cluster_id import HEADER as CLUSTER
+from raftkv.base.packed_headers import OFFERS_SOCKET
+from raftkv.client.http import allowed_endpoints
+from raftkv.client.http.credentials import Credentials
+from raftkv.client.http.proxies import proxy_for
+from raftkv.client.http.tls import CurrentContext
+from raftkv.client.http.transport import MAX_IDLE_S, NoReply, NotSent, Transport, target_of
+from raftkv.client.requests import Query, Reply, Request
+from raftkv.client.runtime.interface import Runtime
+
+IDEMPOTENCY_KEY = "Idempotency-Key"
+
+# The path, the query, the headers and the body of a call may together have this size.
+MAX_CALL_BYTES = 16 << 10
+
+# ``SentCall.wait_briefly`` takes at most this long.
+BRIEF_S = 0.1
+
+# After a socket has failed to open, the next attempt follows after this time.
+REFUSED_S = 60.0
+
+_OFFERS_SOCKET = OFFERS_SOCKET.lower()
+_URLLIB3 = "opentelemetry.instrumentation.urllib3", "URLLib3Instrumentor"
+_AIOHTTP = "opentelemetry.instrumentation.aiohttp_client", "AioHttpClientInstrumentor"
+
+
+class NeedsRest(NotSent):
+    """The call wasn't executed, and the node is fine: it must get the call as a request."""
+
+
+class Handshake(NamedTuple):
+    """What a socket is opened with."""
+
+    endpoint: str
+    headers: Mapping[str, str]
+    tls: ssl.SSLContext | None
+
+
+class SentCall(Protocol):
+    """A call on a socket. Call ``close`` when done. Without a result, that cancels it, and is repeatable."""
+
+    # This is None until the call has ended.
+    result: Reply | NotSent | NoReply | None
+
+    @property
+    def has_left(self) -> bool:
+        """Whether the node may have received the call."""
+        ...
+
+    async def wait_briefly(self) -> None:
+        """Waits until the call has ended, but for at most ``BRIEF_S``. This needs no timer of its own."""
+
+    async def wait(self) -> None:
+        """Waits until the call has ended."""
+
+    def close(self) -> None: ...
+
+
+class WebSockets(Protocol):
+    """The sockets of one ``Handshake``."""
+
+    def send(self, request: Request, target: str, headers: Mapping[str, str]) -> SentCall | None:
+        """Sends ``request`` with this target and these headers. Returns None if no socket is ready."""
+
+    def open(self) -> None:
+        """Begins to open a socket, unless that is of no use now. A REST request has just been answered."""
+
+    @property
+    def is_in_use(self) -> bool:
+        """Whether any socket is still connected."""
+        ...
+
+    def retire(self) -> None:
+        """Closes the sockets once their calls have ended."""
+
+    async def close(self) -> None: ...
+
+
+class ClientTransport(Transport, Protocol):
+    def websockets(self, handshake: Handshake) -> WebSockets: ...
+
+
+class _Known(NamedTuple):
+    """The sockets of an endpoint, and what they were opened with."""
+
+    sockets: WebSockets
+    credentials: Mapping[str, str]
+    cluster_id: str
+    tls: ssl.SSLContext | None
+
+
+class SocketCalls:
+    """The WebSockets of one client. Threads may share it: at worst, a race opens a socket in vain."""
+
+    def __init__(
+        self, runtime: Runtime, transport: ClientTransport, tls: CurrentContext, *, is_on: bool
+    ) -> None:
+        self.is_on = is_on
+        self._runtime = runtime
+        self._transport = transport
+        self._current_context = tls
+        self._tracer = _URLLIB3 if runtime.has_threads else _AIOHTTP
+        self._known: dict[str, _Known] = {}
+        self._retired: list[WebSockets] = []
+
+        # This is when each endpoint has last answered a request that a socket could have carried.
+        self._answered_at: dict[str, float] = {}
+
+    def may_carry(self, request: Request) -> bool:
+        """Whether the request is of a kind that sockets carry, and some endpoint has sockets."""
+        return request.is_frequent and request.repeatable and bool(self._known)
+
+    def send(
+        self, request: Request, limits: Query, endpoint: str, credentials: Credentials, cluster_id: str
+    ) -> SentCall | None:
+        """Sends a request with its time ``limits`` as a call. Returns None if it must use REST."""
+        known = self._known.get(endpoint)
+        if known is None or not self._is_current(known, credentials, cluster_id):
+            return None
+        if self._tracer[0] in sys.modules and self._is_traced():
+            return None
+        if allowed_endpoints.current is not None:
+            allowed_endpoints.check(endpoint)
+        target = target_of(request, limits)
+        headers = (
+            request.headers if request.key is None else {**request.headers, IDEMPOTENCY_KEY: request.key}
+        )
+        size_bytes = len(target) + len(request.body or b"")
+        for value in headers.values():
+            # HTTP rejects or changes other values, and a caller must not see a difference.
+            if not (value.isascii() and value.isprintable() and value == value.strip()):
+                return None
+            size_bytes += len(value)
+        return known.sockets.send(request, target, headers) if size_bytes <= MAX_CALL_BYTES else None
+
+    def note_response(
+        self, request: Request, reply: Reply, credentials: Credentials, cluster_id: str
+    ) -> None:
+        """Records a successful response over REST, and opens a socket if more requests are likely."""
+        if not (
+            self.is_on and request.is_frequent and request.repeatable and _OFFERS_SOCKET in reply.headers
+        ):
+            return
+        endpoint, now = reply.endpoint, self._runtime.time()
+        is_busy = now - self._answered_at.get(endpoint, -inf) < MAX_IDLE_S
+        self._answered_at[endpoint] = now
+        if not is_busy or len(request.body or b"") > MAX_CALL_BYTES or self._is_traced():
+            return
+        known = self._known.get(endpoint)
+        if known is None or not self._is_current(known, credentials, cluster_id):
+            known = self._replace(endpoint, credentials.headers(), cluster_id)
+        if known is not None:
+            known.sockets.open()
+
+    async def close(self) -> None:
+        closed = [*self._retired, *(each.sockets for each in self._known.values())]
+        self._known, self._retired, self._answered_at = {}, [], {}
+        for each in closed:
+            await each.close()
+
+    def _is_current(self, known: _Known, credentials: Credentials, cluster_id: str) -> bool:
+        return (
+            known.cluster_id == cluster_id
+            and known.credentials == credentials.headers()
+            and (known.tls is None or known.tls is self._current_context())
+        )
+
+    def _replace(self, endpoint: str, credentials: Mapping[str, str], cluster_id: str) -> _Known | None:
+        """Replaces the sockets of an endpoint. Returns None if it can't have any."""
+        if (former := self._known.pop(endpoint, None)) is not None:
+            former.sockets.retire()
+            self._retired = [each for each in (*self._retired, former.sockets) if each.is_in_use]
+        if _has_proxy(endpoint) or not all(map(str.isascii, credentials.values())):
+            return None
+        tls = self._current_context() if endpoint.startswith("https:") else None
+        sockets = self._transport.websockets(Handshake(endpoint, {**credentials, CLUSTER: cluster_id}, tls))
+        return self._known.setdefault(endpoint, _Known(sockets, credentials, cluster_id, tls))
+
+    def _is_traced(self) -> bool:
+        """Whether OpenTelemetry may record the caller's request. It doesn't in a trace that isn't sampled.
+
+        This imports nothing that the program hasn't.
+        """
+        module, name = self._tracer
+        instrumentor = getattr(sys.modules.get(module), name, None)
+        if instrumentor is None or not instrumentor().is_instrumented_by_opentelemetry:
+            return False
+        context = sys.modules["opentelemetry.trace"].get_current_span().get_span_context()
+        return bool(context.trace_flags.sampled or not context.is_valid)
+
+
+def _has_proxy(endpoint: str) -> bool:
+    try:
+        return proxy_for(endpoint) is not None
+    except NotSent:
+        return True

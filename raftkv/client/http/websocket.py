@@ -1,0 +1,88 @@
+"""The client's side of a WebSocket that carries calls (``base/socket_messages.py``). It does no I/O."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+
+import msgspec
+from websockets.client import ClientProtocol
+from websockets.frames import Frame, Opcode
+from websockets.protocol import State
+from websockets.uri import parse_uri
+
+from raftkv.base.socket_messages import CANCELLED, PATH, USE_REST, Answer, Call, Hello
+from raftkv.client.http.socket_calls import Handshake, NeedsRest
+from raftkv.client.http.transport import NoReply, NotSent
+from raftkv.client.requests import Reply
+
+# At the level DEBUG, the library would log credentials and values. This logger belongs to no hierarchy.
+_SILENT = logging.Logger(__name__, logging.CRITICAL + 1)
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(list[Answer]).decode
+
+
+class WebSocket:
+    """Turns calls into bytes, and bytes into answers. It begins with the bytes of the handshake."""
+
+    def __init__(self, handshake: Handshake) -> None:
+        # This is 0 until the node's first message has arrived, which opens the socket.
+        self.max_calls = 0
+
+        # The node has refused or closed the socket, or something else has answered.
+        self.is_closed = False
+
+        # The node is stopping, so the socket should get no further calls.
+        self.is_retired = False
+        self._endpoint = handshake.endpoint
+        self._fragments: list[bytes] = []
+        uri = parse_uri(f"ws{handshake.endpoint.removeprefix('http')}{PATH}")
+        self._protocol = ClientProtocol(uri, max_size=None, logger=_SILENT)
+        request = self._protocol.connect()
+        request.headers.update(handshake.headers)
+        self._protocol.send_request(request)
+
+    def encode(self, calls: Sequence[Call | int]) -> bytes:
+        """Returns the bytes of a message. A number cancels its call."""
+        self._protocol.send_binary(_encode(calls))
+        return self.unsent()
+
+    def unsent(self) -> bytes:
+        """Returns the bytes that must be sent: the handshake, or the answer to a ping."""
+        return b"".join(self._protocol.data_to_send())
+
+    def receive(self, data: bytes) -> list[Answer]:
+        """Returns the answers that ``data`` completes."""
+        protocol = self._protocol
+        protocol.receive_data(data)
+        answers: list[Answer] = []
+        try:
+            for event in protocol.events_received():
+                if isinstance(event, Frame) and (
+                    event.opcode is Opcode.BINARY or event.opcode is Opcode.CONT
+                ):
+                    self._fragments.append(event.data)  # type: ignore[arg-type]
+                    if event.fin:
+                        answers += self._answers_in_message()
+        except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+            self.is_closed = True
+        if protocol.state is not State.OPEN and (self.max_calls or protocol.handshake_exc is not None):
+            self.is_closed = True
+        return answers
+
+    def _answers_in_message(self) -> list[Answer]:
+        message, self._fragments = b"".join(self._fragments), []
+        if self.max_calls:
+            return _decode(message)
+        self.max_calls = msgspec.msgpack.decode(message, type=Hello).max_calls
+        return []
+
+    def result_of(self, answer: Answer) -> Reply | NotSent | NoReply:
+        if answer.status == USE_REST:
+            return NeedsRest()
+        if answer.status == CANCELLED:
+            return NoReply("the node has given up the call")
+        if "connection" in answer.headers:
+            self.is_retired = True
+        return Reply(self._endpoint, answer.status, answer.headers, answer.body)
