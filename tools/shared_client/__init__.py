@@ -1,1 +1,1 @@
-"""Runs in which many tasks share a real client, which joins their calls (docs/internals/simulator.md)."""
+"""Runs in which many tasks share a real client and its WebSockets (docs/internals/simulator.md)."""

@@ -36,10 +36,8 @@ from tools.shared_client.workload import UNAVAILABLE, SharedClient
 T = TypeVar("T")
 
 PROBES = (
-    "calls joined",
-    "response to joined calls lost",
-    "leader crashed with joined calls",
-    "call without permission refused",
+    "write lost with its WebSocket",
+    "call without permission refused on a WebSocket",
     "shard moved under shared clients",
 )
 
@@ -127,7 +125,7 @@ class SharedClientRun(HistoryRun):
         random = self.world.random
         urls = [url for group in self.groups for url in group.urls]
         return SimClient(
-            self.clusters, random.sample(urls, len(urls)), token=token, learn=random.random() < 0.5
+            self.world.probes, random.sample(urls, len(urls)), token=token, learn=random.random() < 0.5
         )
 
     def _share(self, name: str, token: str) -> SharedClient:

@@ -1,77 +1,84 @@
-"""Real clients that lose many responses to joined calls. The sockets alone would lose too few of them."""
+"""Real clients that record, as probes, what becomes of the calls on their WebSockets."""
 
 from __future__ import annotations
 
-import ssl
-from collections.abc import AsyncGenerator
-from contextlib import closing
-from functools import partial
+from collections import Counter
+from collections.abc import Mapping
+from http import HTTPStatus
 from typing import Any
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.client.http.transport import CLOSED, Closed, Response, SendProgress, Transport
+from raftkv.client.http.loop_transport import LoopTransport
+from raftkv.client.http.loop_websockets import LoopWebSockets
+from raftkv.client.http.socket_calls import ClientTransport, Handshake, NeedsRest, SentCall
+from raftkv.client.http.transport import NoReply, NotSent
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.interface import Runtime
-from raftkv.sim.node.server import SimServer
-from raftkv.sim.sharding.group_clusters import Clusters
-from raftkv.sim.world.transport import SimulatedTransport
-from tools.shared_client.workload import has_joined_calls
 
-# This share of the responses to joined calls is lost, as long as the sockets have faults.
-_LOST = 0.25
-
-# For this share of the lost responses, the node has crashed before it could send them.
-_CRASHES = 0.2
-_MAX_DOWN_MS = 1_500.0
+ANSWERED = "call answered on a WebSocket"
 
 
 class SimClient(AsyncClient):
     """The real client, on the simulated sockets."""
 
-    def __init__(self, clusters: Clusters, endpoints: list[str], **options: Any) -> None:
-        self._clusters = clusters
+    def __init__(self, probes: Counter[str], endpoints: list[str], **options: Any) -> None:
+        self._probes = probes
         super().__init__(endpoints, **options)
 
-    def _io(self) -> tuple[Runtime, Transport]:
-        return EventLoopRuntime(), _LosingTransport(self._clusters)
+    def _io(self) -> tuple[Runtime, ClientTransport]:
+        return EventLoopRuntime(), _ObservedTransport(self._probes)
 
 
-class _LosingTransport(SimulatedTransport):
-    def __init__(self, clusters: Clusters) -> None:
+class _ObservedTransport(LoopTransport):
+    def __init__(self, probes: Counter[str]) -> None:
         super().__init__()
-        self._clusters = clusters
-        self._world = clusters.world
+        self._probes = probes
 
-    async def send(
-        self, request: Request, endpoint: str, tls: ssl.SSLContext | None, progress: SendProgress
-    ) -> Response:
-        with closing(await super().send(request, endpoint, tls, progress)) as response:
-            body = await response.read()
-        if has_joined_calls(request, Reply(endpoint, response.status, response.headers, body)):
-            self._world.probes["calls joined"] += 1
-            if self._clusters.sockets.faults is not None and self._world.random.random() < _LOST:
-                self._note_loss(self._server_at(endpoint))
-                raise Closed(CLOSED)
-        return Response(response.status, response.headers, _once(body), lambda: None)
-
-    def _server_at(self, url: str) -> SimServer:
-        group = next(each for each in self._clusters.running if url in each.urls)
-        return list(group.servers.values())[group.urls.index(url)]
-
-    def _note_loss(self, server: SimServer) -> None:
-        """Records that a response of ``server`` is lost. Sometimes a crash is the reason."""
-        world = self._world
-        world.note(f"a response of {server.name} to joined calls is lost")
-        world.probes["response to joined calls lost"] += 1
-        if world.random.random() < _CRASHES:
-            world.probes["leader crashed with joined calls"] += server.leads
-            world.after(0.0, partial(self._crash, server))
-
-    def _crash(self, server: SimServer) -> None:
-        server.kill()
-        self._world.after(self._world.random.uniform(0, _MAX_DOWN_MS), server.start)
+    def websockets(self, handshake: Handshake) -> LoopWebSockets:
+        return _ObservedWebSockets(handshake, self._probes)
 
 
-async def _once(body: bytes) -> AsyncGenerator[bytes]:
-    yield body
+class _ObservedWebSockets(LoopWebSockets):
+    def __init__(self, handshake: Handshake, probes: Counter[str]) -> None:
+        super().__init__(handshake)
+        self._probes = probes
+
+    def send(self, request: Request, target: str, headers: Mapping[str, str]) -> Any:
+        call = super().send(request, target, headers)
+        return call and _ObservedCall(call, request, self._probes)
+
+
+class _ObservedCall:
+    """A ``SentCall`` that counts its fate when it is first closed."""
+
+    def __init__(self, call: SentCall, request: Request, probes: Counter[str]) -> None:
+        self._call, self._request, self._probes = call, request, probes
+        self._is_closed = False
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._call, name)
+
+    def close(self) -> None:
+        if not self._is_closed:
+            self._is_closed = True
+            self._probes.update(_probes_of(self._request, self._call.result))
+        self._call.close()
+
+
+def _probes_of(request: Request, result: Reply | NotSent | NoReply | None) -> list[str]:
+    kind = "lock wait" if request.polls else "write" if request.is_write else "read"
+    if result is None:
+        return [f"{kind} cancelled on a WebSocket"]
+    if isinstance(result, NeedsRest):
+        return ["call handed back to REST"]
+    if not isinstance(result, Reply):
+        return [f"{kind} lost with its WebSocket"]
+    found = [ANSWERED, f"{kind} answered on a WebSocket"]
+    if result.status == HTTPStatus.UNAUTHORIZED:
+        found.append("revoked token refused on a WebSocket")
+    if result.status == HTTPStatus.FORBIDDEN:
+        found.append("call without permission refused on a WebSocket")
+    if "connection" in result.headers:
+        found.append("stopping node answered on a WebSocket")
+    return found

@@ -1,4 +1,4 @@
-"""Simulated stores whose real clients are shared by many tasks, so that they join calls."""
+"""Simulated stores whose real clients are shared by many tasks, whose calls go over WebSockets."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ import pytest
 
 from tests.support.scale import scaled
 from tools.shared_client.run import PROBES, play
+from tools.shared_client.transport import ANSWERED
 
 KINDS = ("open", "secured", "sharded", "sharded and secured")  # by seed
 
@@ -22,7 +23,7 @@ def test_no_seed_fails_and_every_situation_occurs() -> None:
         assert seed < scaled(4) + 100, f"never seen: {[name for name in PROBES if not probes[name]]}"
         done = play(seed)
         assert done.failure is None, f"seed {seed}: {done.failure}\n{done.trace}"
-        assert done.probes["calls joined"], f"seed {seed}, {KINDS[seed % len(KINDS)]}: no calls were joined"
+        assert done.probes[ANSWERED], f"seed {seed}, {KINDS[seed % len(KINDS)]}: no WebSocket was used"
         probes.update(done.probes)
         outcomes.update(done.outcomes)
     assert outcomes.keys() == {"ok", "fail", "unknown", "cancelled"}
