@@ -6,12 +6,12 @@ import asyncio
 from typing import Any
 
 import msgspec
-from aiohttp.web import Response
 
 from raftkv import dashboard
 from raftkv.api.http.origin_check import member_origins
 from raftkv.api.http.parameters import flag, string, text
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Returns, Routes, json_only
 from raftkv.database.auth.permissions import ADMINISTRATOR, KEY_ACTIONS
 from raftkv.database.auth.sessions import Session

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from aiohttp.web import Response
-
 from raftkv.api.http.documents import (
     Document,
     Natural,
@@ -11,6 +9,7 @@ from raftkv.api.http.documents import (
 from raftkv.api.http.formats import MSGPACK
 from raftkv.api.http.parameters import TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Body, Request
+from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, structured
 from raftkv.base.text import over_limit
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly, TooLarge

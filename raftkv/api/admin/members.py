@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Annotated, Literal
 
-from aiohttp.web import Response
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.http.documents import (
@@ -14,7 +13,7 @@ from raftkv.api.http.documents import (
 )
 from raftkv.api.http.parameters import CLUSTER_ERRORS, NODE_ID, TIMEOUT, Errors, flag, node_id
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import json_response
+from raftkv.api.http.response import Response, json_response
 from raftkv.api.http.routes import Routes, fields, json_only
 from raftkv.config import Address
 from raftkv.consensus.types import AddLearner, Change, Move, Promote, Remove

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated, ClassVar
 
-from aiohttp.web import Response
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.admin.users import AccountChange, AccountDeleted, account_name, changed, deleted
 from raftkv.api.http.documents import Document, Schema, described
 from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.rest.key_ranges import SELECTIONS, Keys
 from raftkv.database.auth import account_rows, permissions

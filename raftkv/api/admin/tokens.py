@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from aiohttp.web import Response
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.admin.users import AccountChange, AccountDeleted, AccountName, account_name, changed, deleted
 from raftkv.api.http.documents import Document, Natural, Ttl
 from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, ttl_ms
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.database.auth import account_rows
 from raftkv.database.auth.account_rows import TOKEN_ID

@@ -9,13 +9,13 @@ import re
 from typing import Annotated
 
 import msgspec
-from aiohttp.web import Response
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.http.documents import Document, Natural, described
 from raftkv.api.http.limits import ApiLimits
 from raftkv.api.http.parameters import READ, TIMEOUT, WRITE_ERRORS, Parameter, decoded, text
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.database.auth import account_rows
 from raftkv.database.auth.account_rows import NAME, NAME_FORM

@@ -156,7 +156,7 @@ class Clients:
 
     def last_response(self, error: RaftkvError) -> bytes:
         """Encode an error response for a request that aiohttp doesn't answer. Close the connection next."""
-        response = problem(error)
+        response = problem(error).over_http()
         assert isinstance(response.body, bytes)
         headers = {**response.headers, **self.common_headers, "Date": formatdate(usegmt=True)}
         headers |= {"Content-Length": str(len(response.body)), "Connection": "close"}

@@ -14,7 +14,7 @@ from raftkv.api.http.allowance import Allowance
 from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.budget import ByteBudget
 from raftkv.api.http.connection import Connection
-from raftkv.api.http.response import Headers
+from raftkv.api.http.response import AnyResponse, Headers
 from raftkv.base.cluster_id import FORWARDED
 from raftkv.base.packed_headers import OFFERS_SOCKET, PREFER, is_preferred, pack
 from raftkv.database.large_requests import TimeSlice
@@ -85,7 +85,7 @@ class Exchange:
 
     # -- the response --------------------------------------------------------------------------------------
 
-    def in_pieces(self, headers: Headers, pieces: list[bytes]) -> web.StreamResponse:
+    def in_pieces(self, headers: Headers, pieces: list[bytes]) -> AnyResponse:
         """Return a response whose body is too large to be joined at once. ``send`` writes the pieces."""
         response = web.StreamResponse(headers=headers)
         response.content_length = sum(map(len, pieces))

@@ -49,17 +49,28 @@ def with_text(value: Any) -> Any:
     """
     if type(value) is list:
         return _decoded_in_bulk(value) or [with_text(each) for each in value]
-    if not isinstance(value, Struct) or not _may_have_bytes(value.__class__):
+    if not (names := _fields_to_convert(value.__class__)):
         return value
-    fields: dict[str, Any] = {}
-    for name, each in msgspec.structs.asdict(value).items():
-        if type(each) in _SCALARS:
-            fields[name] = each
-        elif type(each) is bytes:
-            fields |= text_or_base64(name, each)
-        elif each is not UNSET:
+    fields = msgspec.structs.asdict(value)
+    for name in names:
+        each = fields[name]
+        if type(each) is bytes:
+            if name in (found := text_or_base64(name, each)):
+                fields[name] = found[name]
+            else:
+                fields = _replaced(fields, name, found)
+        elif each is UNSET:
+            del fields[name]
+        elif type(each) not in _SCALARS:
             fields[name] = with_text(each)
     return fields
+
+
+def _replaced(fields: dict[str, Any], name: str, others: dict[str, Any]) -> dict[str, Any]:
+    """Return ``fields`` with ``others`` in the place of the field ``name``."""
+    pairs = list(fields.items())
+    at = list(fields).index(name)
+    return dict([*pairs[:at], *others.items(), *pairs[at + 1 :]])
 
 
 def _decoded_in_bulk(documents: list[Any]) -> list[Any] | None:

@@ -28,7 +28,7 @@ from ipaddress import AddressValueError, IPv4Address
 from aiohttp import HttpVersion11, web
 from multidict import MultiMapping
 
-from raftkv.api.http.response import Headers
+from raftkv.api.http.response import Headers, Response
 from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.dashboard import origins_of
 from raftkv.database import Database, NodeDatabase
@@ -155,14 +155,14 @@ class OriginCheck:
             "Vary": "Origin",
         }
 
-    def preflight(self, headers: MultiMapping[str]) -> web.Response:
+    def preflight(self, headers: MultiMapping[str]) -> Response:
         """The response to a browser that checks if it may send a page's request (Fetch section 3.2.2)."""
         allowed = {"Access-Control-Allow-Methods": _METHODS, "Access-Control-Max-Age": str(_PREFLIGHT_S)}
         if names := headers.get("Access-Control-Request-Headers"):
             allowed["Access-Control-Allow-Headers"] = names
         if "Access-Control-Request-Private-Network" in headers:
             allowed["Access-Control-Allow-Private-Network"] = "true"
-        return web.Response(headers=allowed if self._is_allowed(headers.get("Origin")) else {})
+        return Response(headers=allowed if self._is_allowed(headers.get("Origin")) else {})
 
 
 def member_origins(database: Database) -> set[str]:

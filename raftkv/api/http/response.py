@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from http import HTTPStatus
-from typing import Annotated, Any
+from typing import Annotated, Any, ClassVar
 
 import msgspec
-from aiohttp.web import Response
+from aiohttp import web
 from msgspec import UNSET, Struct, UnsetType
 
 from raftkv.api.http.documents import Document, ErrorCode, LeaseId, Natural, described
@@ -24,6 +24,39 @@ Headers = dict[str, str]
 """Headers by name. The dict is case-sensitive, so each name must always be spelled the same way."""
 
 CHALLENGE = 'Bearer realm="raftkv", Basic realm="raftkv", charset="UTF-8"'
+
+
+class Response(Struct, kw_only=True):
+    """A complete response as plain data, which HTTP or a WebSocket can carry.
+
+    Its other members are those that it shares with aiohttp's streams.
+    """
+
+    status: int = 200
+    headers: Headers = {}
+    body: bytes | None = None
+
+    # Whether the connection is closed after this response.
+    is_last: bool = False
+
+    # Nothing of it has been sent.
+    prepared: ClassVar[bool] = False
+
+    @property
+    def content_length(self) -> int:
+        return len(self.body or b"")
+
+    def force_close(self) -> None:
+        self.is_last = True
+
+    def over_http(self) -> web.Response:
+        response = web.Response(status=self.status, headers=self.headers, body=self.body)
+        if self.is_last:
+            response.force_close()
+        return response
+
+
+AnyResponse = Response | web.StreamResponse
 
 
 def common_headers(

@@ -18,16 +18,15 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from aiohttp import web
 from msgspec import Struct
 
 from raftkv.api.http.documents import Document, Schema
 from raftkv.api.http.formats import JSON, MSGPACK
 from raftkv.api.http.parameters import REDIRECT, Errors, Parameter
 from raftkv.api.http.request import Body, Request, Signature
-from raftkv.api.http.response import KEY_PATH, KEY_ROUTE
+from raftkv.api.http.response import KEY_PATH, KEY_ROUTE, AnyResponse
 
-Handler = Callable[[Request], Awaitable[web.StreamResponse]]
+Handler = Callable[[Request], Awaitable[AnyResponse]]
 
 ServedBy = Literal["store", "home_cluster", "own_cluster"]
 """Which group of a sharded store answers a route.

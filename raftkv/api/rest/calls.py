@@ -20,7 +20,6 @@ from time import perf_counter
 from typing import Annotated, Any, ClassVar
 from urllib.parse import quote, urlencode
 
-from aiohttp.web import StreamResponse
 from msgspec import UNSET, Meta, UnsetType
 
 from raftkv.api.http.admission import count_request
@@ -37,7 +36,7 @@ from raftkv.api.http.documents import (
 )
 from raftkv.api.http.parameters import IDEMPOTENCY_KEY, MAX_REVISION, READ
 from raftkv.api.http.request import Request
-from raftkv.api.http.response import KEY_PATH, KEY_ROUTE, Problem, problem_fields
+from raftkv.api.http.response import KEY_PATH, KEY_ROUTE, AnyResponse, Problem, problem_fields
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.rest.conditions import condition_of
 from raftkv.api.rest.key_ranges import OneKey
@@ -131,7 +130,7 @@ _ROUTES = {
     returns=structured("The result or the error of each call, in order", CallOutcomes),
     may_only_read=True,
 )
-async def answer_calls(request: Request) -> StreamResponse:
+async def answer_calls(request: Request) -> AnyResponse:
     """Answer many independent calls, each as if it were a request of its own.
 
     The parameters for reads apply to each `get`. The header `Idempotency-Key` is rejected, because each write

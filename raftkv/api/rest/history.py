@@ -6,7 +6,6 @@ import asyncio
 from typing import Annotated, Literal
 
 import msgspec
-from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.http.allowance import PAGE_BYTES
@@ -25,6 +24,7 @@ from raftkv.api.http.parameters import (
     parse_key,
 )
 from raftkv.api.http.request import Body, Request
+from raftkv.api.http.response import AnyResponse, Response
 from raftkv.api.http.routes import Returns, Routes, structured
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.rollback import RolledBack, differs, roll_back, skip_reason
@@ -170,7 +170,7 @@ def _keys(request: Request) -> tuple[bytes, bytes | None]:
     returns=structured("A page of versions", KeyHistory),
     errors=HISTORY_ERRORS,
 )
-async def list_versions(request: Request) -> StreamResponse:
+async def list_versions(request: Request) -> AnyResponse:
     """List the versions of a key, with their times and users.
 
     Requires `key`. The key may have been deleted.
@@ -228,7 +228,7 @@ async def list_deleted_keys(request: Request) -> Response:
     *(_KEY, *RANGE, _FROM, _TO, _DIFF_LIMIT, _KEYS_ONLY, CURSOR, TIMEOUT),
     returns=structured("A page of differences", Differences),
 )
-async def list_differences(request: Request) -> StreamResponse:
+async def list_differences(request: Request) -> AnyResponse:
     """List the keys that differ between two moments. It is also the preview of a rollback.
 
     Requires `key`, `prefix`, `start` or `end`.

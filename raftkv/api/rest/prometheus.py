@@ -14,12 +14,12 @@ from heapq import merge
 from typing import Any
 
 import msgspec
-from aiohttp import web
 
 from raftkv.api.http.allowance import ITEM_BYTES
 from raftkv.api.http.documents import Document
 from raftkv.api.http.parameters import READ, SERVICE_NAME
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import AnyResponse
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.rest.pages import read_page
 from raftkv.api.rest.services import StoredInstance
@@ -49,7 +49,7 @@ _GROUPS = structured("A target for each running instance", {"type": "array", "it
 
 
 @routes.add("GET /v1/prometheus/services", *READ, returns=_GROUPS)
-async def list_all_targets(request: Request) -> web.StreamResponse:
+async def list_all_targets(request: Request) -> AnyResponse:
     """List the instances of all services for Prometheus' `http_sd_configs`."""
 
     async def read() -> tuple[list[TargetGroup], int]:
@@ -67,7 +67,7 @@ async def list_all_targets(request: Request) -> web.StreamResponse:
 
 
 @routes.add("GET /v1/prometheus/services/{name}", SERVICE_NAME, *READ, returns=_GROUPS)
-async def list_targets(request: Request) -> web.StreamResponse:
+async def list_targets(request: Request) -> AnyResponse:
     """List the instances of one service for Prometheus' `http_sd_configs`."""
     await request.refresh()
     entries = request.database.locks.entries(LockId(SERVICE, request[SERVICE_NAME]))
@@ -101,5 +101,5 @@ def _meta_labels(meta: object) -> Iterable[tuple[str, str]]:
             yield f"meta_{_NOT_IN_LABEL_NAMES.sub('_', name)}", text
 
 
-async def _respond(request: Request, groups: list[TargetGroup], revision: int) -> web.StreamResponse:
+async def _respond(request: Request, groups: list[TargetGroup], revision: int) -> AnyResponse:
     return await request.respond_large(groups, revision, ITEM_BYTES * len(groups))

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import Annotated, Any, NamedTuple
 
-from aiohttp.web import Response, StreamResponse
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.http.allowance import PAGE_BYTES
@@ -35,6 +34,7 @@ from raftkv.api.http.parameters import (
     text,
 )
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import AnyResponse, Response
 from raftkv.api.http.routes import Routes, structured
 from raftkv.api.rest.key_ranges import key_range
 from raftkv.api.rest.pages import read_page
@@ -136,7 +136,7 @@ class DeletedPage(Deleted):
     *READ,
     returns=structured("A page of keys", Page),
 )
-async def list_keys(request: Request) -> StreamResponse:
+async def list_keys(request: Request) -> AnyResponse:
     """List keys in order. All pages show the same revision.
 
     Select keys with `prefix`, or `start` and `end`. Default: all keys.

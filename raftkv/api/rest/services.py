@@ -8,7 +8,6 @@ from heapq import merge
 from typing import Annotated, Any
 
 import msgspec
-from aiohttp import web
 from msgspec import Meta, Struct
 
 from raftkv.api.http.allowance import ITEM_BYTES
@@ -16,6 +15,7 @@ from raftkv.api.http.documents import Deleted, Document, LeaseId, Natural, descr
 from raftkv.api.http.formats import IN_JSON, Form
 from raftkv.api.http.parameters import INSTANCE_ID, READ, SERVICE_NAME, WRITE, flag, parse_name
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import AnyResponse, Response
 from raftkv.api.http.routes import Routes, fields, structured
 from raftkv.api.http.streams import States, open_watch, states, stream
 from raftkv.api.rest.locks import Leased
@@ -100,7 +100,7 @@ _EVENTS = states("instances", InstancesEvent)
 
 
 @routes.add("GET /v1/services", *READ, returns=structured("The services", Services))
-async def list_services(request: Request) -> web.Response:
+async def list_services(request: Request) -> Response:
     """List services that have instances."""
 
     async def read() -> tuple[list[bytes], int]:
@@ -122,7 +122,7 @@ async def list_services(request: Request) -> web.Response:
     *READ,
     returns=replace(_LISTED, content={**_LISTED.content, **_EVENTS}),
 )
-async def list_instances(request: Request) -> web.StreamResponse:
+async def list_instances(request: Request) -> AnyResponse:
     """List the instances of a service."""
     await request.refresh()
     service = LockId(SERVICE, request[SERVICE_NAME])
@@ -149,7 +149,7 @@ async def list_instances(request: Request) -> web.StreamResponse:
     returns=structured("Registered", Registered, status=201),
     errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly),
 )
-async def register_instance(request: Request) -> web.Response:
+async def register_instance(request: Request) -> Response:
     """Register an instance, or replace the one with the same id."""
     body = await request.document(Registration)
     lease, ttl_ms = body.lease_or_ttl()
@@ -176,7 +176,7 @@ async def register_instance(request: Request) -> web.Response:
     *WRITE,
     returns=structured("`deleted` is 1, or 0 if the instance didn't exist", Deleted),
 )
-async def deregister_instance(request: Request) -> web.Response:
+async def deregister_instance(request: Request) -> Response:
     """Remove an instance."""
     command = Delete(LockId(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]))
     result: DeleteResult = await request.database.execute(command, **request.write_options)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from aiohttp import web
 
 from raftkv.api.http.request import Request
+from raftkv.api.http.response import AnyResponse
 from raftkv.api.http.routes import Returns, Routes
 from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, PATH
 from raftkv.errors import BadRequest
@@ -19,7 +20,7 @@ _NO_LIMIT = 1 << 62
 
 
 @routes.add(f"GET {PATH}", returns=Returns("The connection is a WebSocket now", {}, status=101))
-async def open_socket(request: Request) -> web.StreamResponse:
+async def open_socket(request: Request) -> AnyResponse:
     """Open a WebSocket that carries requests for keys, transactions, leases and locks.
 
     The Python clients use it, because it is faster. It offers nothing that ordinary requests don't.

@@ -14,15 +14,13 @@ from base64 import b64encode
 from collections.abc import Awaitable
 from hashlib import md5
 
-from aiohttp.web import Response
-
 from raftkv.api.http.documents import (
     Schema,
 )
 from raftkv.api.http.formats import JSON
 from raftkv.api.http.parameters import STATE_NAME, TIMEOUT, WRITE_ERRORS, string, text
 from raftkv.api.http.request import Body, Request, check_encoding
-from raftkv.api.http.response import content_headers
+from raftkv.api.http.response import Response, content_headers
 from raftkv.api.http.routes import Returns, Routes
 from raftkv.database.terraform import MAX_PARTS, PART_BYTES, Locked, TerraformState, is_lock
 from raftkv.errors import BadRequest, DiskFull, NotFound, NotHolder, QuotaExceeded

@@ -16,8 +16,8 @@ from raftkv.base.socket_messages import Call
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.http.connecting import CONNECT_S
 from raftkv.client.http.limits import MAX_REQUESTS
-from raftkv.client.http.socket_calls import REFUSED_S, Handshake
-from raftkv.client.http.sockets import CHECK_S, Connection
+from raftkv.client.http.socket_calls import REFUSED_S, TICK_S, Handshake
+from raftkv.client.http.sockets import Connection
 from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
 from raftkv.client.http.websocket import WebSocket
 from raftkv.client.requests import Reply, Request
@@ -53,12 +53,10 @@ class _Socket:
         call = Call(self._number, request.method, target, headers, request.body or b"")  # type: ignore[arg-type]
         self._connection.send(self.websocket.encode((call,)))
 
-    async def wait_briefly(self) -> None:
-        self._read(min(current_waiter.get().check(), CHECK_S))
-
-    async def wait(self) -> None:
-        while self.result is None:
-            await self.wait_briefly()
+    async def wait(self, until: float = inf) -> None:
+        waiter = current_waiter.get()
+        while self.result is None and time.monotonic() < until:
+            self._read(min(waiter.check(), TICK_S))
 
     def close(self) -> None:
         """Ends the call. Without an answer, the socket is closed, which also ends a wait at the node."""

@@ -24,7 +24,7 @@ from urllib.parse import urlsplit
 from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, Call
 from raftkv.client.forks import disconnect, notice_fork, notify_after_fork
 from raftkv.client.http.connecting import CONNECT_S
-from raftkv.client.http.socket_calls import BRIEF_S, MAX_CALL_BYTES, REFUSED_S, Handshake, NeedsRest
+from raftkv.client.http.socket_calls import MAX_CALL_BYTES, REFUSED_S, TICK_S, Handshake, NeedsRest
 from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
 from raftkv.client.http.websocket import WebSocket
 from raftkv.client.requests import Reply, Request
@@ -47,7 +47,7 @@ class _LoopCall:
 
     result: Reply | NotSent | NoReply | None = None
     has_left = False
-    _is_brief = False
+    waits_until = inf
     _woken: asyncio.Future[None] | None = None
 
     def __init__(self, socket: _Socket, call: Call, *, polls: bool) -> None:
@@ -55,24 +55,17 @@ class _LoopCall:
         self.polls = polls
         self._socket = socket
 
-    async def wait_briefly(self) -> None:
-        self._is_brief = True
-        self._woken = self._socket.loop.create_future()
-        await self._woken
+    def wait(self, until: float = inf) -> asyncio.Future[None]:
+        self.waits_until = until
+        woken = self._woken = self._socket.loop.create_future()
+        if self.result is not None:
+            woken.set_result(None)
+        return woken
 
-    async def wait(self) -> None:
-        self._is_brief = False
-        if self.result is None:
-            self._woken = self._socket.loop.create_future()
-            await self._woken
-
-    def end(self, result: Reply | NotSent | NoReply) -> None:
+    def end(self, result: Reply | NotSent | NoReply | None) -> None:
+        """Ends the wait, and with a ``result`` also the call."""
         self.result = result
         if self._woken is not None and not self._woken.done():
-            self._woken.set_result(None)
-
-    def end_brief_wait(self) -> None:
-        if self._is_brief and self._woken is not None and not self._woken.done():
             self._woken.set_result(None)
 
     def close(self) -> None:
@@ -154,7 +147,7 @@ class _Socket(asyncio.Protocol):
         elif self._sending is None:
             self._sending = self.loop.call_soon(self._send_now)
         if self._waking is None:
-            self._waking = self.loop.call_later(BRIEF_S / 2, self._wake, number)
+            self._waking = self.loop.call_later(TICK_S, self._wake)
         return call
 
     def cancel(self, call: _LoopCall) -> None:
@@ -189,14 +182,15 @@ class _Socket(asyncio.Protocol):
             if is_answer_due:
                 self.usable_until = min(self.usable_until, self.loop.time() + SILENT_S)
 
-    def _wake(self, last: int) -> None:
-        """Ends the brief waits of the calls up to number ``last``, which have waited since the last time."""
-        for number, call in self._calls.items():
-            if number > last:
-                self._waking = self.loop.call_later(BRIEF_S / 2, self._wake, self._number)
-                return
-            call.end_brief_wait()
-        self._waking = None
+    def _wake(self) -> None:
+        """Ends the waits that are over. One timer does that for all calls."""
+        now, self._waking = self.loop.time(), None
+        for call in self._calls.values():
+            if call.waits_until <= now:
+                call.waits_until = inf
+                call.end(None)
+            elif call.waits_until < inf and self._waking is None:
+                self._waking = self.loop.call_later(TICK_S, self._wake)
 
     # -- the end -------------------------------------------------------------------------------------------
 

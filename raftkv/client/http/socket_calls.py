@@ -15,7 +15,7 @@ from __future__ import annotations
 
 import ssl
 import sys
-from collections.abc import Mapping
+from collections.abc import Awaitable, Mapping
 from math import inf
 from typing import NamedTuple, Protocol
 
@@ -34,8 +34,8 @@ IDEMPOTENCY_KEY = "Idempotency-Key"
 # The path, the query, the headers and the body of a call may together have this size.
 MAX_CALL_BYTES = 16 << 10
 
-# ``SentCall.wait_briefly`` takes at most this long.
-BRIEF_S = 0.1
+# A call notices this soon that its first wait is over.
+TICK_S = 0.05
 
 # After a socket has failed to open, the next attempt follows after this time.
 REFUSED_S = 60.0
@@ -68,11 +68,8 @@ class SentCall(Protocol):
         """Whether the node may have received the call."""
         ...
 
-    async def wait_briefly(self) -> None:
-        """Waits until the call has ended, but for at most ``BRIEF_S``. This needs no timer of its own."""
-
-    async def wait(self) -> None:
-        """Waits until the call has ended."""
+    def wait(self, until: float = inf) -> Awaitable[None]:
+        """Waits until the call has ended, or for up to ``TICK_S`` beyond ``until``. This needs no timer."""
 
     def close(self) -> None: ...
 

@@ -54,7 +54,7 @@ class Gateway:
             exchange.error = status = status_of(error)
             return _failure(status)
         if http.method == "OPTIONS":
-            return self._origin_check.preflight(http.headers)
+            return self._origin_check.preflight(http.headers).over_http()
         if path in ("/version", "/health"):
             exchange.record.is_written = True
             return await self._probe(http) if http.method in ("GET", "HEAD") else _plain(405, Allow="GET")
