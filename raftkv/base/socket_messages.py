@@ -22,9 +22,15 @@ USE_REST = 0
 CANCELLED = 499
 """The status of a call whose wait was cancelled."""
 
+# These are the values that HTTP carries unchanged. A call's headers may be forwarded to another group.
+_HeaderValue = Annotated[str, Meta(pattern=r"\A(?! )[ -~]*(?<! )\Z", max_length=16 << 10)]
+
 
 class Hello(Struct):
-    """The node's first message. At most ``max_calls`` calls of this socket may be without an answer."""
+    """The node's first message. At most ``max_calls`` calls of this socket may be without an answer.
+
+    A message may list twice as many calls and numbers.
+    """
 
     max_calls: Annotated[int, Meta(ge=1)]
 
@@ -37,8 +43,8 @@ class Call(Struct, array_like=True, gc=False):
 
     number: int
     method: Literal["GET", "PUT", "POST", "DELETE"]
-    target: Annotated[str, Meta(pattern=r'\A/[!-"$-~]*\Z')]
-    headers: dict[Literal["Accept", "Content-Type", "Idempotency-Key"], str]
+    target: Annotated[str, Meta(pattern=r'\A/[!-"$-~]*\Z', max_length=32 << 10)]
+    headers: dict[Literal["Accept", "Content-Type", "Idempotency-Key"], _HeaderValue]
     body: bytes
 
 

@@ -25,6 +25,8 @@ from raftkv.errors import Overloaded
 from raftkv.kv.store.fair_share import NO_USER
 
 SMALL_BYTES = 128 << 10
+# A call on a WebSocket reserves a larger answer than this, because one socket has many calls.
+TINY_BYTES = 4 << 10
 # A page of a list has this much of keys and values.
 PAGE_BYTES = 4 << 20
 # A key in a response takes this much memory, besides its own bytes.

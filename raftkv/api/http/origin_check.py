@@ -80,7 +80,7 @@ class OriginCheck:
         is_absolute = not http.raw_path.startswith(("/", "*"))
         host = http.url.raw_authority if is_absolute else hosts[0] if hosts else ""
         self._check_host(host)
-        if _is_cross_site(headers, host) and not (self._is_allowed(headers.get("Origin")) or _is_link(http)):
+        if is_cross_site(headers, host) and not (self._is_allowed(headers.get("Origin")) or _is_link(http)):
             raise _cross_site(headers.get("Origin"))
         if FORWARDED in headers or RECEIVER in headers:
             self._check_groups(headers)
@@ -186,7 +186,7 @@ def is_of_page(headers: MultiMapping[str]) -> bool:
     return "Origin" in headers or any(name.lower().startswith("sec-fetch-") for name in headers)
 
 
-def _is_cross_site(headers: MultiMapping[str], host: str) -> bool:
+def is_cross_site(headers: MultiMapping[str], host: str) -> bool:
     """Whether a page of another origin sent the request.
 
     NB: ``same-site`` counts as cross-site. It means another port or subdomain, and thus another program.

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from raftkv.api.http.origin_check import is_cross_site
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse
 from raftkv.api.http.routes import Returns, Routes
 from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, PATH
-from raftkv.errors import BadRequest
+from raftkv.errors import BadRequest, CrossSite
 
 routes = Routes("nodes", served_by="own_cluster")
 
@@ -29,6 +30,10 @@ async def open_socket(request: Request) -> AnyResponse:
         raise BadRequest(
             "this node accepts no calls over a WebSocket (--no-websocket): send ordinary requests"
         )
+
+    # Browsers add the user's cookies, password and certificate to a handshake, whatever CORS allows.
+    if is_cross_site(request.headers, request.http.host):
+        raise CrossSite("web pages of other sites can't open a WebSocket here: send ordinary requests")
     socket = web.WebSocketResponse(
         timeout=_CLOSING_S,
         autoping=False,
@@ -36,9 +41,16 @@ async def open_socket(request: Request) -> AnyResponse:
         max_msg_size=MAX_MESSAGE_BYTES,
         writer_limit=_NO_LIMIT,
     )
-    if request.exchange.method != "GET" or request.is_forwarded or not socket.can_prepare(request.http):
+    if request.is_forwarded or not _is_handshake(request.http, socket):
         raise BadRequest(
-            f"{PATH} needs the handshake of a WebSocket (RFC 6455). A proxy must pass on the headers "
-            "Upgrade and Connection"
+            f"{PATH} needs the handshake of a WebSocket (RFC 6455), without a subprotocol. A proxy must pass "
+            "on the headers Upgrade and Connection"
         )
     return socket
+
+
+def _is_handshake(http: web.BaseRequest, socket: web.WebSocketResponse) -> bool:
+    # aiohttp would log an unknown subprotocol, in which some clients send their token.
+    if http.method != "GET" or http.body_exists or "Sec-WebSocket-Protocol" in http.headers:
+        return False
+    return http.headers.get("Sec-WebSocket-Key", "").isascii() and socket.can_prepare(http).ok
