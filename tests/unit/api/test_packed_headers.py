@@ -24,7 +24,7 @@ def test_a_read_says_the_same_in_one_header_and_is_not_stored(client: Connection
     assert (packed.status, packed.body) == (plain.status, plain.body)
     assert set(packed.headers) == STANDARD | {"cache-control", "raftkv-packed"}
     assert packed.headers["cache-control"] == "no-store"
-    assert own_headers(packed) == own_headers(plain)
+    assert own_headers(packed) == own_headers(plain) | {"raftkv-socket": "true"}
     assert {"raftkv-cluster", "raftkv-members", "raftkv-revision"} <= set(plain.headers)
 
 

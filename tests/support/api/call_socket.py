@@ -1,0 +1,88 @@
+"""A minimal client of ``/v1/socket``, which can also send what the real clients wouldn't."""
+
+from __future__ import annotations
+
+from collections import deque
+from contextlib import suppress
+from itertools import count
+from typing import Any
+
+import msgspec
+from websockets.frames import Frame, Opcode
+from websockets.protocol import Protocol, Side
+
+from raftkv.base.socket_messages import PATH, Answer, Hello
+from tests.support.api.client import Connection, Headers, Reply
+from tests.support.api.node import RestNode
+
+HANDSHAKE = {
+    "Connection": "Upgrade",
+    "Upgrade": "websocket",
+    "Sec-WebSocket-Version": "13",
+    "Sec-WebSocket-Key": "AAAAAAAAAAAAAAAAAAAAAA==",
+}
+
+
+class Socket(Connection):
+    """An open socket. ``credentials`` are headers of its handshake. ``protocol`` can send any frame."""
+
+    def __init__(self, node: RestNode, credentials: Headers = ()) -> None:
+        super().__init__(node)
+        opened = self.request("GET", PATH, [*HANDSHAKE.items(), *credentials])
+        assert opened.status == 101, opened
+        self.protocol = Protocol(Side.CLIENT, max_size=None)
+        self._numbers = count(1)
+        self._frames: deque[Any] = deque()
+        self._replies: dict[int, Reply] = {}
+        self.max_calls = msgspec.msgpack.decode(self.frame().data, type=Hello).max_calls
+
+    def flush(self) -> None:
+        """Send the frames that ``protocol`` has been given."""
+        self.send(b"".join(self.protocol.data_to_send()))
+
+    def send_message(self, message: object) -> None:
+        self.protocol.send_binary(msgspec.msgpack.encode(message))
+        self.flush()
+
+    def begin(self, method: str, target: str, headers: Headers = (), body: bytes | None = None) -> int:
+        """Send a call, and return its number."""
+        number = next(self._numbers)
+        self.send_message([(number, method, target, dict(headers), body or b"")])
+        return number
+
+    def begin_many(self, times: int, method: str, target: str, body: bytes = b"") -> list[int]:
+        """Send equal calls in one message, and return their numbers."""
+        numbers = [next(self._numbers) for _ in range(times)]
+        self.send_message([(number, method, target, {}, body) for number in numbers])
+        return numbers
+
+    def call(self, method: str, target: str, headers: Headers = (), body: bytes | None = None) -> Reply:
+        return self.answer(self.begin(method, target, headers, body))
+
+    def answer(self, number: int) -> Reply:
+        while number not in self._replies:
+            frame = self.frame()
+            assert frame.opcode is Opcode.BINARY, frame
+            for each in msgspec.msgpack.decode(frame.data, type=list[Answer]):
+                assert each.number not in self._replies
+                self._replies[each.number] = Reply(each.status, each.headers, each.body)
+        return self._replies.pop(number)
+
+    def frame(self) -> Frame:
+        """Return the next frame. Raises ``EOFError`` if the node has closed the connection."""
+        while not self._frames:
+            data = self._file.read1()
+            if not data:
+                raise EOFError
+            self.protocol.receive_data(data)
+            self._frames += self.protocol.events_received()
+        frame: Frame = self._frames.popleft()
+        return frame
+
+    def closing(self) -> tuple[int, str] | None:
+        """Wait until the node closes the connection. Return the code and the reason, if it has sent them."""
+        with suppress(EOFError, ConnectionResetError):
+            while True:
+                self.frame()
+        close = self.protocol.close_rcvd
+        return None if close is None else (close.code, close.reason)

@@ -1,0 +1,85 @@
+"""The clients of other libraries use the WebSocket of a real node, with TLS and client certificates."""
+
+from __future__ import annotations
+
+import ssl
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import aiohttp
+import msgspec
+import pytest
+from websockets.asyncio.client import connect
+from websockets.exceptions import ConnectionClosed, InvalidStatus
+
+from raftkv import Node
+from raftkv.base.socket_messages import PATH, Answer
+from raftkv.config import Address
+from raftkv.launcher import free_ports
+from tests.support.certificates import user_files
+from tests.support.server.embedded import put, requiring, role
+from tests.support.waiting import DEADLINE_S
+
+encode = msgspec.msgpack.encode
+decode = msgspec.msgpack.Decoder(list[Answer]).decode
+
+
+@pytest.fixture
+async def node(tmp_path: Path) -> AsyncIterator[Node]:
+    (token := tmp_path / "root.token").write_text("0" * 64)
+    (port,) = free_ports(1)
+    (config,) = requiring(tmp_path, root_token_file=token, metrics_listen=Address("127.0.0.1", port))
+    async with Node(config) as started, started.client(timeout=DEADLINE_S) as client:
+        await client.ready(timeout=DEADLINE_S)
+        await put(client, "/v1/roles/app", role("app/"))
+        await put(client, "/v1/users/alice", {"roles": ["app"]})
+        yield started
+
+
+def context(*, has_certificate: bool = True) -> ssl.SSLContext:
+    ca, cert, key = user_files()
+    made = ssl.create_default_context(cafile=ca)
+    if has_certificate:
+        made.load_cert_chain(cert, key)
+    return made
+
+
+def socket_url(node: Node) -> str:
+    return node.url.replace("https", "wss") + PATH
+
+
+async def test_the_client_of_aiohttp_has_the_rights_of_its_certificate(node: Node) -> None:
+    async with (
+        aiohttp.ClientSession() as session,
+        session.ws_connect(socket_url(node), ssl=context()) as socket,
+    ):
+        assert msgspec.msgpack.decode(await socket.receive_bytes()) == {"max_calls": 256}
+        for key, status in (("app/k", 201), ("other", 403)):
+            await socket.send_bytes(encode([(1, "PUT", f"/v1/kv/{key}", {}, b"v")]))
+            assert decode(await socket.receive_bytes())[0].status == status
+    assert socket.close_code == 1000
+
+
+async def test_the_client_of_websockets_gets_pongs_answers_and_errors(node: Node) -> None:
+    async with connect(socket_url(node), ssl=context(), proxy=None, open_timeout=DEADLINE_S) as socket:
+        await socket.recv()
+        await (await socket.ping())
+        await socket.send(encode([(1, "GET", "/v1/kv/app/k", {}, b"")]))
+        assert decode(await socket.recv(decode=False))[0].status == 404
+        await socket.send("text")
+        with pytest.raises(ConnectionClosed, match="must be binary"):
+            await socket.recv()
+
+
+async def test_a_socket_needs_a_certificate_even_with_a_token(node: Node) -> None:
+    token = {"Authorization": f"Bearer {'0' * 64}"}
+    tls = context(has_certificate=False)
+    with pytest.raises(InvalidStatus, match="401"):
+        await connect(
+            socket_url(node), ssl=tls, additional_headers=token, proxy=None, open_timeout=DEADLINE_S
+        )
+
+
+async def test_the_metrics_port_has_no_socket(node: Node) -> None:
+    with pytest.raises(InvalidStatus, match="404"):
+        await connect(f"ws://{node._config.metrics_listen}{PATH}", proxy=None, open_timeout=DEADLINE_S)

@@ -1,0 +1,241 @@
+"""A WebSocket stays within the limits of its node, whatever its client sends or fails to read."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import closing
+from dataclasses import replace
+
+import msgspec
+import pytest
+from aiohttp import web
+
+from raftkv.api.http.call_socket import MAX_CALLS
+from raftkv.base.socket_messages import MAX_MESSAGE_BYTES, USE_REST
+from tests.support.api.barriers import HeldBarriers
+from tests.support.api.call_socket import Socket
+from tests.support.api.client import Connection
+from tests.support.api.groups import Groups
+from tests.support.api.hold import Hold
+from tests.support.api.node import LIMITS, RestNode
+from tests.support.virtual_time import MemoryLoop
+
+GET = (1, "GET", "/v1/kv/k", {}, b"")
+TTL = b'{"ttl": "1h"}'
+VALUE = b"x" * (100 << 10)
+
+INVALID = {
+    "no list": ({}, "isn't a list of calls"),
+    "a short call": ([GET[:2]], "isn't a list of calls"),
+    "another method": ([(1, "HEAD", *GET[2:])], "'HEAD'"),
+    "a fragment": ([(1, "GET", "/v1/kv/k#1", {}, b"")], "isn't a list of calls"),
+    "a long target": ([(1, "GET", "/" * 40_000, {}, b"")], "length <= 32768"),
+    "credentials": ([(*GET[:3], {"Authorization": "Bearer a"}, b"")], "'Authorization'"),
+    "two lines in a header": ([(*GET[:3], {"Accept": "a\nb"}, b"")], "isn't a list of calls"),
+    "a padded header": ([(*GET[:3], {"Idempotency-Key": "a "}, b"")], "isn't a list of calls"),
+    "too many items": ([7] * (2 * MAX_CALLS + 1), f"length <= {2 * MAX_CALLS}"),
+    "a number in use": ([GET, GET], "the number 1 belongs to a call in progress"),
+}
+
+
+@pytest.mark.parametrize("name", INVALID)
+def test_an_invalid_message_closes_the_socket_with_a_reason(node: RestNode, name: str) -> None:
+    message, expected = INVALID[name]
+    with Socket(node) as socket:
+        socket.send_message(message)
+        code, reason = socket.closing() or (0, "")
+    assert (code, expected in reason) == (1003, True), reason
+    assert node.is_idle
+    assert "internal" not in node.service.histograms.errors
+
+
+def test_text_is_refused(node: RestNode) -> None:
+    with Socket(node) as socket:
+        socket.protocol.send_text(b"[]")
+        socket.flush()
+        assert socket.closing() == (1003, "messages must be binary, in msgpack")
+
+
+def test_a_message_may_have_fragments_but_only_up_to_its_limit(node: RestNode) -> None:
+    with Socket(node) as socket:
+        first, *rest = msgspec.msgpack.encode([GET])
+        socket.protocol.send_binary(bytes([first]), fin=False)
+        socket.protocol.send_continuation(bytes(rest), fin=True)
+        socket.protocol.send_binary(b"", fin=False)
+        socket.flush()
+        assert socket.answer(1).status == 404
+        for _ in range(4):
+            socket.protocol.send_continuation(bytes(MAX_MESSAGE_BYTES // 4), fin=False)
+        socket.flush()
+        assert socket.closing() == (1009, "")
+
+
+@pytest.mark.parametrize("kind", ["pings", "cancellations"])
+def test_a_flood_lets_other_work_run(node: RestNode, monkeypatch: pytest.MonkeyPatch, kind: str) -> None:
+    received = longest = total = 0
+    receive = web.WebSocketResponse.receive
+
+    def next_pass() -> None:
+        nonlocal received
+        received = 0
+
+    async def counted(socket: web.WebSocketResponse) -> object:
+        nonlocal received, longest, total
+        message = await receive(socket)
+        asyncio.get_running_loop().call_soon(next_pass)
+        received += 1
+        total += 1
+        longest = max(longest, received)
+        return message
+
+    monkeypatch.setattr(web.WebSocketResponse, "receive", counted)
+    with Socket(node) as socket:
+        for _ in range(300):
+            if kind == "pings":
+                socket.protocol.send_ping(b"")
+            else:
+                socket.protocol.send_binary(msgspec.msgpack.encode([7] * 20))
+        socket.flush()
+        node.wait(lambda: total == 300)
+    assert longest <= (64 if kind == "pings" else 4)
+
+
+def test_calls_above_the_limits_need_requests(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+    limits = replace(LIMITS, max_connections=MAX_CALLS + 1)
+    with closing(RestNode(loop, limits)) as node, Socket(node) as one, Socket(node) as other:
+        held = HeldBarriers(node, monkeypatch)
+        *admitted, last = one.begin_many(one.max_calls + 1, "GET", "/v1/kv/k")
+        assert one.answer(last).status == USE_REST
+        assert other.answer(other.begin_many(2, "GET", "/v1/kv/k")[1]).status == USE_REST
+        held.wait_for(limits.max_connections)
+        for number in range(limits.max_connections):
+            held.release(number)
+        assert {one.answer(number).status for number in admitted} == {404}
+        assert one.call("PUT", "/v1/kv/k").status == 201
+
+
+def test_the_bodies_of_calls_count_until_they_are_answered(node: RestNode) -> None:
+    with Socket(node) as socket:
+        with Hold(node, node.service, "propose") as held:
+            number = socket.begin("PUT", "/v1/kv/k", body=bytes(4000))
+            held.wait()
+            assert node.budget.used_bytes == 4000
+        assert (socket.answer(number).status, node.budget.used_bytes) == (201, 0)
+
+
+# -- clients that don't read ---------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("call", ["get", "forwarded get", "transaction"])
+def test_one_socket_cant_take_much_memory(loop: MemoryLoop, call: str) -> None:
+    with closing(Groups(loop)) as groups, Socket(groups.home) as socket:
+        owner = groups.home
+        if call == "forwarded get":
+            groups.move("g2")
+            owner = groups.other
+        owner.store.put(b"k", VALUE, None)
+        if call == "transaction":
+            numbers = socket.begin_many(100, "POST", "/v1/txn", b'{"then": [{"get": {"key": "k"}}]}')
+        else:
+            numbers = socket.begin_many(100, "GET", "/v1/kv/k")
+        loop.skip(1)
+        assert 0 < groups.home.budget.used_bytes < 3 << 20
+        assert {socket.answer(number).status for number in numbers} == {200, USE_REST}
+        assert socket.call("GET", "/v1/kv/k").body == VALUE
+        assert groups.home.budget.used_bytes == 0
+
+
+@pytest.mark.usefixtures("with_and_without_tls")
+def test_a_client_that_never_reads_is_ignored_and_then_disconnected(node: RestNode, loop: MemoryLoop) -> None:
+    node.store.put(b"k", bytes(4000), None)
+    with Socket(node) as socket:
+        for _ in range(5):
+            socket.begin_many(100, "GET", "/v1/kv/k")
+            loop.skip(0.1)
+        socket.begin("PUT", "/v1/kv/ignored")
+        loop.skip(LIMITS.max_stall_ms / 1000 - 5)
+
+        # The messages that may be waiting count, too.
+        (connection,) = node.connections
+        assert node.budget.used_bytes > connection.unread_bytes > 0
+        loop.skip(10)
+        assert (node.connections, node.budget.used_bytes, node.service.commands) == ([], 0, [])
+
+
+def test_a_client_that_leaves_with_unread_answers_ends_its_waits(node: RestNode, loop: MemoryLoop) -> None:
+    node.store.put(b"k", bytes(4000), None)
+    with Socket(node) as socket:
+        assert socket.call("POST", "/v1/locks/l", body=TTL).status == 200
+        socket.begin("POST", "/v1/locks/l?wait=1m", body=TTL)
+        socket.begin_many(200, "GET", "/v1/kv/k")
+        loop.skip(1)
+        assert not node.is_idle
+        socket.end()
+        loop.skip(1)
+        assert node.is_idle
+
+
+# -- idle sockets --------------------------------------------------------------------------------------------
+
+
+def test_only_calls_keep_a_socket_open(loop: MemoryLoop) -> None:
+    with closing(RestNode(loop, replace(LIMITS, keep_alive_s=5.0))) as node, Socket(node) as socket:
+        assert socket.call("POST", "/v1/locks/l", body=TTL).status == 200
+        assert socket.call("POST", "/v1/locks/l?wait=20s", body=TTL).json["code"] == "lock_held"
+        loop.skip(4)
+        socket.protocol.send_ping(b"1")
+        socket.flush()
+        assert socket.frame().data == b"1"
+        loop.skip(1.5)
+        assert not node.connections
+
+
+def test_an_idle_socket_makes_room_but_one_in_use_stays(loop: MemoryLoop) -> None:
+    limits = replace(LIMITS, max_connections=2)
+    with closing(RestNode(loop, limits)) as node, Socket(node) as in_use, Socket(node) as idle:
+        with Hold(node, node.service, "propose"):
+            number = in_use.begin("PUT", "/v1/kv/k")
+            loop.skip(1)
+            with Connection(node) as client:
+                assert client.request("GET", "/livez").status == 200
+            assert idle.is_closed()
+        assert in_use.answer(number).status == 201
+
+
+def test_a_call_that_arrives_just_before_an_idle_socket_is_closed_is_answered(node: RestNode) -> None:
+    with Socket(node) as socket:
+        assert node.loop.call(node.connections[0].close_idle)
+        with Hold(node, node.service, "propose"):
+            number = socket.begin("PUT", "/v1/kv/k")
+            node.run(asyncio.sleep(1))
+        assert socket.answer(number).status == 201
+
+
+# -- stopping ------------------------------------------------------------------------------------------------
+
+
+def test_draining_waits_for_calls_but_not_for_idle_sockets(node: RestNode, loop: MemoryLoop) -> None:
+    with Socket(node) as socket, Socket(node) as idle:
+        with Hold(node, node.service, "propose") as held:
+            number = socket.begin("PUT", "/v1/kv/k")
+            held.wait()
+            drained = node.drain(60.0)
+            loop.skip(3)
+            assert not drained.done()
+        reply = socket.answer(number)
+        assert (reply.status, reply.headers["connection"]) == (201, "close")
+        drained.result(0.3)
+        loop.start(node.aclose()).result(0.1)
+        assert idle.is_closed()
+
+
+def test_closing_answers_each_call_with_its_outcome(node: RestNode, loop: MemoryLoop) -> None:
+    with Socket(node) as socket, Hold(node, node.service, "propose"), Hold(node, node.service, "barrier"):
+        numbers = [socket.begin(method, "/v1/kv/k") for method in ("GET", "PUT")]
+        loop.skip(0.1)
+        loop.start(node.aclose()).result(0.3)
+        errors = [socket.answer(number).json for number in numbers]
+    assert [(each["code"], each["outcome"]) for each in errors] == [
+        ("shutting_down", "not_applied"),
+        ("shutting_down", "unknown"),
+    ]
