@@ -17,7 +17,7 @@ class Traffic:
     """The requests of REST and of etcd's API together."""
 
     def __init__(self, histograms: NodeHistograms) -> None:
-        self._histograms = histograms
+        self.histograms = histograms
 
         # While the node is draining, each response is the last on its connection.
         self.is_draining = False
@@ -29,7 +29,7 @@ class Traffic:
 
         ``route`` is its label in the metrics. ``began_s`` is when it arrived, by ``perf_counter``.
         """
-        self._histograms.requests[method, route].observe(perf_counter() - began_s)
+        self.histograms.requests[method, route].observe(perf_counter() - began_s)
 
     def log(self, method: str, path: str, status: int) -> None:
         # This check is cheaper than calling the logger for each request.
@@ -39,7 +39,7 @@ class Traffic:
     def failed(self, error: Exception, method: str, path: str) -> RaftkvError:
         """Count ``error``, and return the error for the client. Call this in the ``except`` block."""
         if isinstance(error, RaftkvError):
-            self._histograms.errors[error.code] += 1
+            self.histograms.errors[error.code] += 1
 
             # The frames of the traceback may hold large results.
             error.__traceback__ = None
@@ -50,4 +50,4 @@ class Traffic:
     def crashed(self, event: str, **fields: str) -> None:
         """Log an unexpected exception as ``event``, and count it. Call this in the ``except`` block."""
         logger.exception(event, **fields)
-        self._histograms.errors[RaftkvError.code] += 1
+        self.histograms.errors[RaftkvError.code] += 1
