@@ -1,6 +1,6 @@
 """The workload of shared clients: tasks share an ``AsyncClient``, and threads a ``Client``.
 
-So their calls are joined. They use the keys of the single-key clients, and are part of the same history.
+Their calls use WebSockets and the keys of the single-key clients, and are part of the same history.
 ``SharedClient`` checks everything else at once: if it raises, the process exits with an error.
 """
 
@@ -18,7 +18,7 @@ from typing import Any
 
 from raftkv import AsyncClient, Client
 from raftkv.verify.history import Operation, RecordedOutcome
-from tests.support.client.joined import JoinedRequests
+from tests.support.client.carried import CarriedCalls
 from tests.support.cluster.access import CA_VARIABLE, TOKEN_VARIABLE, url_of
 from tools.nemesis.client import FAILURE_PAUSE_S
 from tools.nemesis.pause import pause
@@ -29,7 +29,7 @@ from tools.shared_client.workload import UNAVAILABLE, SharedClient
 PREFIXES = {kind: f"{PREFIX}shared/{{{kind}}}/" for kind in ("tasks", "threads")}
 # So many share each client. With fewer, a store of three groups has too few calls at a time for each group.
 CALLERS = 24
-# All callers begin a few calls at the same moment, so that calls are joined without a high load.
+# All callers begin a few calls at the same moment, so that calls overlap without a high load.
 CALLS, PAUSE_S = 2, 0.8
 
 
@@ -54,7 +54,7 @@ async def run(
     urls = [*map(url_of, nodes)]
     options: dict[str, Any] = {"ca": os.environ.get(CA_VARIABLE), "token": os.environ.get(TOKEN_VARIABLE)}
 
-    async def work(kind: str, client: Any, joined: JoinedRequests) -> None:
+    async def work(kind: str, client: Any, carried: CarriedCalls) -> None:
         shared = SharedClient(kind, client, rng, record_operation, prefix=PREFIXES[kind], now=time.monotonic)
         await _until_served(shared.prepare)
         async with asyncio.TaskGroup() as group:
@@ -65,13 +65,13 @@ async def run(
         await _until_served(shared.check_counter)
         now = time.monotonic()
         counts = {f"calls of {kind} {outcome}": number for outcome, number in shared.outcomes.items()}
-        counts[f"calls of {kind} joined"] = joined.count
+        counts[f"calls of {kind} over a socket"] = carried.count
         record(Request(kind, "share a client", now, now, RecordedOutcome.OK, response={"counts": counts}))
 
     with Client(urls, **options) as blocking, ThreadPoolExecutor(2 * CALLERS) as threads:
         async with AsyncClient(urls, **options) as client, asyncio.TaskGroup() as group:
-            group.create_task(work("tasks", client, JoinedRequests(client)))
-            group.create_task(work("threads", _InThreads(blocking, threads), JoinedRequests(blocking)))
+            group.create_task(work("tasks", client, CarriedCalls(client)))
+            group.create_task(work("threads", _InThreads(blocking, threads), CarriedCalls(blocking)))
 
 
 async def _call(shared: SharedClient, rng: random.Random) -> None:
@@ -87,8 +87,7 @@ async def _until_served(call: Callable[[], Awaitable[None]]) -> None:
 
 
 def count(requests: Sequence[Request]) -> Counter[str]:
-    """The counts of joined calls are numbers of requests, and the others are numbers of calls."""
-    counts = Counter({f"calls of {kind} joined": 0 for kind in PREFIXES})
+    counts = Counter({f"calls of {kind} over a socket": 0 for kind in PREFIXES})
     for request in select(requests, "share a client"):
         counts.update(request.response["counts"])
     return counts

@@ -61,8 +61,8 @@ REQUIRED = (
     "refused: no credentials",
     "refused: no permission",
     "tokens revoked",
-    "calls of tasks joined",
-    "calls of threads joined",
+    "calls of tasks over a socket",
+    "calls of threads over a socket",
 )
 REQUIRED_OF_ONE_GROUP = (
     "events received",

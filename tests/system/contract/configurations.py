@@ -6,6 +6,8 @@ from enum import StrEnum
 from itertools import product
 from typing import NamedTuple
 
+_NO_SOCKET = "-nosocket"
+
 
 class Topology(StrEnum):
     ONE = "one"  # a single node
@@ -45,14 +47,22 @@ class Configuration(NamedTuple):
     api: Api
     origin: Origin
 
+    # Without this, the Python clients get ``websocket=False``, and the name ends in "-nosocket".
+    websocket: bool = True
+
     @classmethod
     def named(cls, name: str) -> Configuration:
-        topology, security, api, origin = name.split("-")
-        return cls(Topology(topology), Security(security), Api(api), Origin(origin))
+        topology, security, api, origin = name.removesuffix(_NO_SOCKET).split("-")
+        websocket = not name.endswith(_NO_SOCKET)
+        return cls(Topology(topology), Security(security), Api(api), Origin(origin), websocket)
+
+    @property
+    def values(self) -> tuple[Topology, Security, Api, Origin]:
+        return self.topology, self.security, self.api, self.origin
 
     @property
     def name(self) -> str:
-        return "-".join(self)
+        return "-".join(self.values) + ("" if self.websocket else _NO_SOCKET)
 
     @property
     def is_sharded(self) -> bool:
@@ -71,9 +81,13 @@ class Configuration(NamedTuple):
         return self.security == Security.MUTUAL_TLS
 
     @property
-    def joins_calls(self) -> bool:
-        """Whether concurrent calls of one front end share requests."""
+    def has_python_client(self) -> bool:
         return self.api in (Api.CLIENT, Api.ASYNC_CLIENT)
+
+    @property
+    def uses_sockets(self) -> bool:
+        """Whether the front end sends its calls over WebSockets."""
+        return self.has_python_client and self.websocket
 
     @property
     def is_supported(self) -> bool:
@@ -90,6 +104,7 @@ SUPPORTED = [
     for values in product(Topology, Security, Api, Origin)
     if (configuration := Configuration(*values)).is_supported
 ]
+SUPPORTED += [each._replace(websocket=False) for each in SUPPORTED if each.has_python_client]
 
 # Together, these two lists have every supported pair of values. A test names the pairs that are missing.
 BEFORE_EACH_COMMIT = _named("""
@@ -121,4 +136,7 @@ IN_DEPTH = _named("""
     moving-mtls-embedded-new
 
     moving-tokens-rest-imported
+
+    three-mtls-client-new-nosocket
+    moving-tokens-async-new-nosocket
 """)

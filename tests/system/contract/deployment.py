@@ -28,6 +28,7 @@ from typing import IO, Any, TypeVar
 from raftkv.cli.admin.certificates import TrialCa
 from raftkv.launcher import HOST, NodeProcess, free_ports, kill_all
 from tests.support.cluster.forked import ForkedNode, forked_command
+from tests.support.metrics import metric_in
 from tests.support.waiting import DEADLINE_S, until
 from tests.system.contract import front_ends, program
 from tests.system.contract.configurations import Api, Configuration, Security, Topology
@@ -176,6 +177,11 @@ class Deployment:
         await until(agreed, "the nodes agree on a leader")
         return found[0]
 
+    async def carried_calls(self) -> int:
+        """How many calls the nodes, which must all run, have answered over WebSockets since their start."""
+        pages = [await self.rest(self.admin, node).request("GET", "/metrics") for node in self.nodes]
+        return sum(int(metric_in(page.decode(), "raftkv_websocket_calls_total")) for page in pages)
+
     async def eventually(self, call: Callable[[], Awaitable[Any]]) -> Any:
         """Repeat a call until it doesn't fail."""
         results: list[Any] = []
@@ -204,16 +210,24 @@ class Deployment:
         kind = FRONT_ENDS[self.configuration.api]
         if kind is front_ends.Embedded and user not in (None, self.app):
             kind = front_ends.AsyncClient  # ``node.database`` is for the program itself: users use its port
-        return self.opened(kind, user or self.app, nodes or self.entries, timeout_s)
+        options: dict[str, Any] = {}
+        if self.configuration.has_python_client:
+            options = {"opening_key": TAG} if self.configuration.websocket else {"websocket": False}
+        return self.opened(kind, user or self.app, nodes or self.entries, timeout_s, **options)
 
     def rest(self, user: User, *nodes: Node) -> Rest:
         """For what only the REST API has. Default: at the ``entries``."""
         return self.opened(Rest, user, nodes or self.entries)
 
     def opened(
-        self, kind: type[SomeFrontEnd], user: User, nodes: Sequence[Node], timeout_s: float = DEADLINE_S
+        self,
+        kind: type[SomeFrontEnd],
+        user: User,
+        nodes: Sequence[Node],
+        timeout_s: float = DEADLINE_S,
+        **options: Any,
     ) -> SomeFrontEnd:
-        client = kind([node.endpoint for node in nodes], user, timeout_s)
+        client = kind([node.endpoint for node in nodes], user, timeout_s, **options)
         self._clients.push_async_callback(client.close)
         return client
 

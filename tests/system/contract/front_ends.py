@@ -12,7 +12,14 @@ import ssl
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AbstractAsyncContextManager, aclosing, asynccontextmanager, closing, contextmanager
+from contextlib import (
+    AbstractAsyncContextManager,
+    aclosing,
+    asynccontextmanager,
+    closing,
+    contextmanager,
+    suppress,
+)
 from dataclasses import dataclass
 from functools import cached_property
 from pathlib import Path
@@ -23,7 +30,7 @@ import aiohttp
 import grpc
 
 import raftkv
-from tests.support.client.joined import JoinedRequests
+from tests.support.client.carried import CarriedCalls
 from tests.support.etcd.grpc_client import message_types
 from tests.support.waiting import DEADLINE_S
 
@@ -85,9 +92,9 @@ class FrontEnd(ABC):
         self.endpoints, self.user, self.timeout_s = list(endpoints), user, timeout_s
 
     @property
-    def has_joined_calls(self) -> bool:
-        """Whether a response has answered several of its calls."""
-        return False
+    def carried_calls(self) -> int:
+        """How many of its calls were answered over a WebSocket."""
+        return 0
 
     def use_next_node(self) -> None:
         self.endpoints.append(self.endpoints.pop(0))
@@ -307,19 +314,45 @@ class AsyncClient(FrontEnd):
 
     made: Any = raftkv.AsyncClient
 
-    def __init__(self, endpoints: Sequence[Endpoint], user: User, timeout_s: float = DEADLINE_S) -> None:
+    def __init__(
+        self,
+        endpoints: Sequence[Endpoint],
+        user: User,
+        timeout_s: float = DEADLINE_S,
+        *,
+        websocket: bool = True,
+        opening_key: str | None = None,
+    ) -> None:
+        """With ``opening_key``, the client reads that key before its first call, until it has a WebSocket.
+
+        Most promises make so few calls that they would otherwise use only REST.
+        """
         super().__init__(endpoints, user, timeout_s)
         login = {"user": user.name, "password": user.password} if user.password else {"token": user.token}
         tls = {"ca": user.ca, "cert": user.cert, "key": user.key}
         urls = [each.url for each in endpoints]
-        self._client = self.made(urls, timeout=timeout_s, learn=len(urls) > 1, **login, **tls)
-        self._joined = JoinedRequests(self._client)
+        options = {"timeout": timeout_s, "learn": len(urls) > 1, "websocket": websocket}
+        self._client = self.made(urls, **options, **login, **tls)
+        self._carried = CarriedCalls(self._client)
+        self._opening_key, self._opening = opening_key, asyncio.Lock()
 
     @property
-    def has_joined_calls(self) -> bool:
-        return self._joined.count > 0
+    def carried_calls(self) -> int:
+        return self._carried.count
+
+    async def _open_socket(self) -> None:
+        """A client whose reads fail gets no socket. Some promises are about such clients."""
+        async with self._opening:
+            key, self._opening_key = self._opening_key, None
+            with suppress(Failure):
+                while key is not None and not self.carried_calls:
+                    await self._run(self._client.get, key, consistency="stale")
 
     async def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+        await self._open_socket()
+        return await self._run(method, *arguments, **options)
+
+    async def _run(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         with _client_errors():
             return await method(*arguments, **options)
 
@@ -390,7 +423,7 @@ class AsyncClient(FrontEnd):
                     raise Failure(error.code, error.outcome, error.detail)
 
     async def close(self) -> None:
-        await self._call(self._client.close)
+        await self._run(self._client.close)
 
 
 class Client(AsyncClient):
@@ -398,7 +431,7 @@ class Client(AsyncClient):
 
     made = raftkv.Client
 
-    async def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
+    async def _run(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
         thread = ThreadPoolExecutor(1)
         called = thread.submit(method, *arguments, **options)
         thread.shutdown(wait=False)

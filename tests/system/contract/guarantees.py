@@ -122,8 +122,8 @@ async def one_of_several_conditional_writes_wins(store: Store) -> None:
     assert {(each.code, each.outcome) for each in results} == {("condition_failed", NOT_APPLIED)}
 
 
-@promise("2xx", 'error with `"outcome": "not_applied"`', when=lambda c: c.joins_calls)
-async def joined_calls_keep_their_own_results(store: Store) -> None:
+@promise("2xx", 'error with `"outcome": "not_applied"`', when=lambda c: c.has_python_client)
+async def concurrent_calls_keep_their_own_results(store: Store) -> None:
     client, old, rounds = store.connect(), store.key("old"), itertools.count()
     entry = Entry("old", await client.put(old, "old"), version=1)
     lease = await client.grant(LONG_TTL_S, old)
@@ -154,18 +154,23 @@ async def joined_calls_keep_their_own_results(store: Store) -> None:
             with refused("permission_denied"):
                 await client.get("forbidden")
 
-    async def call_together() -> bool:
+    async def call_together() -> int:
+        """Returns how many of the calls were answered over a WebSocket."""
         prefix, callers = store.key(f"{next(rounds)}/"), (write, transact, read, break_rules, intrude) * 4
+        before = client.carried_calls
         async with asyncio.TaskGroup() as tasks:
             for number, caller in enumerate(callers):
                 tasks.create_task(caller(f"{prefix}{number}"))
-        return client.has_joined_calls
+        return client.carried_calls - before
 
-    await call_together()
-    if store.configuration.is_sharded:
-        # Only the group that has the keys answers joined calls.
-        client = store.connect(None, *store.owners)
-    await until(call_together, "calls are joined")
+    async def uses_sockets() -> bool:
+        return await call_together() >= 20
+
+    if store.configuration.uses_sockets:
+        await until(uses_sockets, "many of the calls use WebSockets")
+        assert await store.carried_calls() >= client.carried_calls
+    else:
+        assert (await call_together(), await store.carried_calls()) == (0, 0)
 
 
 @promise("read your writes")

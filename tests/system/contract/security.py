@@ -238,7 +238,7 @@ async def a_restored_store_has_the_users_of_its_backup(store: Store) -> None:
 
 @promise("Audit log")
 async def the_audit_log_names_the_user_and_the_key(store: Store) -> None:
-    user, node = await store.add_user("audited", may("write", TAG)), store.entries[0]
+    user, node = await store.add_user("audited", may("read,write", TAG)), store.entries[0]
     await store.connect(user, node).put(store.key("audited-key"), "audited-value")
     path = node.settings["audit_log"]
 

@@ -12,12 +12,11 @@ from itertools import count
 from typing import Any, Self
 
 from tests.support.waiting import until
-from tests.system.contract.configurations import Topology
 from tests.system.contract.deployment import Deployment, Node
 from tests.system.contract.front_ends import NOT_APPLIED, UNAVAILABLE, Entry, Failure, FrontEnd
 
 CLIENTS = 3
-CALLERS = 5  # share each client, if it joins their calls. The first two threads send their own requests
+CALLERS = 5  # share each Python client
 TIMEOUT_S = 1.0  # of a request: a hung node costs so much
 
 
@@ -28,7 +27,7 @@ class Workload(ABC):
         """``nodes``: those that the clients ask; each begins with another. Default: the ``entries``."""
         self.store = store
         self.failures: list[Failure] = []
-        self._callers = CALLERS if store.configuration.joins_calls else 1
+        self._callers = CALLERS if store.configuration.has_python_client else 1
         self._successes = 0
         self._is_over = False
         self._tasks: list[asyncio.Task[None]] = []
@@ -75,12 +74,15 @@ class Workload(ABC):
         self._successes += 1
         return True
 
+    def _uses_sockets(self) -> bool:
+        """A client's first call over a socket only shows that the socket is open."""
+        return any(each.carried_calls > 1 for each in self._clients)
+
     async def __aenter__(self) -> Self:
         self._tasks = [asyncio.create_task(self._work(*each)) for each in enumerate(self._clients)]
-        # A node hands the calls for another group back, so these are sent alone.
-        if self.store.configuration.joins_calls and self.store.configuration.topology != Topology.THROUGH:
+        if self.store.configuration.uses_sockets:
             try:
-                await until(lambda: any(each.has_joined_calls for each in self._clients), "calls are joined")
+                await until(self._uses_sockets, "calls use WebSockets")
             except BaseException as error:
                 await self.__aexit__(type(error))
                 raise

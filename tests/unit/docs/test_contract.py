@@ -15,9 +15,16 @@ from tests.system.contract.suite import PROMISES
 
 def test_every_supported_pair_is_run() -> None:
     def pairs(configurations: list[Configuration]) -> set[tuple[str, str]]:
-        return {pair for each in configurations for pair in combinations(each, 2)}
+        return {pair for each in configurations for pair in combinations(each.values, 2)}
 
     assert pairs(SUPPORTED) == pairs([*BEFORE_EACH_COMMIT, *IN_DEPTH])
+
+
+def test_each_python_client_is_run_over_both_carriers() -> None:
+    def carriers(configurations: list[Configuration]) -> set[tuple[str, bool]]:
+        return {(each.api, each.websocket) for each in configurations}
+
+    assert carriers(SUPPORTED) == carriers(IN_DEPTH)
 
 
 def test_every_promise_is_run() -> None:
