@@ -1,7 +1,7 @@
 """Run one program (``clients/python_program.py``) with clients and nodes of different builds.
 
 The client of each release must work with this checkout's nodes. This checkout's client must work with the
-nodes of the last release.
+nodes of the last release. Those of 0.1.0 have no WebSockets, so there it must use REST.
 """
 
 from __future__ import annotations

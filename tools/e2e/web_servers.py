@@ -1,8 +1,14 @@
 """Run the guide's Django site under uWSGI and gunicorn, behind nginx and Traefik, and kill the leader.
 
 Both servers load the site before they fork their workers. One proxy stands before the servers, and also
-between the workers and the nodes. It only has the settings without which it wouldn't start, so it tidies
-paths.
+between the workers and the nodes. There are three of them:
+
+- nginx with only the settings without which it wouldn't start. It tidies paths, and passes on no upgrade.
+- nginx with ``examples/nginx.conf``. It offers the nodes under a path, and passes on the upgrade.
+- Traefik with only the necessary settings. It tidies paths, and passes on the upgrade.
+
+The nodes' metrics must show that the calls use WebSockets wherever the upgrade is passed on, and only there.
+A further check lets nginx close idle sockets.
 """
 
 from __future__ import annotations
@@ -13,24 +19,26 @@ import json
 import os
 import re
 import shutil
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from itertools import count, cycle
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import aiohttp
 
-from raftkv import AsyncClient
+from raftkv import AsyncClient, Client
 from raftkv.launcher import HOST, free_ports
 from scripts.release import REPOSITORY
 from tests.support.examples.programs import NGINX_MAIN, PATH, patient
+from tests.support.metrics import metric_in
 from tests.support.waiting import until
 from tools.bench.common.harness import Cluster, RunError, finish, make_parser, run_main, running_cluster, say
 from tools.bench.common.old_build import cached_build
 from tools.e2e.programs import Programs
 
 GUIDE = REPOSITORY / "docs/guide/frameworks.md"
+NGINX_EXAMPLE = REPOSITORY / "examples/nginx.conf"
 WSGI_PROGRAM = Path(__file__).parent / "clients/wsgi_program.py"
 DEADLINE_S = 120
 WORKERS = 3
@@ -52,7 +60,27 @@ KEYS = [*TWINS, *TWINS.values()]
 Upstreams = Mapping[int, Sequence[str]]
 
 
-def start_nginx(programs: Programs, upstreams: Upstreams) -> None:
+CALLS, SOCKETS = "raftkv_websocket_calls_total", "raftkv_websockets"
+
+
+def start_plain_nginx(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
+    start_nginx(programs, plain_servers({**sites, **store}))
+
+
+def start_example_nginx(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
+    start_nginx(programs, plain_servers(sites), example_server(store))
+
+
+def example_server(store: Upstreams) -> str:
+    """Return ``examples/nginx.conf``, in which only the addresses are replaced."""
+    ((port, nodes),) = store.items()
+    addresses = dict(zip(("8001", "8002", "8003"), nodes, strict=True)) | {"8080": f"{HOST}:{port}"}
+    return re.sub(
+        r"127\.0\.0\.1:(\d+)", lambda found: addresses.get(found[1], found[0]), NGINX_EXAMPLE.read_text()
+    )
+
+
+def plain_servers(upstreams: Upstreams) -> str:
     lines = []
     for port, addresses in upstreams.items():
         servers = " ".join(f"server {each};" for each in addresses)
@@ -61,15 +89,19 @@ def start_nginx(programs: Programs, upstreams: Upstreams) -> None:
         # Django and the nodes both check the name of the host.
         location = f"proxy_pass http://port{port}/; proxy_set_header Host $http_host;"
         lines.append(f"server {{ listen {HOST}:{port}; location / {{ {location} }} }}")
-    programs.write("site.conf", "\n".join(lines))
+    return "\n".join(lines)
+
+
+def start_nginx(programs: Programs, *settings: str) -> None:
+    programs.write("site.conf", "\n".join(settings))
     programs.write("nginx.conf", NGINX_MAIN)
     programs.start("nginx", find("nginx"), "-e", "stderr", "-p", str(programs.directory), "-c", "nginx.conf")
 
 
-def start_traefik(programs: Programs, upstreams: Upstreams) -> None:
+def start_traefik(programs: Programs, sites: Upstreams, store: Upstreams) -> None:
     routers, services = {}, {}
     options = ["--providers.file.filename=routes.yml", "--global.checknewversion=false"]
-    for port, addresses in upstreams.items():
+    for port, addresses in {**sites, **store}.items():
         name = f"port{port}"
         options.append(f"--entrypoints.{name}.address={HOST}:{port}")
         routers[name] = {"entryPoints": [name], "rule": "PathPrefix(`/`)", "service": name}
@@ -78,7 +110,22 @@ def start_traefik(programs: Programs, upstreams: Upstreams) -> None:
     programs.start("traefik", find("traefik"), *options)
 
 
-PROXIES = {"nginx": start_nginx, "traefik": start_traefik}
+class Proxy(NamedTuple):
+    """``start`` gets the upstreams of the sites, and that of the store. ``prefix`` is the store's path."""
+
+    name: str
+    program: str
+    start: Callable[[Programs, Upstreams, Upstreams], None]
+    passes_upgrade: bool
+    prefix: str = ""
+
+
+EXAMPLE = Proxy("nginx with our example", "nginx", start_example_nginx, passes_upgrade=True, prefix="/raftkv")
+PROXIES = (
+    Proxy("plain nginx", "nginx", start_plain_nginx, passes_upgrade=False),
+    EXAMPLE,
+    Proxy("Traefik", "traefik", start_traefik, passes_upgrade=True),
+)
 
 
 def find(program: str) -> str:
@@ -170,22 +217,28 @@ async def until_served(session: aiohttp.ClientSession, url: str) -> None:
     await until(is_served, f"{url} responds with 200", DEADLINE_S)
 
 
-async def start_sites(cluster: Cluster, programs: Programs, proxy: str) -> list[Visitors]:
+def upstream_of(cluster: Cluster, port: int) -> Upstreams:
+    return {port: [f"{node.host}:{node.port}" for node in cluster.nodes]}
+
+
+async def metric(cluster: Cluster, name: str, **labels: str) -> float:
+    """Return the sum of a metric over the nodes that run."""
+    pages = [await cluster.request("GET", node, "/metrics") for node in cluster.nodes if node.alive]
+    return sum(metric_in(page.raw.decode(), name, **labels) for page in pages)
+
+
+async def start_sites(cluster: Cluster, programs: Programs, proxy: Proxy) -> list[Visitors]:
     ports = iter(free_ports(1 + 2 * len(SERVERS)))
     store_port = next(ports)
     sites = {name: (next(ports), f"{HOST}:{next(ports)}") for name in SERVERS}
     upstreams = {port: [address] for port, address in sites.values()}
-    upstreams[store_port] = [f"{node.host}:{node.port}" for node in cluster.nodes]
-    PROXIES[proxy](programs, upstreams)
-    await until_served(cluster.session, f"http://{HOST}:{store_port}/readyz")
+    proxy.start(programs, upstreams, upstream_of(cluster, store_port))
+    store_url = f"http://{HOST}:{store_port}{proxy.prefix}"
+    await until_served(cluster.session, f"{store_url}/readyz")
 
     # gunicorn puts its control socket into the home directory.
     directory = str(programs.directory)
-    variables = {
-        "RAFTKV_ENDPOINTS": f"http://{HOST}:{store_port}",
-        "PYTHONPATH": directory,
-        "HOME": directory,
-    }
+    variables = {"RAFTKV_ENDPOINTS": store_url, "PYTHONPATH": directory, "HOME": directory}
     for name, (_, address) in sites.items():
         program, *options = SERVERS[name].format(address=address, workers=WORKERS).split()
         programs.start(name, find(program), *options, env=os.environ | variables)
@@ -209,9 +262,27 @@ async def run_phase(client: AsyncClient, sites: Sequence[Visitors], greeting: in
         await until(condition, f"{site.name} goes on, and its workers show greeting {greeting}", DEADLINE_S)
 
 
-async def check(cluster: Cluster, programs: Programs, proxy: str) -> int:
-    """Return the number of reports."""
-    async with AsyncClient([node.url for node in cluster.nodes], timeout=DEADLINE_S) as client:
+async def check_carrier(cluster: Cluster, proxy: Proxy) -> None:
+    """Check how the workers, which are busy now, send their calls."""
+    before = await metric(cluster, CALLS)
+
+    async def use_sockets() -> bool:
+        return await metric(cluster, CALLS) >= before + STEP
+
+    if proxy.passes_upgrade:
+        await until(use_sockets, "calls use WebSockets", DEADLINE_S)
+    else:
+        assert before == 0, f"behind {proxy.name}, {before:g} calls have used WebSockets"
+
+
+async def check(cluster: Cluster, programs: Programs, proxy: Proxy, *, has_sockets: bool) -> int:
+    """Return the number of reports. ``has_sockets`` says that the site's client tries to use WebSockets."""
+
+    async def was_refused() -> bool:
+        return await metric(cluster, "raftkv_request_seconds_count", route="/v1/socket") > 0
+
+    urls = [node.url for node in cluster.nodes]
+    async with AsyncClient(urls, timeout=DEADLINE_S, websocket=False) as client:
         await client.put("config/greeting", "0")
         for key in KEYS:
             await client.put(key, key)
@@ -221,8 +292,14 @@ async def check(cluster: Cluster, programs: Programs, proxy: str) -> int:
                 for site in sites:
                     site.start(tasks)
                 await run_phase(client, sites, 1)
+                if has_sockets and not proxy.passes_upgrade:
+                    await until(was_refused, "a worker tries to open a WebSocket", DEADLINE_S)
+                if has_sockets:
+                    await check_carrier(cluster, proxy)
                 (await cluster.leader()).kill()
                 await run_phase(client, sites, 2)
+                if has_sockets:
+                    await check_carrier(cluster, proxy)
                 for site in sites:
                     site.is_stopping = True
         except ExceptionGroup as errors:
@@ -236,20 +313,63 @@ async def check(cluster: Cluster, programs: Programs, proxy: str) -> int:
     return len(numbers)
 
 
+async def check_idle_sockets(cluster: Cluster, programs: Programs) -> None:
+    """Let nginx close the idle sockets of both clients. No call may fail, and none may be applied twice."""
+    (port,) = free_ports(1)
+    url = f"http://{HOST}:{port}{EXAMPLE.prefix}"
+    start_nginx(programs, "proxy_read_timeout 1s;", example_server(upstream_of(cluster, port)))
+    await until_served(cluster.session, f"{url}/readyz")
+
+    async def are_closed() -> bool:
+        return await metric(cluster, SOCKETS) == 0
+
+    async def use(key: str, call: Callable[..., Awaitable[Any]]) -> None:
+        counts = count(1)
+
+        async def increment() -> None:
+            result = await call("increment", key)
+            assert result.value == next(counts), f"{key}: an increment was lost or repeated"
+
+        async def uses_a_socket() -> bool:
+            before = await metric(cluster, CALLS)
+            await increment()
+            return await metric(cluster, CALLS) > before
+
+        async def read() -> None:
+            assert await call("get", key) is not None, f"{key} is missing"
+
+        for first_call in (read, increment):
+            await until(uses_a_socket, f"{key} uses a WebSocket", DEADLINE_S)
+            await until(are_closed, "nginx closes the socket", DEADLINE_S)
+            await first_call()
+        await until(uses_a_socket, f"{key} uses a WebSocket again", DEADLINE_S)
+
+    async with AsyncClient(url, learn=False, timeout=DEADLINE_S) as client:
+        await use("AsyncClient", lambda method, key: getattr(client, method)(key))
+    with Client(url, learn=False, timeout=DEADLINE_S) as blocking:
+        await use("Client", lambda method, key: asyncio.to_thread(getattr(blocking, method), key))
+
+
 async def run(options: argparse.Namespace) -> None:
-    for proxy in [options.only] if options.only else PROXIES:
+    proxies = [each for each in PROXIES if options.only in (None, each.program)]
+    for proxy in proxies:
         async with running_cluster(options.directory) as cluster:
             with Programs(cluster.directory) as programs:
                 write_site(programs, options.client)
-                reports = await check(cluster, programs, proxy)
-        say(f"Behind {proxy}, {reports} reports are counted exactly, and all reads and views are right")
+                reports = await check(cluster, programs, proxy, has_sockets=options.client is None)
+        say(f"Behind {proxy.name}, {reports} reports are counted exactly, and all reads and views are right")
+    if EXAMPLE in proxies:
+        async with running_cluster(options.directory) as cluster:
+            with Programs(cluster.directory) as programs:
+                await check_idle_sockets(cluster, programs)
+        say("No call fails after nginx has closed an idle WebSocket")
 
 
 def main(arguments: Sequence[str] | None) -> int:
     parser = make_parser(
         "e2e web-servers", "Run the guide's Django site behind proxies, and kill the leader."
     )
-    parser.add_argument("--only", choices=PROXIES, help="try only this proxy")
+    parser.add_argument("--only", choices=("nginx", "traefik"), help="try only this program")
     parser.add_argument("--client", metavar="COMMIT", help="let the site use the client of this commit")
     asyncio.run(run(parser.parse_args(arguments)))
     return finish("web-servers", [])

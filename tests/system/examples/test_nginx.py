@@ -37,6 +37,12 @@ async def test_nginx_does_not_repeat_a_write_whose_node_dies(site: Site) -> None
         assert [each.method for each in node.requests] == ["GET", "PUT"]
 
 
+async def test_nginx_keeps_its_connection_after_an_ordinary_request(site: Site) -> None:
+    async with Stub([Answer({})]) as node:
+        await site.start_nginx(instead=node.url)
+        assert not {"Connection", "Upgrade"} & node.requests[0].headers.keys()
+
+
 async def test_watches_and_waits_go_on_while_nodes_are_killed(site: Site) -> None:
     await site.start_nginx()
     url, counted, seen, has_ended = f"{site.url}/raftkv", [], [], False
