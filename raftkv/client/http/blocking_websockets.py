@@ -23,8 +23,9 @@ from raftkv.client.http.websocket import WebSocket
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.threads import current_waiter
 
-# This limit is for each endpoint.
+# These limits are for each endpoint.
 MAX_SOCKETS = MAX_REQUESTS["ordinary"]
+_MAX_OPENING = 8
 
 
 class _Socket:
@@ -104,7 +105,7 @@ class BlockingWebSockets:
         self._opening: list[_Socket] = []
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _Socket | None:
-        if self._opening:
+        if self._opening and not self._idle:
             self._finish_opening()
         while True:
             try:
@@ -117,7 +118,7 @@ class BlockingWebSockets:
             socket.abort()
 
     def open(self) -> None:
-        if self._idle or self._opening or len(self._all) >= MAX_SOCKETS:
+        if len(self._opening) >= _MAX_OPENING or len(self._all) >= MAX_SOCKETS:
             return
         if time.monotonic() >= self._refused_until and (connection := self._take_idle()) is not None:
             socket = _Socket(connection, self._handshake, self._idle)
@@ -142,7 +143,7 @@ class BlockingWebSockets:
 
     def _finish_opening(self) -> None:
         try:
-            socket = self._opening.pop()
+            socket = self._opening.pop(0)
         except IndexError:
             return
         socket.is_usable()

@@ -33,7 +33,7 @@ from raftkv.client.requests import Reply, Request
 SILENT_S = 0.5
 
 # A message is sent once it has this many calls. Then the node can begin to work on them.
-_CALLS_AT_ONCE = 16
+_CALLS_AT_ONCE = 32
 
 # One more call fits into a message of this size, with room to spare for the encoding.
 _FULL_BYTES = MAX_MESSAGE_BYTES - 2 * MAX_CALL_BYTES
@@ -84,6 +84,7 @@ class _Socket(asyncio.Protocol):
         # The socket gets calls until this time.
         self.usable_until = -inf
         self.transport: asyncio.Transport | None = None
+        self.has_connected = False
         self._websocket = WebSocket(handshake)
         self._number = 0
 
@@ -101,6 +102,7 @@ class _Socket(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
+        self.has_connected = True
         self.transport.write(self._websocket.unsent())
 
     def data_received(self, data: bytes) -> None:
@@ -251,6 +253,9 @@ class LoopWebSockets:
     def open(self) -> None:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
+            # The transport rejects the use of a client on two event loops at once.
+            if self._loop is not None and self._loop.is_running():
+                return
             self._loop, self._refused_until = loop, -inf
             self._sockets, self._opening, self._closer = [], None, None
         is_opening = self._opening is not None and not self._opening.done()
@@ -300,8 +305,11 @@ class LoopWebSockets:
                     is_open = await socket.opened
         finally:
             if not is_open:
-                self._refused_until = loop.time() + REFUSED_S
                 socket.abort()
+
+                # A node that is down hasn't refused the socket. It offers one again when it is back.
+                if socket.has_connected:
+                    self._refused_until = loop.time() + REFUSED_S
 
 
 async def _close_at_end(sockets: list[_Socket]) -> AsyncGenerator[None]:

@@ -4,8 +4,8 @@ Rules:
 
 - A socket only carries the first attempt of a request that is frequent, small and repeatable. Everything else
   uses REST, so a socket that breaks costs one attempt.
-- No call waits for a socket to open. One is opened when a node that offers it has answered two such requests
-  over REST within a short time.
+- No call waits for a socket to open. A node offers one in its response to such a request. It is opened if the
+  next such request follows within a short time.
 - A socket has the credentials and the certificate with which it was opened. If they change, it is replaced.
 
 This module does no I/O itself, and imports no library: a short program never needs a socket.
@@ -81,7 +81,7 @@ class WebSockets(Protocol):
         """Sends ``request`` with this target and these headers. Returns None if no socket is ready."""
 
     def open(self) -> None:
-        """Begins to open a socket, unless that is of no use now. A REST request has just been answered."""
+        """Begins to open a socket, unless that is of no use now."""
 
     @property
     def is_in_use(self) -> bool:
@@ -121,20 +121,17 @@ class SocketCalls:
         self._known: dict[str, _Known] = {}
         self._retired: list[WebSockets] = []
 
-        # This is when each endpoint has last answered a request that a socket could have carried.
-        self._answered_at: dict[str, float] = {}
+        # This is when each endpoint has last offered a socket. An offer is only taken up once.
+        self._offered_at: dict[str, float] = {}
 
     def may_carry(self, request: Request) -> bool:
-        """Whether the request is of a kind that sockets carry, and some endpoint has sockets."""
-        return request.is_frequent and request.repeatable and bool(self._known)
+        """Whether the request is of a kind that sockets carry, and any endpoint has offered one."""
+        return request.is_frequent and request.repeatable and bool(self._known or self._offered_at)
 
     def send(
         self, request: Request, limits: Query, endpoint: str, credentials: Credentials, cluster_id: str
     ) -> SentCall | None:
         """Sends a request with its time ``limits`` as a call. Returns None if it must use REST."""
-        known = self._known.get(endpoint)
-        if known is None or not self._is_current(known, credentials, cluster_id):
-            return None
         if self._tracer[0] in sys.modules and self._is_traced():
             return None
         if allowed_endpoints.current is not None:
@@ -149,30 +146,27 @@ class SocketCalls:
             if not (value.isascii() and value.isprintable() and value == value.strip()):
                 return None
             size_bytes += len(value)
-        return known.sockets.send(request, target, headers) if size_bytes <= MAX_CALL_BYTES else None
-
-    def note_response(
-        self, request: Request, reply: Reply, credentials: Credentials, cluster_id: str
-    ) -> None:
-        """Records a successful response over REST, and opens a socket if more requests are likely."""
-        if not (
-            self.is_on and request.is_frequent and request.repeatable and _OFFERS_SOCKET in reply.headers
-        ):
-            return
-        endpoint, now = reply.endpoint, self._runtime.time()
-        is_busy = now - self._answered_at.get(endpoint, -inf) < MAX_IDLE_S
-        self._answered_at[endpoint] = now
-        if not is_busy or len(request.body or b"") > MAX_CALL_BYTES or self._is_traced():
-            return
+        if size_bytes > MAX_CALL_BYTES:
+            return None
         known = self._known.get(endpoint)
-        if known is None or not self._is_current(known, credentials, cluster_id):
-            known = self._replace(endpoint, credentials.headers(), cluster_id)
-        if known is not None:
-            known.sockets.open()
+        if known is not None and not self._is_current(known, credentials, cluster_id):
+            known = None
+        if known is not None and (sent := known.sockets.send(request, target, headers)) is not None:
+            return sent
+        if self._runtime.time() - self._offered_at.pop(endpoint, -inf) < MAX_IDLE_S:
+            known = known or self._replace(endpoint, credentials.headers(), cluster_id)
+            if known is not None:
+                known.sockets.open()
+        return None
+
+    def note_response(self, request: Request, reply: Reply) -> None:
+        """Records a successful response over REST."""
+        if self.is_on and request.is_frequent and request.repeatable and _OFFERS_SOCKET in reply.headers:
+            self._offered_at[reply.endpoint] = self._runtime.time()
 
     async def close(self) -> None:
         closed = [*self._retired, *(each.sockets for each in self._known.values())]
-        self._known, self._retired, self._answered_at = {}, [], {}
+        self._known, self._retired, self._offered_at = {}, [], {}
         for each in closed:
             await each.close()
 
