@@ -10,7 +10,7 @@ import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from math import inf
-from weakref import WeakSet
+from weakref import WeakSet, finalize
 
 from raftkv.base.socket_messages import Call
 from raftkv.client.forks import notify_after_fork
@@ -27,26 +27,53 @@ from raftkv.client.runtime.threads import current_waiter
 MAX_SOCKETS = MAX_REQUESTS["ordinary"]
 _MAX_OPENING = 8
 
+# A server that keeps sending without being asked must not hold up a call.
+_MAX_IDLE_READS = 16
+
+
+class _Unused:
+    """The sockets that carry no call. Once ``is_retired``, they are closed instead of kept."""
+
+    def __init__(self) -> None:
+        self.idle: list[_Socket] = []
+        self.opening: list[_Socket] = []
+        self.is_retired = False
+
+    def keep(self, socket: _Socket) -> None:
+        (self.idle if socket.websocket.max_calls else self.opening).append(socket)
+
+        # NB: This check comes last, because another thread may be retiring the sockets.
+        if self.is_retired:
+            self.abort()
+
+    def abort(self) -> None:
+        for sockets in (self.idle, self.opening):
+            with suppress(IndexError):
+                while True:
+                    sockets.pop().abort()
+
 
 class _Socket:
     """A socket, and the ``socket_calls.SentCall`` that it carries."""
 
     has_left = True
 
-    def __init__(self, connection: Connection, handshake: Handshake, idle: list[_Socket]) -> None:
+    def __init__(self, connection: Connection, handshake: Handshake, unused: _Unused) -> None:
         self.websocket = WebSocket(handshake)
         self.used_s = time.monotonic()
         self.result: Reply | NotSent | NoReply | None = None
         self._connection = connection
-        self._idle = idle
+        self._unused = unused
         self._number = 0
         connection.send(self.websocket.unsent())
 
     def is_usable(self) -> bool:
         """Reads what has arrived while the socket was idle. Returns whether it can carry a call."""
-        while not self.websocket.is_closed and self._read(0.0):
-            pass
-        return not self.websocket.is_closed and time.monotonic() - self.used_s < MAX_IDLE_S
+        for _ in range(_MAX_IDLE_READS):
+            if self.websocket.is_closed or not self._read(0.0):
+                return not self.websocket.is_closed and time.monotonic() - self.used_s < MAX_IDLE_S
+        self.websocket.is_closed = True
+        return False
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> None:
         self.result = None
@@ -65,7 +92,7 @@ class _Socket:
             self.abort()
         else:
             self.result, self.used_s = None, time.monotonic()
-            self._idle.append(self)
+            self._unused.keep(self)
 
     def abort(self) -> None:
         self._connection.abort()
@@ -95,21 +122,24 @@ class BlockingWebSockets:
         self._handshake = handshake
         self._take_idle = take_idle
         self._refused_until = -inf
-        self.after_fork()
+        self._all: WeakSet[_Socket] = WeakSet()
+        self._unused = _Unused()
         notify_after_fork(self)
 
+        # If the client is garbage, its sockets must be closed before they are finalized, or they would warn.
+        finalize(self, self._unused.abort)
+
     def after_fork(self) -> None:
-        """Forgets the sockets. The transport disconnects them."""
-        self._all: WeakSet[_Socket] = WeakSet()
-        self._idle: list[_Socket] = []
-        self._opening: list[_Socket] = []
+        """Forgets the sockets. The transport disconnects those that are in use."""
+        self._all = WeakSet()
+        self._unused.abort()
 
     def send(self, request: Request, target: str, headers: Mapping[str, str]) -> _Socket | None:
-        if self._opening and not self._idle:
+        if self._unused.opening and not self._unused.idle:
             self._finish_opening()
         while True:
             try:
-                socket = self._idle.pop()
+                socket = self._unused.idle.pop()
             except IndexError:
                 return None
             if socket.is_usable():
@@ -118,39 +148,34 @@ class BlockingWebSockets:
             socket.abort()
 
     def open(self) -> None:
-        if len(self._opening) >= _MAX_OPENING or len(self._all) >= MAX_SOCKETS:
+        unused = self._unused
+        if len(unused.opening) >= _MAX_OPENING or len(self._all) >= MAX_SOCKETS:
             return
         if time.monotonic() >= self._refused_until and (connection := self._take_idle()) is not None:
-            socket = _Socket(connection, self._handshake, self._idle)
+            socket = _Socket(connection, self._handshake, unused)
             self._all.add(socket)
-            self._opening.append(socket)
+            unused.keep(socket)
 
     @property
     def is_in_use(self) -> bool:
         return bool(self._all)
 
     def retire(self) -> None:
-        self._refused_until = inf
-        for socket in list(self._all):
-            socket.websocket.is_retired = True
-        for sockets in (self._idle, self._opening):
-            with suppress(IndexError):
-                while True:
-                    sockets.pop().abort()
+        self._unused.is_retired = True
+        self._unused.abort()
 
     async def close(self) -> None:
         self.retire()
 
     def _finish_opening(self) -> None:
         try:
-            socket = self._opening.pop(0)
+            socket = self._unused.opening.pop(0)
         except IndexError:
             return
         socket.is_usable()
-        if socket.websocket.max_calls:
-            self._idle.append(socket)
-        elif socket.websocket.is_closed or time.monotonic() - socket.used_s >= CONNECT_S:
+        has_failed = socket.websocket.is_closed or time.monotonic() - socket.used_s >= CONNECT_S
+        if has_failed and not socket.websocket.max_calls:
             self._refused_until = time.monotonic() + REFUSED_S
             socket.abort()
         else:
-            self._opening.append(socket)
+            self._unused.keep(socket)

@@ -36,7 +36,7 @@ def parse_endpoint(text: str) -> str:
         raise ValueError(f"{text!r} is not an endpoint: {host!r} is not a valid host name")
     if parts.path.endswith(("/v1", "/ui")):
         raise ValueError(f"{text!r} is not an endpoint: leave out {parts.path[-3:]}")
-    return split_endpoint(url)[0] + quote(parts.path, safe="/%:@+,;=")
+    return f"{parts.scheme}://{parts.netloc}" + quote(parts.path, safe="/%:@+,;=")
 
 
 @lru_cache(maxsize=256)

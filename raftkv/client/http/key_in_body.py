@@ -8,7 +8,7 @@ from __future__ import annotations
 from http import HTTPStatus
 from typing import Any
 
-from raftkv.client.encoding import field
+from raftkv.client.encoding import field, json_object
 from raftkv.client.errors import MAYBE_DONE, Unreachable, error_from
 from raftkv.client.requests import Reply, Request, json_bytes, json_request
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError
@@ -21,6 +21,8 @@ def with_key_in_body(request: Request) -> Request | None:
     """Returns a request that means the same, or None if there is none."""
     query = dict(request.query)
     if request.about is None or not request.path.startswith("/v1/kv/") or query.keys() - _PARAMETERS:
+        return None
+    if not (_is_plain(request.key) and _is_plain(request.headers.get("Content-Type"))):
         return None
     operation: dict[str, Any] = field("key", request.about)
     call: dict[str, Any] = {request.method.lower(): operation}
@@ -44,7 +46,7 @@ def with_key_in_body(request: Request) -> Request | None:
 
 def own_reply(reply: Reply, request: Request) -> Reply | RaftkvError | None:
     """Returns the response that ``request`` would have got, or None if the node has done nothing for it."""
-    match reply.json().get("results"):
+    match (json_object(reply.body) or {}).get("results"):
         case [{"alone": True}]:
             return None
         case [{"error": dict() as problem}]:
@@ -56,6 +58,11 @@ def own_reply(reply: Reply, request: Request) -> Reply | RaftkvError | None:
         case [{"put": document}]:
             return reply._replace(body=json_bytes(field("key", request.about or b"") | document))
     return Unreachable(f"{reply.endpoint}: the response has no result. {MAYBE_DONE}", outcome=Outcome.UNKNOWN)
+
+
+def _is_plain(header: str | None) -> bool:
+    """Whether a node would read exactly this text from a header."""
+    return header is None or (header.isascii() and header.strip(' "') == header != "")
 
 
 def _number(text: str | bytes) -> object:

@@ -32,6 +32,9 @@ from raftkv.client.requests import Reply, Request
 # A socket counts as silent if an answer has been due for this long.
 SILENT_S = 0.5
 
+# No socket is opened while this many are connected. All but one only wait for their last answers.
+MAX_SOCKETS = 4
+
 # A message is sent once it has this many calls. Then the node can begin to work on them.
 _CALLS_AT_ONCE = 32
 
@@ -226,13 +229,14 @@ class LoopWebSockets:
 
     def __init__(self, handshake: Handshake) -> None:
         self._handshake = handshake
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._loop: asyncio.AbstractEventLoop | None = asyncio.get_running_loop()
         self._refused_until = -inf
 
         # The last socket gets the calls. The others are retired.
         self._sockets: list[_Socket] = []
         self._opening: asyncio.Task[None] | None = None
         self._closer: AsyncGenerator[None] | None = None
+        self._finalizer: weakref.finalize[[object], LoopWebSockets] | None = None
         notify_after_fork(self)
 
     def after_fork(self) -> None:
@@ -254,13 +258,16 @@ class LoopWebSockets:
         loop = asyncio.get_running_loop()
         if loop is not self._loop:
             # The transport rejects the use of a client on two event loops at once.
-            if self._loop is not None and self._loop.is_running():
-                return
-            self._loop, self._refused_until = loop, -inf
-            self._sockets, self._opening, self._closer = [], None, None
+            if self._loop is None or not self._loop.is_running():
+                self._move_to(loop)
+
+            # A program may run each call on a new event loop, so only the next call opens a socket.
+            return
         is_opening = self._opening is not None and not self._opening.done()
         is_usable = self._sockets and loop.time() < self._sockets[-1].usable_until
-        if not (is_opening or is_usable or loop.time() < self._refused_until):
+        if is_opening or is_usable or loop.time() < self._refused_until:
+            return
+        if sum(each.transport is not None for each in self._sockets) < MAX_SOCKETS:
             self._opening = loop.create_task(self._open(loop))
 
     @property
@@ -283,12 +290,20 @@ class LoopWebSockets:
         if self._closer is not None:
             await self._closer.aclose()
 
+    def _move_to(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Drops the sockets of the former event loop. It closes them when it runs again, or ends."""
+        if self._finalizer is not None:
+            self._finalizer.detach()
+        self._loop, self._refused_until = loop, -inf
+        self._sockets, self._opening, self._closer = [], None, None
+
     async def _open(self, loop: asyncio.AbstractEventLoop) -> None:
         if self._closer is None:
             self._closer = _close_at_end(self._sockets)
             await anext(self._closer)
             # The finalizer keeps the generator out of garbage cycles, in which a transport would warn first.
-            weakref.finalize(self, id, self._closer).atexit = False
+            self._finalizer = weakref.finalize(self, id, self._closer)
+            self._finalizer.atexit = False
         for each in self._sockets:
             each.retire()
         socket, is_open = _Socket(self._handshake), False

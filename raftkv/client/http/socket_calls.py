@@ -7,8 +7,9 @@ Rules:
 - No call waits for a socket to open. A node offers one in its response to such a request. It is opened if the
   next such request follows within a short time.
 - A socket has the credentials and the certificate with which it was opened. If they change, it is replaced.
+- A socket stays with one node, also behind a load balancer. So it is given up if that node has no quorum.
 
-This module does no I/O itself, and imports no library: a short program never needs a socket.
+This module does no I/O itself, and imports no library: a client without sockets must start quickly.
 """
 
 from __future__ import annotations
@@ -39,6 +40,9 @@ TICK_S = 0.05
 
 # After a socket has failed to open, the next attempt follows after this time.
 REFUSED_S = 60.0
+
+# After ``SocketCalls.leave``, no socket is opened for this long.
+_LEFT_S = 1.0
 
 _OFFERS_SOCKET = OFFERS_SOCKET.lower()
 _URLLIB3 = "opentelemetry.instrumentation.urllib3", "URLLib3Instrumentor"
@@ -95,6 +99,13 @@ class WebSockets(Protocol):
 
 
 class ClientTransport(Transport, Protocol):
+    def import_websockets(self) -> None:
+        """Imports what ``websockets`` needs, so that no call has to.
+
+        In a call, an import could fail after the write has succeeded. And a fork or a signal handler could
+        find the module half done.
+        """
+
     def websockets(self, handshake: Handshake) -> WebSockets: ...
 
 
@@ -123,6 +134,12 @@ class SocketCalls:
 
         # This is when each endpoint has last offered a socket. An offer is only taken up once.
         self._offered_at: dict[str, float] = {}
+
+        # No socket is opened to these endpoints before this time.
+        self._not_before: dict[str, float] = {}
+        self._is_closed = False
+        if is_on:
+            transport.import_websockets()
 
     def may_carry(self, request: Request) -> bool:
         """Whether the request is of a kind that sockets carry, and any endpoint has offered one."""
@@ -153,7 +170,9 @@ class SocketCalls:
             known = None
         if known is not None and (sent := known.sockets.send(request, target, headers)) is not None:
             return sent
-        if self._runtime.time() - self._offered_at.pop(endpoint, -inf) < MAX_IDLE_S:
+        now = self._runtime.time()
+        is_offered = now - self._offered_at.pop(endpoint, -inf) < MAX_IDLE_S
+        if is_offered and now >= self._not_before.get(endpoint, -inf) and not self._is_closed:
             known = known or self._replace(endpoint, credentials.headers(), cluster_id)
             if known is not None:
                 known.sockets.open()
@@ -164,11 +183,25 @@ class SocketCalls:
         if self.is_on and request.is_frequent and request.repeatable and _OFFERS_SOCKET in reply.headers:
             self._offered_at[reply.endpoint] = self._runtime.time()
 
+    def leave(self, endpoint: str) -> None:
+        """Gives up the sockets of an endpoint, so that a load balancer can choose another node."""
+        self._not_before[endpoint] = self._runtime.time() + _LEFT_S
+        self._retire(endpoint)
+
+    def reopen(self) -> None:
+        self._known, self._offered_at, self._not_before = {}, {}, {}
+        self._is_closed = False
+
     async def close(self) -> None:
         closed = [*self._retired, *(each.sockets for each in self._known.values())]
-        self._known, self._retired, self._offered_at = {}, [], {}
+        self._known, self._retired, self._is_closed = {}, [], True
         for each in closed:
             await each.close()
+
+    def _retire(self, endpoint: str) -> None:
+        if (former := self._known.pop(endpoint, None)) is not None:
+            former.sockets.retire()
+            self._retired = [each for each in (*self._retired, former.sockets) if each.is_in_use]
 
     def _is_current(self, known: _Known, credentials: Credentials, cluster_id: str) -> bool:
         return (
@@ -179,10 +212,9 @@ class SocketCalls:
 
     def _replace(self, endpoint: str, credentials: Mapping[str, str], cluster_id: str) -> _Known | None:
         """Replaces the sockets of an endpoint. Returns None if it can't have any."""
-        if (former := self._known.pop(endpoint, None)) is not None:
-            former.sockets.retire()
-            self._retired = [each for each in (*self._retired, former.sockets) if each.is_in_use]
+        self._retire(endpoint)
         if _has_proxy(endpoint) or not all(map(str.isascii, credentials.values())):
+            self._not_before[endpoint] = self._runtime.time() + REFUSED_S
             return None
         tls = self._current_context() if endpoint.startswith("https:") else None
         sockets = self._transport.websockets(Handshake(endpoint, {**credentials, CLUSTER: cluster_id}, tls))

@@ -16,6 +16,7 @@ import time
 from collections.abc import AsyncGenerator
 from contextvars import ContextVar
 from functools import partial
+from importlib import import_module
 from itertools import count
 from typing import Any, cast
 from weakref import WeakSet
@@ -107,8 +108,11 @@ class Urllib3Transport:
         # Closing a complete response is harmless: urllib3 has returned its connection to the pool by then.
         return Response(response.status, found, _pieces(response), response.close)
 
+    def import_websockets(self) -> None:
+        import_module("raftkv.client.http.blocking_websockets")
+
     def websockets(self, handshake: Handshake) -> WebSockets:
-        # This import is slow, and a short program never gets here.
+        # This import would slow down the start of the command line, which uses no WebSockets.
         from raftkv.client.http.blocking_websockets import BlockingWebSockets  # noqa: PLC0415
 
         return BlockingWebSockets(handshake, partial(self._take_idle, handshake))

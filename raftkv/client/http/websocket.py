@@ -19,6 +19,9 @@ from raftkv.client.requests import Reply
 # At the level DEBUG, the library would log credentials and values. This logger belongs to no hierarchy.
 _SILENT = logging.Logger(__name__, logging.CRITICAL + 1)
 
+# A server that sends more than this before its first message is complete isn't a node.
+_MAX_OPENING_BYTES = 64 << 10
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[Answer]).decode
 
@@ -37,6 +40,7 @@ class WebSocket:
         self.is_retired = False
         self._endpoint = handshake.endpoint
         self._fragments: list[bytes] = []
+        self._opening_bytes = 0
         uri = parse_uri(f"ws{handshake.endpoint.removeprefix('http')}{PATH}")
         self._protocol = ClientProtocol(uri, max_size=None, logger=_SILENT)
         request = self._protocol.connect()
@@ -67,8 +71,10 @@ class WebSocket:
                         answers += self._answers_in_message()
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
             self.is_closed = True
-        if protocol.state is not State.OPEN and (self.max_calls or protocol.handshake_exc is not None):
-            self.is_closed = True
+        if protocol.state is not State.OPEN or not self.max_calls:
+            self._opening_bytes += len(data)
+            has_failed = protocol.state in (State.CLOSING, State.CLOSED) or protocol.handshake_exc is not None
+            self.is_closed |= has_failed or self._opening_bytes > _MAX_OPENING_BYTES
         return answers
 
     def _answers_in_message(self) -> list[Answer]:
