@@ -14,7 +14,7 @@ from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
 
 BEGINNING = """
-import asyncio, ctypes, os, queue, socket, sys, threading, time, traceback
+import asyncio, ctypes, os, queue, selectors, socket, sys, threading, time, traceback
 import raftkv
 
 URL = sys.argv[1]
@@ -56,8 +56,10 @@ def connections():
 
 def blocking(kind):
     '''Returns a function that makes a call of a new client, and waits for it.'''
-    client, loop = getattr(raftkv, kind)(URL, timeout=600, learn=False), asyncio.new_event_loop()
-    first = os.getpid()
+    client, first = getattr(raftkv, kind)(URL, timeout=600, learn=False), os.getpid()
+
+    # Unlike copies from a snapshot, forks would share the state of epoll.
+    loop = asyncio.SelectorEventLoop(selectors.PollSelector())
 
     def call(name, *arguments):
         nonlocal loop, first
@@ -93,7 +95,8 @@ def run(url: str, program: str) -> None:
 def test_workers_of_a_fork_in_c_get_their_own_answers(url: str, kind: str) -> None:
     program = f"""
         call = blocking("{kind}")
-        call("increment", "orders")
+        for _ in range(10):
+            call("increment", "orders")
         inherited = connections()
 
         def work():
@@ -105,7 +108,7 @@ def test_workers_of_a_fork_in_c_get_their_own_answers(url: str, kind: str) -> No
                 assert call("get", name).text == name
 
         join(*[start(work) for _ in range(3)])
-        assert call("get", "orders").text == "31"
+        assert call("get", "orders").text == "40"
         assert inherited
         """
     run(url, program)
@@ -182,7 +185,7 @@ def test_threads_of_a_child_may_all_be_the_first_to_use_a_client(url: str) -> No
 
 
 @CLIENTS
-@pytest.mark.parametrize("earlier", [0, 2])
+@pytest.mark.parametrize("earlier", [0, 2, 8])
 def test_no_copy_from_a_snapshot_loses_a_write(url: str, kind: str, earlier: int) -> None:
     program = f"""
         call = blocking("{kind}")

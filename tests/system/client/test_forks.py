@@ -597,7 +597,7 @@ def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None
         f"""
         import signal
         from raftkv.client.http import urllib3_transport
-        client, other = raftkv.Client(URL, timeout=600), raftkv.Client(URL, timeout=600)
+        client, other = raftkv.Client(URL, timeout=600, websocket=False), raftkv.Client(URL, timeout=600)
         error = {error}("from the handler")
         main, wait = threading.current_thread(), urllib3_transport.wait_for_read
 
@@ -620,55 +620,6 @@ def test_the_error_of_a_signal_handler_ends_a_wait(url: str, error: str) -> None
                 assert raised is error, repr(raised)
         """,
     )
-
-
-@pytest.mark.parametrize("patch", ["", "from gevent import monkey; monkey.patch_all()"], ids=["os", "gevent"])
-def test_threads_share_requests_and_each_write_is_applied_once(url: str, patch: str) -> None:
-    program = f"""
-        {patch}
-        import os, sys, raftkv
-        from concurrent.futures import ThreadPoolExecutor
-        from raftkv.client.http import joined_calls, joining
-
-        joining.PATIENCE_S, sizes, join = 600, [], joined_calls.join
-        joined_calls.join = lambda requests: sizes.append(len(requests)) or join(requests)
-        key, values = f"joined/{{os.getpid()}}", []
-        with raftkv.Client(sys.argv[1], timeout=600) as client, ThreadPoolExecutor(16) as pool:
-            while len(sizes) < 5:
-                values += pool.map(lambda _: client.increment(key).value, range(64))
-        assert sorted(values) == list(range(1, len(values) + 1))
-        """
-    run(url, program, beginning="")
-
-
-def test_a_child_does_not_send_the_calls_that_wait_in_its_parent(url: str) -> None:
-    program = """
-        from raftkv.client.http import caller, joining
-
-        joining.PATIENCE_S = caller.MIN_HEDGE_AFTER_S = 600
-        parent, key, exchange = os.getpid(), f"waiting/{os.getpid()}", caller.Caller.exchange
-        seated, forked, wait = threading.Semaphore(0), threading.Event(), joining.Seat.wait
-
-        async def held(*arguments):
-            if os.getpid() == parent:
-                seated.release()
-                forked.wait()
-            return await exchange(*arguments)
-
-        caller.Caller.exchange = held
-        joining.Seat.wait = lambda *arguments: seated.release() or wait(*arguments)
-        with raftkv.Client(URL, timeout=600, learn=False) as client:
-            threads = [threading.Thread(target=client.increment, args=(key,)) for _ in range(5)]
-            for each in threads:
-                each.start()
-                seated.acquire()
-            assert in_child(lambda: client.increment(key).value) == "1"
-            forked.set()
-            for each in threads:
-                each.join()
-            assert client.get(key).text == "6"
-        """
-    run(url, program)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="it reads /proc")

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from tests.support.api.node import RestNode
+
 
 @pytest.mark.parametrize("module", ["raftkv", "raftkv.testing.plugin"])
 def test_importing_takes_nothing_heavy(module: str) -> None:
@@ -17,3 +19,15 @@ def test_importing_takes_nothing_heavy(module: str) -> None:
         check=True,
     )
     assert said.stdout.strip() == "False"
+
+
+def test_the_command_line_needs_no_websockets(node: RestNode) -> None:
+    program = """if True:
+        import sys
+        from raftkv.cli import main
+
+        for _ in range(3):
+            main(["put", "k", "v", "--endpoints", sys.argv[1], "--timeout", "2m"], standalone_mode=False)
+        sys.exit("websockets" in sys.modules)
+        """
+    subprocess.run([sys.executable, "-c", program, node.url], capture_output=True, check=True)

@@ -13,9 +13,11 @@ from opentelemetry.instrumentation.urllib3 import URLLib3Instrumentor
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+from opentelemetry.trace import NonRecordingSpan, SpanContext, use_span
 
 from raftkv import AsyncClient, Client
 from tests.support.api.node import RestNode
+from tests.support.client.relay import Relay
 from tests.support.client.stub import LOST, Answer, Stub
 from tests.support.waiting import DEADLINE_S
 
@@ -63,7 +65,7 @@ async def test_each_attempt_is_a_span_of_the_callers_trace(
 
 
 @pytest.mark.parametrize("is_blocking", [False, True])
-async def test_concurrent_calls_keep_their_spans(
+async def test_calls_keep_their_spans_although_a_socket_is_open(
     provider: TracerProvider, node: RestNode, is_blocking: bool
 ) -> None:
     exporter, keys = InMemorySpanExporter(), [f"k{number}" for number in range(10)]
@@ -73,8 +75,14 @@ async def test_concurrent_calls_keep_their_spans(
         with provider.get_tracer("test").start_as_current_span(key):
             await (asyncio.to_thread(threads.put, key, "v") if is_blocking else tasks.put(key, "v"))
 
-    with Client(node.url, timeout=DEADLINE_S, learn=False) as threads:
-        async with AsyncClient(node.url, timeout=DEADLINE_S, learn=False) as tasks:
+    async def get() -> None:
+        await (asyncio.to_thread(threads.get, "k") if is_blocking else tasks.get("k"))
+
+    async with Relay(node.port) as relay, AsyncClient(relay.url, timeout=DEADLINE_S, learn=False) as tasks:
+        with Client(relay.url, timeout=DEADLINE_S, learn=False) as threads:
+            # The calls of a trace that isn't sampled use a WebSocket.
+            with use_span(NonRecordingSpan(SpanContext(1, 1, is_remote=True))):
+                await relay.warm_up(get)
             await asyncio.gather(*map(work, keys))
     spans = exporter.get_finished_spans()
     names = {span.context.span_id: span.name for span in spans}

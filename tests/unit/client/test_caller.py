@@ -348,7 +348,7 @@ async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch
             NoQuorum("no leader") if attempt.limit_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
         )
 
-    monkeypatch.setattr(Caller, "_try", reject)
+    monkeypatch.setattr(Caller, "attempt", reject)
     async with AsyncClient(NOBODY, learn=False) as client:
         with pytest.raises(NoQuorum) as caught:
             await client.put("k", "v", timeout=0.42)  # the fourth attempt would begin after 0.41 s

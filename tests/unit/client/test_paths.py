@@ -7,21 +7,23 @@ import re
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import closing
+from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
 import pytest
 
 from raftkv import AsyncClient, Unreachable
 from raftkv.api.app import Dispatcher
+from raftkv.api.rest.calls import JoinedCalls
 from raftkv.client.encoding import key_text, read_field
 from raftkv.client.http.transport import Response, SendProgress, target_of
 from raftkv.client.requests import Request
-from raftkv.errors import ConditionFailed, Outcome
+from raftkv.errors import ConditionFailed, Outcome, TooManyRequests
 from raftkv.kv.store.ring import shard_of
 from raftkv.sim.world.transport import SimulatedTransport
 from tests.support.api.groups import SHARD, Groups
 from tests.support.api.node import RestNode
-from tests.support.virtual_time import MemoryLoop
+from tests.support.virtual_time import MemoryLoop, advance
 
 UNUSUAL = ["/a", "a/", "a//b", "a/../b", "./a", "..", "a.", "a;b", "a%2Fb", "a\\b", "a+b c&name=d?", "\udcff"]
 
@@ -152,9 +154,30 @@ class TestOldNodes:
         async with AsyncClient(node.url, learn=False, idempotent=idempotent) as client:
             await check_key(client, key)
 
-    async def test_other_calls_fail_before_they_write(self, client: AsyncClient) -> None:
+    async def test_options_work_behind_a_proxy(self, client: AsyncClient) -> None:
+        lease = (await client.grant(60)).lease
+        first = await client.put("/a", b"\xff", lease=lease, idempotency_key="mine")
+        assert await client.put("/a", b"\xff", lease=lease, idempotency_key="mine") == first
+        read = await client.read("/a", consistency="stale")
+        assert (read.item.value, read.item.lease, read.revision) == (b"\xff", lease, first.revision)
+        with pytest.raises(ConditionFailed):
+            await client.delete("/a", if_revision=first.revision + 1)
+        await client.put("/a", "brief", ttl=1, if_revision=first.revision)
+        await advance(2000)
+        assert await client.get("/a") is None
+
+    async def test_a_busy_node_says_so(self, client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
+        def refuse(*_: object, **__: object) -> None:
+            raise TooManyRequests("it is busy")
+
+        monkeypatch.setattr(JoinedCalls, "__init__", refuse)
+        with pytest.raises(TooManyRequests):
+            await client.put("/a", "value")
+
+    @pytest.mark.parametrize("options", [{"replicated": "all"}, {"idempotency_key": '"quoted"'}])
+    async def test_other_calls_fail_before_they_write(self, client: AsyncClient, options: Any) -> None:
         with pytest.raises(Unreachable, match="a proxy may change its path") as raised:
-            await client.put("/a", "value", replicated="all")
+            await client.put("/a", "value", **options)
         assert raised.value.outcome is Outcome.NOT_APPLIED
         assert await keys_of(client) == []
         async with client.register("web", "10.0.0.1:80", id="a"):

@@ -1,0 +1,141 @@
+"""A proxy before a node, which shows whether a call uses REST or a WebSocket, and disturbs the latter."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from base64 import b64encode
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from hashlib import sha1
+from typing import Self
+
+from tests.support.virtual_time import settle
+from tests.support.waiting import until
+
+_REQUEST = re.compile(rb"([A-Z]+ /\S*?)(\?\S*)? HTTP/1\.1\r\n")
+_KEY = re.compile(rb"Sec-WebSocket-Key: (\S+)")
+
+# This constant is from RFC 6455, section 1.3.
+_ACCEPT_SUFFIX = b"258EAFA5-E914-47DA-95CA-C5AB0DC85B11"
+_ACCEPTED = (
+    b"HTTP/1.1 101 Switching Protocols\r\nUpgrade: websocket\r\nConnection: Upgrade\r\n"
+    b"Sec-WebSocket-Accept: {accept}\r\n\r\n"
+)
+
+IMPOSTORS = {
+    "refusal": b"HTTP/1.1 403 Forbidden\r\nContent-Length: 0\r\n\r\n",
+    "page": b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nhi",
+    "not HTTP": b"hello\r\n",
+    "silence": b"",
+    "101 and silence": _ACCEPTED,
+    "101 and garbage": _ACCEPTED + b"hello" * 30,
+    "101 and text": _ACCEPTED + b"\x81\x02hi",
+    "101 and another protocol": _ACCEPTED + b"\x82\x02hi",
+    "101 and a goodbye": _ACCEPTED + b"\x88\x00",
+}
+"""What other servers than nodes answer to a handshake."""
+
+
+class Link:
+    """One connection of a client."""
+
+    def __init__(self, client: asyncio.StreamWriter, node: asyncio.StreamWriter) -> None:
+        self.client, self.node = client, node
+        self.is_socket = False
+        self.loses_calls = self.loses_answers = False
+
+    def drop(self) -> None:
+        """Passes on nothing more, and tells neither end."""
+        self.loses_calls = self.loses_answers = True
+
+    def close(self) -> None:
+        self.client.transport.abort()
+        self.node.transport.abort()
+
+
+class Relay:
+    """It runs on the test's event loop. New connections go to the node at ``port``."""
+
+    def __init__(self, port: int, *, host: str = "127.0.0.1", prefix: str = "") -> None:
+        self.port = port
+        self.links: list[Link] = []
+
+        # These are the methods and paths of the REST requests.
+        self.requests: list[str] = []
+        self.handshakes = 0
+
+        # With this response, the relay answers handshakes itself.
+        self.impostor: bytes | None = None
+        self._host, self._prefix = host, prefix
+        self._served: list[asyncio.Task[None] | None] = []
+
+    async def __aenter__(self) -> Self:
+        self._server = await asyncio.start_server(self._serve, self._host, 0)
+        host = f"[{self._host}]" if ":" in self._host else self._host
+        self.url = f"http://{host}:{self._server.sockets[0].getsockname()[1]}{self._prefix}"
+        return self
+
+    async def __aexit__(self, *error: object) -> None:
+        await settle()
+        self._server.close()
+        while self._served:
+            for link in self.links:
+                link.close()
+            self._served = [each for each in self._served if each is not None and not each.done()]
+            await asyncio.sleep(0)
+
+    @property
+    def sockets(self) -> list[Link]:
+        return [each for each in self.links if each.is_socket]
+
+    async def warm_up(self, call: Callable[[], Awaitable[object]]) -> None:
+        """Repeats a call until it needs no request. Then ``requests`` is empty."""
+
+        async def is_carried() -> bool:
+            self.requests.clear()
+            await call()
+            return not self.requests
+
+        await until(is_carried, "a call on a WebSocket")
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        self._served.append(asyncio.current_task())
+        from_node, to_node = await asyncio.open_connection("127.0.0.1", self.port)
+        self.links.append(link := Link(writer, to_node))
+        await asyncio.gather(self._pass_calls(reader, link), self._pass_answers(from_node, link))
+        self.links.remove(link)
+
+    async def _pass_calls(self, reader: asyncio.StreamReader, link: Link) -> None:
+        with suppress(OSError):
+            while data := await reader.read(1 << 16):
+                if not link.is_socket:
+                    data = self._note_request(data, link)
+                if not link.loses_calls:
+                    link.node.write(data)
+        link.close()
+
+    async def _pass_answers(self, reader: asyncio.StreamReader, link: Link) -> None:
+        with suppress(OSError):
+            while data := await reader.read(1 << 16):
+                if not link.loses_answers:
+                    link.client.write(data)
+        if not link.loses_answers:
+            link.client.close()
+
+    def _note_request(self, data: bytes, link: Link) -> bytes:
+        """Returns what the node gets. Without the relay's prefix, a request gets nowhere."""
+        if (request := _REQUEST.match(data)) is None:
+            return data
+        if f" {self._prefix}/".encode() not in request[1]:
+            return b""
+        if (key := _KEY.search(data)) is None:
+            self.requests.append(request[1].decode())
+        else:
+            link.is_socket = True
+            self.handshakes += 1
+            if self.impostor is not None:
+                link.drop()
+                accept = b64encode(sha1(key[1] + _ACCEPT_SUFFIX, usedforsecurity=False).digest())
+                link.client.write(self.impostor.replace(b"{accept}", accept))
+        return data.replace(self._prefix.encode(), b"", 1)

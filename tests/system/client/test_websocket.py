@@ -1,0 +1,375 @@
+"""The WebSockets of both clients, on real sockets. ``AsyncClient`` has more tests in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import shutil
+import socket
+import subprocess
+import sys
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+from textwrap import dedent
+from typing import Any
+
+import pytest
+import uvloop
+
+from raftkv import AsyncClient, Client, Unreachable
+from raftkv.base.certificate_names import common_name
+from raftkv.client.http import attempts
+from raftkv.client.http.socket_calls import MAX_CALL_BYTES
+from raftkv.errors import Outcome
+from tests.support.api.node import RestNode
+from tests.support.certificates import certificates, user_files
+from tests.support.client.carried import CarriedCalls
+from tests.support.client.relay import IMPOSTORS, Relay
+from tests.support.loop_thread import LoopThread
+from tests.support.waiting import DEADLINE_S, block_until, until
+
+BOTH = pytest.mark.parametrize("kind", [Client, AsyncClient])
+
+
+class InThreads:
+    """Gives a ``Client`` the methods of an ``AsyncClient``."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._caller = client, client._caller
+
+    def __getattr__(self, name: str) -> Any:
+        return lambda *args, **options: asyncio.to_thread(getattr(self._client, name), *args, **options)
+
+
+@asynccontextmanager
+async def opened(kind: type, *endpoints: str, **options: Any) -> AsyncIterator[Any]:
+    client = kind(endpoints, timeout=DEADLINE_S, learn=False, **options)
+    if isinstance(client, AsyncClient):
+        async with client:
+            yield client
+    else:
+        with client:
+            yield InThreads(client)
+
+
+@pytest.fixture
+async def relay(node: RestNode) -> AsyncIterator[Relay]:
+    async with Relay(node.port) as relay:
+        yield relay
+
+
+@pytest.fixture
+async def client(relay: Relay) -> AsyncIterator[Any]:
+    """A blocking client with one open socket."""
+    async with opened(Client, relay.url) as client:
+        await relay.warm_up(lambda: client.get("warm"))
+        yield client
+
+
+async def test_keys_and_values_of_any_kind_arrive(relay: Relay, client: Any) -> None:
+    for key in ("a/../b c//#?%", "..", "\udcff"):
+        await client.put(key, bytes(MAX_CALL_BYTES // 2), content_type="image/png")
+        item = await client.get(key)
+        assert (item.key, item.value, item.content_type) == (key, bytes(MAX_CALL_BYTES // 2), "image/png")
+    assert relay.requests == []
+    await client.put("large", bytes(500_000))
+    assert (await client.get("large")).value == bytes(500_000)
+    assert relay.requests == ["PUT /v1/kv/large", "GET /v1/kv/large"]
+
+
+@pytest.mark.parametrize("name", IMPOSTORS)
+async def test_only_the_first_message_of_a_node_opens_a_socket(relay: Relay, name: str) -> None:
+    relay.impostor = IMPOSTORS[name]
+    async with opened(Client, relay.url) as client:
+        assert [(await client.increment("n")).value for _ in range(8)] == list(range(1, 9))
+        assert (len(relay.requests), relay.handshakes) == (8, 1)
+        if "silence" not in name and "text" not in name:
+            await until(lambda: not relay.sockets)
+
+
+@pytest.mark.parametrize("fault", ["closed while idle", "closed after the write", "dropped"])
+async def test_a_broken_socket_fails_no_call(
+    node: RestNode, relay: Relay, client: Any, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    (link,) = relay.sockets
+    link.loses_answers = True
+    if fault == "closed while idle":
+        link.close()
+    elif fault == "dropped":
+        link.drop()
+        monkeypatch.setattr(attempts, "_hedge_after_s", lambda *_: 1.0)
+    increment = asyncio.create_task(client.increment("n"))
+    if fault == "closed after the write":
+        await until(lambda: node.store.revision)
+        link.close()
+    assert (await increment).value == 1
+    await until(lambda: link not in relay.links)
+    await relay.warm_up(lambda: client.get("n"))
+
+
+async def test_a_late_answer_reaches_no_other_call(node: RestNode, relay: Relay, client: Any) -> None:
+    relay.sockets[0].loses_answers = True
+    with pytest.raises(Unreachable, match="no response in time") as raised:
+        await client.put("k", "v", timeout=0.45)
+    assert raised.value.outcome is Outcome.UNKNOWN
+    await until(lambda: not relay.sockets)
+
+
+async def test_a_wait_holds_up_no_call_and_closing_ends_it(node: RestNode, relay: Relay, client: Any) -> None:
+    poll = asyncio.create_task(client.poll("k", since=0, wait=DEADLINE_S))
+    await until(lambda: not node.is_idle)
+    assert relay.requests == []
+    await relay.warm_up(lambda: client.put("other", "v"))
+    await client.close()
+    with pytest.raises(RuntimeError, match="closed"):
+        await poll
+    await until(lambda: not relay.links and node.is_idle)
+
+
+async def test_a_client_that_is_closed_while_a_socket_opens_gets_another_one(relay: Relay) -> None:
+    client = Client(relay.url, timeout=DEADLINE_S, learn=False)
+    with client:
+        for _ in range(2):
+            await asyncio.to_thread(client.get, "k")
+    with client:
+        for _ in range(2):
+            await asyncio.to_thread(client.get, "k")
+        await until(lambda: relay.handshakes == 2)
+
+
+def has_ipv6() -> bool:
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        return False
+    return True
+
+
+@BOTH
+@pytest.mark.parametrize("host", ["localhost", "::1"])
+async def test_an_endpoint_may_have_a_name_or_ipv6_and_a_prefix(
+    node: RestNode, kind: type, host: str
+) -> None:
+    if host == "::1" and not has_ipv6():
+        pytest.skip("this machine has no IPv6")
+    async with (
+        Relay(node.port, host=host.replace("localhost", "127.0.0.1"), prefix="/store") as relay,
+        opened(kind, relay.url.replace("127.0.0.1", host)) as client,
+    ):
+        await relay.warm_up(lambda: client.put("k", "v"))
+
+
+@pytest.fixture
+def secured(monkeypatch: pytest.MonkeyPatch) -> Iterator[RestNode]:
+    monkeypatch.setattr(RestNode, "certificates", certificates())
+    with closing(LoopThread()) as thread, closing(RestNode(thread)) as node:
+        yield node
+
+
+@BOTH
+async def test_a_socket_has_the_current_certificate(secured: RestNode, kind: type, tmp_path: Path) -> None:
+    async def is_carried() -> bool:
+        before = carried.count
+        await client.put("k", "v")
+        return carried.count > before
+
+    def users() -> set[str]:
+        transports = secured.loop.call(lambda: list(secured._server.clients._transports.values()))
+        return {common_name(each.get_extra_info("peercert")) for each in transports}
+
+    files = {"cert": tmp_path / "user.crt", "key": tmp_path / "user.key"}
+    async with opened(kind, secured.url, ca=user_files().ca, **files) as client:
+        carried = CarriedCalls(client)
+        for name in ("alice", "bob"):
+            shutil.copy(user_files(name).certificate, files["cert"])
+            shutil.copy(user_files(name).key, files["key"])
+            assert not await is_carried()
+            await until(is_carried)
+            assert name in users()
+
+
+@pytest.mark.parametrize(
+    "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
+)
+def test_each_event_loop_gets_a_socket_and_closes_it(secured: RestNode, new_loop: Callable[[], Any]) -> None:
+    async def is_carried() -> bool:
+        before = carried.count
+        await client.put("k", "v")
+        return carried.count > before
+
+    client = AsyncClient(secured.url, ca=user_files().ca, timeout=DEADLINE_S, learn=False)
+    carried = CarriedCalls(client)
+    for _ in range(3):
+        with asyncio.Runner(loop_factory=new_loop) as runner:
+            runner.run(until(is_carried))
+        secured.wait_for_no_connections()
+    gc.collect()
+
+
+def test_an_event_loop_for_one_call_opens_no_socket(node: RestNode) -> None:
+    async def get() -> int:
+        await client.get("k")
+        return len(asyncio.all_tasks())
+
+    client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
+    assert [asyncio.run(get()) for _ in range(5)][2:] == [1] * 3
+
+
+def test_a_client_that_is_garbage_closes_its_sockets_without_a_warning(node: RestNode) -> None:
+    cycle: list[Any] = [Client(node.url, timeout=DEADLINE_S, learn=False)]
+    cycle += [cycle, CarriedCalls(cycle[0])]
+    block_until(lambda: cycle[0].put("k", "v") and cycle[2].count)
+    cycle = []
+    gc.collect()
+    node.wait_for_no_connections()
+
+
+# -- in programs of their own --------------------------------------------------------------------------------
+
+BEGINNING = """
+import asyncio, gc, os, signal, sys, threading, time
+import raftkv
+from tests.support.client.carried import CarriedCalls
+
+client = raftkv.Client(sys.argv[1], timeout=600, learn=False)
+carried = CarriedCalls(client)
+
+def warm_up():
+    before = carried.count
+    while carried.count == before:
+        client.get("warm")
+
+def files():
+    return len(os.listdir("/dev/fd"))
+"""
+
+GEVENT = pytest.mark.parametrize(
+    "patch", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"]
+)
+
+
+def run(node: RestNode, program: str, patch: str = "") -> None:
+    """It must end by itself, with nothing to say."""
+    command = [
+        sys.executable,
+        "-Walways::ResourceWarning",
+        "-c",
+        patch + BEGINNING + dedent(program),
+        node.url,
+    ]
+    done = subprocess.run(
+        command,
+        cwd=Path(__file__).parents[3],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
+    )
+    assert (done.returncode, done.stdout, done.stderr) == (0, "", ""), done.stderr
+
+
+def test_no_call_imports_what_a_socket_needs(node: RestNode) -> None:
+    """A fork or a signal handler could find the module half done."""
+    program = """
+        async def main():
+            async with raftkv.AsyncClient(sys.argv[1], timeout=600, learn=False) as other:
+                before, also_carried = set(sys.modules), CarriedCalls(other)
+                while not also_carried.count:
+                    await other.get("k")
+                assert not [name for name in sys.modules.keys() - before if "socket" in name]
+
+        before = set(sys.modules)
+        warm_up()
+        assert not [name for name in sys.modules.keys() - before if "socket" in name]
+        asyncio.run(main())
+        """
+    run(node, program)
+
+
+@GEVENT
+def test_many_threads_need_few_files_and_each_write_is_applied_once(node: RestNode, patch: str) -> None:
+    program = """
+        from raftkv.client.http import blocking_websockets, limits
+
+        blocking_websockets.MAX_SOCKETS = limits.MAX_REQUESTS["ordinary"] = 3
+        time.sleep(0.001)
+        values, before = [], files()
+
+        def work():
+            for _ in range(10):
+                values.append(client.increment("n").value)
+
+        warm_up()
+        threads = [threading.Thread(target=work) for _ in range(40)]
+        for each in threads:
+            each.start()
+        for each in threads:
+            each.join()
+        assert sorted(values) == list(range(1, 401)) and carried.count > 1
+        assert files() - before <= 8, files()
+        client.close()
+        while files() > before:
+            time.sleep(0.01)
+        """
+    run(node, program, patch)
+
+
+@GEVENT
+def test_a_child_opens_sockets_of_its_own(node: RestNode, patch: str) -> None:
+    program = """
+        def count():
+            warm_up()
+            for _ in range(20):
+                client.put(str(os.getpid()), str(os.getpid()))
+                assert client.get(str(os.getpid())).text == str(os.getpid())
+
+        time.sleep(0.001)
+        before = files()
+        warm_up()
+        if not (child := os.fork()):
+            gc.collect()
+            assert files() <= before + 1
+            count()
+            client.close()
+            os._exit(0)
+        count()
+        assert os.waitpid(child, 0)[1] == 0
+        before = carried.count
+        client.get("k")
+        assert carried.count == before + 1
+        """
+    run(node, program, patch)
+
+
+def test_a_signal_handler_may_make_calls_and_ctrl_c_ends_a_wait(node: RestNode) -> None:
+    program = """
+        from raftkv.client.http import sockets
+
+        def signal_during_wait(number):
+            def wait_and_signal(*arguments):
+                sockets.wait_for_read = wait
+                signal.raise_signal(number)
+                return wait(*arguments)
+
+            warm_up()
+            wait, sockets.wait_for_read = sockets.wait_for_read, wait_and_signal
+
+        def handle(*_):
+            warm_up()
+            seen.append(client.get("theirs").text)
+
+        seen = []
+        client.put("mine", "1"), client.put("theirs", "2")
+        signal.signal(signal.SIGALRM, handle)
+        signal.signal(signal.SIGINT, signal.default_int_handler)
+        signal_during_wait(signal.SIGALRM)
+        assert (client.get("mine").text, seen) == ("1", ["2"])
+        signal_during_wait(signal.SIGINT)
+        try:
+            seen.append(client.get("mine"))
+        except KeyboardInterrupt:
+            seen += [client.get("theirs").text for _ in range(3)]
+        assert seen == ["2"] * 4
+        """
+    run(node, program)

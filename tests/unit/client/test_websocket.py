@@ -1,0 +1,398 @@
+"""``AsyncClient`` sends frequent calls over a WebSocket, and their callers can't tell."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import pickle
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, Get, Increment, RaftkvError, Txn, Unauthenticated, Unreachable
+from raftkv.api.http import call_socket
+from raftkv.client.http.connecting import CONNECT_S
+from raftkv.client.http.loop_websockets import MAX_SOCKETS, SILENT_S
+from raftkv.client.http.socket_calls import MAX_CALL_BYTES, REFUSED_S
+from raftkv.errors import NoQuorum, Outcome
+from tests.support.api.node import RestNode
+from tests.support.client.account import Account
+from tests.support.client.node import ROOMY_LIMITS
+from tests.support.client.relay import IMPOSTORS, Relay
+from tests.support.virtual_time import MemoryLoop, advance
+from tests.support.waiting import until
+
+
+@pytest.fixture
+async def relay(node: RestNode) -> AsyncIterator[Relay]:
+    async with Relay(node.port) as relay:
+        yield relay
+
+
+@asynccontextmanager
+async def with_socket(relay: Relay, *others: str, **options: Any) -> AsyncIterator[AsyncClient]:
+    async with AsyncClient([relay.url, *others], learn=False, **options) as client:
+        await relay.warm_up(lambda: client.get("warm"))
+        yield client
+
+
+@pytest.fixture
+async def client(relay: Relay) -> AsyncIterator[AsyncClient]:
+    async with with_socket(relay) as client:
+        yield client
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+async def outcomes(*calls: Awaitable[Any]) -> list[Any]:
+    return await asyncio.gather(*calls, return_exceptions=True)
+
+
+def hold_writes(node: RestNode) -> asyncio.Event:
+    """The node applies no write of a key with "slow" until the event is set."""
+    propose, released = node.service.propose, asyncio.Event()
+
+    async def held(command: bytes, *arguments: Any) -> Any:
+        if b"slow" in command:
+            await released.wait()
+        return await propose(command, *arguments)
+
+    vars(node.service)["propose"] = held
+    return released
+
+
+# -- a caller can't tell -------------------------------------------------------------------------------------
+
+CARRIED: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
+    "put": lambda client: client.put(b"\xff/../a b//#?%", b"\xfe", content_type="image/png"),
+    "put with a TTL": lambda client: client.put("k", {"a": 1}, ttl=100, if_revision=1),
+    "put that fails": lambda client: client.put("k", "v", if_absent=True),
+    "put without its lease": lambda client: client.put("k", "v", lease=77),
+    "put with a wrong argument": lambda client: client.put("k", "v", if_revision=-1),
+    "put with a quoted key": lambda client: client.put("k", "v", idempotency_key='"mine"'),
+    "put with an empty type": lambda client: client.put("k", "v", content_type=""),
+    "put of a long key": lambda client: client.put("k" * 2000, "v"),
+    "delete": lambda client: client.delete("k", if_revision=1, idempotency_key="mine"),
+    "delete of nothing": lambda client: client.delete("missing"),
+    "read": lambda client: client.read("k"),
+    "stale read": lambda client: client.read("k", consistency="stale"),
+    "read of nothing": lambda client: client.read(".."),
+    "poll in vain": lambda client: client.poll("k", since=2, wait=7),
+    "transaction": lambda client: client.commit(Txn(then=(Increment("n", 2), Get("k")))),
+    "transaction that fails": lambda client: client.increment("k"),
+    "grant": lambda client: client.grant(60, id=5),
+    "renewal of nothing": lambda client: client.keep_alive(77),
+}
+OTHERS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
+    "put with a wrong header": lambda client: client.put("k", "v", content_type="a\nb"),
+    "put with a padded header": lambda client: client.put("k", "v", content_type=" a/b "),
+    "put with a long header": lambda client: client.put("k", "v", content_type="a/" + "b" * 10_000),
+    "put of a very long key": lambda client: client.put("k" * 15_000, "v"),
+    "put of a large value": lambda client: client.put("k", bytes(4 * MAX_CALL_BYTES)),
+    "read of a large value": lambda client: client.read("large"),
+    "transaction with a large result": lambda client: client.commit(Txn(then=(Increment("n"), Get("large")))),
+}
+
+
+@pytest.mark.parametrize("name", CARRIED | OTHERS)
+async def test_a_call_ends_as_it_would_over_rest(loop: MemoryLoop, name: str) -> None:
+    def seen(end: Any, url: str) -> object:
+        if isinstance(end, RaftkvError):
+            return type(end), end.status, end.detail.replace(url, ""), end.outcome, end.extra
+        assert not isinstance(end, Exception)
+        return end
+
+    ends = []
+    for websocket in (False, True):
+        async with (
+            RestNode(loop, ROOMY_LIMITS) as node,
+            Relay(node.port) as relay,
+            AsyncClient(relay.url, learn=False, websocket=websocket) as client,
+        ):
+            await client.put("k", "v")
+            await client.put("large", bytes(200_000))
+            if websocket:
+                await relay.warm_up(lambda: client.get("k"))
+            found = [seen(*await outcomes((CARRIED | OTHERS)[name](client)), relay.url) for _ in range(2)]
+            assert name in OTHERS or bool(relay.requests) != websocket
+            assert relay.handshakes == websocket
+            ends.append((found, (await client.page()).items))
+    assert ends[0] == ends[1]
+
+
+async def test_a_node_gets_the_timeout_of_each_call(node: RestNode, relay: Relay) -> None:
+    async def timeouts_ms(client: AsyncClient) -> list[int]:
+        node.service.timeouts_ms.clear()
+        for timeout_s in (0.2, 1, 5, 600):
+            await client.put("k", "v", timeout=timeout_s)
+            await client.get("k", timeout=timeout_s)
+        return list(node.service.timeouts_ms)
+
+    for others in ([], [node.url]):
+        async with AsyncClient(
+            [node.url, *(relay.url for _ in others)], learn=False, websocket=False
+        ) as plain:
+            expected = await timeouts_ms(plain)
+        async with with_socket(relay, *others) as client:
+            assert await timeouts_ms(client) == pytest.approx(expected, abs=2)
+            assert relay.requests == []
+
+
+@pytest.mark.parametrize("timeout_s", [0.05, 0.3, 0.45, 3])
+async def test_a_write_without_an_answer_ends_at_its_timeout(
+    node: RestNode, client: AsyncClient, timeout_s: float
+) -> None:
+    released, began = hold_writes(node), now()
+    with pytest.raises(Unreachable, match="no response in time") as raised:
+        await client.put("slow", "v", timeout=timeout_s)
+    assert (raised.value.outcome, now() - began) == (Outcome.UNKNOWN, pytest.approx(timeout_s, abs=0.005))
+    released.set()
+
+
+async def test_the_outcome_stays_unknown_after_a_lost_answer(
+    node: RestNode, relay: Relay, client: AsyncClient
+) -> None:
+    relay.sockets[0].loses_answers = True
+    put = asyncio.create_task(client.put("k", "v"))
+    await until(lambda: node.store.revision)
+    node.service.propose_error = NoQuorum("there is no leader")
+    relay.sockets[0].close()
+    assert (await outcomes(put))[0].outcome is Outcome.UNKNOWN
+
+
+async def test_a_call_that_has_not_left_is_never_sent_after_its_end(
+    node: RestNode, relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(call_socket, "MAX_CALLS", 1)
+    async with with_socket(relay) as client:
+        released = hold_writes(node)
+        first, cancelled = [asyncio.create_task(client.put(key, "v")) for key in ("slow", "cancelled")]
+        await asyncio.sleep(0)
+        (late,) = await outcomes(client.put("late", "v", timeout=0.3))
+        assert late.outcome is Outcome.NOT_APPLIED
+        cancelled.cancel()
+        released.set()
+        await outcomes(first, cancelled)
+        await advance(100)
+        assert [item.key for item in (await client.page()).items] == ["slow"]
+
+
+async def test_cancelling_a_call_ends_its_wait_at_the_node(
+    node: RestNode, relay: Relay, client: AsyncClient
+) -> None:
+    revision = (await client.put("k", "old")).revision
+    cancelled, kept = [asyncio.create_task(client.poll(key, since=revision, wait=60)) for key in "jk"]
+    await advance(1000)
+    began = now()
+    await client.put("k", "new")
+    assert (await kept).item.text == "new"
+    cancelled.cancel()
+    await until(lambda: node.is_idle)
+    assert (relay.requests, relay.handshakes, now() - began) == ([], 1, pytest.approx(0, abs=0.05))
+
+
+# -- opening -------------------------------------------------------------------------------------------------
+
+
+async def test_only_frequent_calls_open_a_socket(relay: Relay) -> None:
+    async with AsyncClient(relay.url, learn=False) as client:
+        for _ in range(3):
+            await client.get("k")
+            await client.page()
+            await advance(20_000)
+    assert relay.handshakes == 0
+
+
+@pytest.mark.parametrize("name", IMPOSTORS)
+async def test_only_the_first_message_of_a_node_opens_a_socket(relay: Relay, name: str) -> None:
+    relay.impostor = IMPOSTORS[name]
+    async with AsyncClient(relay.url, learn=False) as client:
+        for count in range(1, round(CONNECT_S) + 5):
+            began = now()
+            assert (await client.increment("n")).value == count == len(relay.requests)
+            assert now() - began < 0.01
+            await advance(1000)
+        assert (relay.handshakes, relay.sockets) == (1, [])
+        relay.impostor = None
+        await advance(1000 * REFUSED_S)
+        await relay.warm_up(lambda: client.get("n"))
+
+
+async def test_a_server_that_is_no_node_cannot_fill_the_memory(relay: Relay) -> None:
+    relay.impostor = IMPOSTORS["101 and text"] + b"\x81\x02hi" * 20_000
+    async with AsyncClient(relay.url, learn=False) as client:
+        await client.get("k")
+        await client.get("k")
+        await advance(100)
+        assert (relay.handshakes, relay.sockets) == (1, [])
+
+
+@pytest.mark.parametrize("scheme", ["http", "HTTP"])
+async def test_an_endpoint_may_have_a_prefix(node: RestNode, scheme: str) -> None:
+    async with (
+        Relay(node.port, prefix="/store/a") as relay,
+        AsyncClient(relay.url.replace("http", scheme), learn=False) as client,
+    ):
+        await relay.warm_up(lambda: client.put("k", "v"))
+        assert client.endpoints == (relay.url,)
+
+
+async def test_no_socket_bypasses_the_proxy_of_the_environment(
+    relay: Relay, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In memory, all addresses are local, and requests ignore the proxy."""
+    monkeypatch.setenv("http_proxy", "proxy.test:3128")
+    monkeypatch.setenv("no_proxy", "")
+    async with AsyncClient(relay.url.replace("127.0.0.1", "192.0.2.1"), learn=False) as client:
+        for _ in range(5):
+            await client.get("k")
+    assert (len(relay.requests), relay.handshakes) == (5, 0)
+
+
+@pytest.mark.parametrize("websocket", [False, True])
+async def test_copies_of_a_client_keep_the_setting(relay: Relay, websocket: bool) -> None:
+    client = AsyncClient(relay.url, learn=False, websocket=websocket)
+    for copy in (pickle.loads(pickle.dumps(client)), client.with_endpoints(relay.url)):
+        async with copy:
+            for _ in range(5):
+                await copy.get("k")
+    assert relay.handshakes == 2 * websocket
+
+
+# -- broken sockets ------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fault", ["closed", "dropped", "answers lost"])
+async def test_a_broken_socket_fails_no_call(relay: Relay, client: AsyncClient, fault: str) -> None:
+    (socket,) = relay.sockets
+    socket.loses_calls, socket.loses_answers, began = fault != "answers lost", True, now()
+    if fault == "closed":
+        asyncio.get_running_loop().call_later(0.01, socket.close)
+    absent, *counts = await asyncio.gather(client.get("k"), *(client.increment("n") for _ in range(10)))
+    assert (absent, sorted(each.value for each in counts)) == (None, list(range(1, 11)))
+    assert now() - began == pytest.approx(0 if fault == "closed" else client.timeout_s / 2, abs=0.1)
+    await relay.warm_up(lambda: client.get("n"))
+    assert socket not in relay.sockets
+
+
+async def test_a_silent_socket_gets_no_further_calls(relay: Relay, client: AsyncClient) -> None:
+    relay.sockets[0].drop()
+    first = asyncio.create_task(client.get("k"))
+    await advance(1000 * SILENT_S + 10)
+    await client.get("k")
+    assert not first.done()
+    await first
+
+
+async def test_a_socket_is_not_trusted_after_a_long_pause(relay: Relay, client: AsyncClient) -> None:
+    relay.sockets[0].drop()
+    await advance(20_000)
+    await client.get("k", timeout=0.1)
+
+
+async def test_a_silent_node_is_hedged(node: RestNode, relay: Relay) -> None:
+    async with with_socket(relay, node.url) as client:
+        for link in relay.links:
+            link.loses_answers = True
+        began = now()
+        assert [(await client.increment("n")).value for _ in range(2)] == [1, 2]
+        assert (now() - began, relay.requests) == (pytest.approx(2, abs=0.05), [])
+
+
+async def test_writes_without_a_key_use_rest(relay: Relay) -> None:
+    async with with_socket(relay, idempotent=False) as client:
+        await client.put("keyed", "v", idempotency_key="mine")
+        await client.put("plain", "v")
+        await client.increment("n")
+    assert relay.requests == ["PUT /v1/kv/plain", "POST /v1/txn"]
+
+
+async def test_a_socket_does_not_stay_with_a_node_that_has_no_quorum(loop: MemoryLoop, relay: Relay) -> None:
+    """A load balancer would send new connections to a healthy node."""
+    async with RestNode(loop) as cut_off:
+        healthy, relay.port = relay.port, cut_off.port
+        async with with_socket(relay) as client:
+            relay.port, cut_off.service.barrier_error = healthy, NoQuorum("there is no leader")
+            for link in relay.links:
+                if not link.is_socket:
+                    link.close()
+            await client.get("k")
+            asked = len(cut_off.service.by_lease)
+            await relay.warm_up(lambda: client.get("k"))
+            assert len(cut_off.service.by_lease) == asked
+
+
+async def test_a_socket_follows_a_restored_cluster(node: RestNode, relay: Relay, client: AsyncClient) -> None:
+    former, node.service.cluster_id = node.service.cluster_id, "1111111111111111"
+    await node.aclose()
+    async with RestNode(node.loop, cluster_id=node.service.cluster_id) as restored:
+        restored.service.previous_cluster_ids, relay.port = (former,), restored.port
+        await relay.warm_up(lambda: client.put("k", "v"))
+
+
+async def test_a_socket_has_the_current_token(account: Account) -> None:
+    async with Relay(account.node.port) as relay, with_socket(relay, token=account.file) as client:
+        await account.expire()
+        with pytest.raises(Unauthenticated):
+            await client.get("k")
+        await account.renew()
+        await relay.warm_up(lambda: client.get("k"))
+        assert (relay.handshakes, len(relay.sockets)) == (2, 1)
+
+
+# -- bounds, and the end -------------------------------------------------------------------------------------
+
+
+async def test_renewals_and_waits_do_not_queue_behind_a_full_socket(
+    node: RestNode, relay: Relay, client: AsyncClient
+) -> None:
+    lease, released = await client.grant(10), hold_writes(node)
+    writes = asyncio.gather(*(client.increment("slow") for _ in range(1000)))
+    await advance(10)
+    began = now()
+    await client.keep_alive(lease.lease)
+    await client.poll("k", since=0, wait=0)
+    assert now() - began < 0.01
+    released.set()
+    assert sorted(each.value for each in await writes) == list(range(1, 1001))
+    assert (len(relay.requests), relay.handshakes) == (2, 1)
+
+
+async def test_slow_calls_do_not_pile_up_sockets(node: RestNode, relay: Relay, client: AsyncClient) -> None:
+    released, writes = hold_writes(node), []
+    for _ in range(3 * MAX_SOCKETS):
+        writes.append(asyncio.create_task(client.put("slow", "v", timeout=600)))
+        await advance(1000 * SILENT_S + 10)
+        await client.get("k")
+        await advance(10)
+    assert len(relay.sockets) == MAX_SOCKETS
+    released.set()
+    await asyncio.gather(*writes)
+    await relay.warm_up(lambda: client.get("k"))
+    await until(lambda: len(relay.sockets) == 1)
+
+
+async def test_closing_ends_the_calls_and_the_client_can_open_again(
+    node: RestNode, relay: Relay, client: AsyncClient
+) -> None:
+    poll = asyncio.create_task(client.poll("k", since=0, wait=60))
+    await advance(10)
+    await client.close()
+    assert [type(end) for end in await outcomes(poll, client.get("k"))] == [RuntimeError] * 2
+    await advance(10)
+    assert (relay.links, node.is_idle) == ([], True)
+    async with client:
+        await relay.warm_up(lambda: client.get("k"))
+
+
+async def test_a_forgotten_client_closes_its_socket(relay: Relay) -> None:
+    clients = [AsyncClient(relay.url, learn=False)]
+    await relay.warm_up(lambda: clients[0].get("k"))
+    clients.clear()
+    gc.collect()
+    await advance(10)
+    assert relay.sockets == []
