@@ -81,7 +81,6 @@ CARRIED: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "read": lambda client: client.read("k"),
     "stale read": lambda client: client.read("k", consistency="stale"),
     "read of nothing": lambda client: client.read(".."),
-    "poll in vain": lambda client: client.poll("k", since=2, wait=7),
     "transaction": lambda client: client.commit(Txn(then=(Increment("n", 2), Get("k")))),
     "transaction that fails": lambda client: client.increment("k"),
     "grant": lambda client: client.grant(60, id=5),
@@ -93,6 +92,7 @@ OTHERS: dict[str, Callable[[AsyncClient], Awaitable[Any]]] = {
     "put with a long header": lambda client: client.put("k", "v", content_type="a/" + "b" * 10_000),
     "put of a very long key": lambda client: client.put("k" * 15_000, "v"),
     "put of a large value": lambda client: client.put("k", bytes(4 * MAX_CALL_BYTES)),
+    "poll in vain": lambda client: client.poll("k", since=2, wait=7),
     "read of a large value": lambda client: client.read("large"),
     "transaction with a large result": lambda client: client.commit(Txn(then=(Increment("n"), Get("large")))),
 }
@@ -133,9 +133,7 @@ async def test_a_node_gets_the_timeout_of_each_call(node: RestNode, relay: Relay
         return list(node.service.timeouts_ms)
 
     for others in ([], [node.url]):
-        async with AsyncClient(
-            [node.url, *(relay.url for _ in others)], learn=False, websocket=False
-        ) as plain:
+        async with AsyncClient([relay.url, *others], learn=False, websocket=False) as plain:
             expected = await timeouts_ms(plain)
         async with with_socket(relay, *others) as client:
             assert await timeouts_ms(client) == pytest.approx(expected, abs=2)
@@ -184,12 +182,13 @@ async def test_a_call_that_has_not_left_is_never_sent_after_its_end(
 async def test_cancelling_a_call_ends_its_wait_at_the_node(
     node: RestNode, relay: Relay, client: AsyncClient
 ) -> None:
-    revision = (await client.put("k", "old")).revision
-    cancelled, kept = [asyncio.create_task(client.poll(key, since=revision, wait=60)) for key in "jk"]
-    await advance(1000)
+    holder, *waiters = [(await client.grant(60)).lease for _ in range(3)]
+    await client.locks.acquire("door", holder)
+    kept, cancelled = [asyncio.create_task(client.locks.acquire("door", each)) for each in waiters]
+    await advance(100)
     began = now()
-    await client.put("k", "new")
-    assert (await kept).item.text == "new"
+    await client.locks.release("door", holder)
+    assert (await kept).lease == waiters[0]
     cancelled.cancel()
     await until(lambda: node.is_idle)
     assert (relay.requests, relay.handshakes, now() - began) == ([], 1, pytest.approx(0, abs=0.05))
@@ -203,6 +202,7 @@ async def test_only_frequent_calls_open_a_socket(relay: Relay) -> None:
         for _ in range(3):
             await client.get("k")
             await client.page()
+            await client.poll("k", since=0, wait=0)
             await advance(20_000)
     assert relay.handshakes == 0
 
@@ -355,7 +355,7 @@ async def test_renewals_and_waits_do_not_queue_behind_a_full_socket(
     await advance(10)
     began = now()
     await client.keep_alive(lease.lease)
-    await client.poll("k", since=0, wait=0)
+    await client.locks.acquire("door", lease.lease)
     assert now() - began < 0.01
     released.set()
     assert sorted(each.value for each in await writes) == list(range(1, 1001))
@@ -379,10 +379,12 @@ async def test_slow_calls_do_not_pile_up_sockets(node: RestNode, relay: Relay, c
 async def test_closing_ends_the_calls_and_the_client_can_open_again(
     node: RestNode, relay: Relay, client: AsyncClient
 ) -> None:
-    poll = asyncio.create_task(client.poll("k", since=0, wait=60))
+    holder, waiter = [(await client.grant(60)).lease for _ in range(2)]
+    await client.locks.acquire("door", holder)
+    waiting = asyncio.create_task(client.locks.acquire("door", waiter))
     await advance(10)
     await client.close()
-    assert [type(end) for end in await outcomes(poll, client.get("k"))] == [RuntimeError] * 2
+    assert [type(end) for end in await outcomes(waiting, client.get("k"))] == [RuntimeError] * 2
     await advance(10)
     assert (relay.links, node.is_idle) == ([], True)
     async with client:
