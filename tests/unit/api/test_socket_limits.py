@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import closing
+from collections import Counter
+from contextlib import ExitStack, closing
 from dataclasses import replace
 
 import msgspec
@@ -98,6 +99,24 @@ def test_a_flood_lets_other_work_run(node: RestNode, monkeypatch: pytest.MonkeyP
         socket.flush()
         node.wait(lambda: total == 300)
     assert longest <= (64 if kind == "pings" else 4)
+
+
+def test_busy_sockets_take_turns(node: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
+    began_s: list[float] = []
+
+    async def barrier(deadline: float, *, by_lease: bool = False) -> None:
+        began_s.append(loop.time())
+
+    monkeypatch.setattr(node.service, "barrier", barrier)
+    with ExitStack() as stack:
+        sockets = [stack.enter_context(Socket(node)) for _ in range(12)]
+        sent = [socket.begin_many(64, "GET", "/v1/kv/k") for socket in sockets]
+        assert all(
+            socket.answer(numbers[-1]).status == 404 for socket, numbers in zip(sockets, sent, strict=True)
+        )
+
+    # The virtual clock advances with each pass of the event loop.
+    assert max(Counter(began_s).values()) == 4 * 64
 
 
 def test_calls_above_the_limits_need_requests(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
