@@ -162,3 +162,10 @@ class Exchange:
             # HTTP/1.0 has no chunks: the response ends with the connection.
             self.connection.open_transport().writelines(pieces)
         await self.connection.until_writable()
+
+
+def is_handshake(http: web.BaseRequest, socket: web.WebSocketResponse) -> bool:
+    """Whether a request is a valid handshake for ``socket``."""
+    # aiohttp only expects ASCII in the key.
+    has_valid_key = http.headers.get("Sec-WebSocket-Key", "").isascii()
+    return http.method == "GET" and not http.body_exists and has_valid_key and socket.can_prepare(http).ok

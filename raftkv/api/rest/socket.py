@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from aiohttp import web
 
+from raftkv.api.http.exchange import is_handshake
 from raftkv.api.http.origin_check import is_cross_site
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import AnyResponse
@@ -41,16 +42,12 @@ async def open_socket(request: Request) -> AnyResponse:
         max_msg_size=MAX_MESSAGE_BYTES,
         writer_limit=_NO_LIMIT,
     )
-    if request.is_forwarded or not _is_handshake(request.http, socket):
+
+    # aiohttp would log an unknown subprotocol, in which some clients send their token.
+    has_subprotocol = "Sec-WebSocket-Protocol" in request.headers
+    if has_subprotocol or request.is_forwarded or not is_handshake(request.http, socket):
         raise BadRequest(
             f"{PATH} needs the handshake of a WebSocket (RFC 6455), without a subprotocol. A proxy must pass "
             "on the headers Upgrade and Connection"
         )
     return socket
-
-
-def _is_handshake(http: web.BaseRequest, socket: web.WebSocketResponse) -> bool:
-    # aiohttp would log an unknown subprotocol, in which some clients send their token.
-    if http.method != "GET" or http.body_exists or "Sec-WebSocket-Protocol" in http.headers:
-        return False
-    return http.headers.get("Sec-WebSocket-Key", "").isascii() and socket.can_prepare(http).ok

@@ -16,7 +16,7 @@ import msgspec
 from aiohttp import WSMsgType, web
 
 from raftkv.api.extension import ClientPort
-from raftkv.api.http.exchange import Exchange
+from raftkv.api.http.exchange import Exchange, is_handshake
 from raftkv.api.http.formats import check_document_type
 from raftkv.base.logs import get_logger
 from raftkv.database.etcd.alarms import ALARMS
@@ -229,7 +229,7 @@ class _SocketCall(_HttpCall):
         # The body may be twice as large as a message, because base64 enlarges its keys and values.
         most_bytes = 2 * self.max_message_bytes
         self._socket = web.WebSocketResponse(max_msg_size=most_bytes, compress=False, timeout=1.0)
-        if not self._socket.can_prepare(self._http):
+        if not is_handshake(self._http, self._socket):
             return _plain(400)
         await self._exchange.begin(self._socket)
         self.connection.is_watcher = self.connection.is_websocket = True

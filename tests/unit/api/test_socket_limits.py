@@ -181,7 +181,10 @@ def test_a_client_that_never_reads_is_ignored_and_then_disconnected(node: RestNo
         assert (node.connections, node.budget.used_bytes, node.service.commands) == ([], 0, [])
 
 
-def test_a_client_that_leaves_with_unread_answers_ends_its_waits(node: RestNode, loop: MemoryLoop) -> None:
+@pytest.mark.parametrize("how", ["end of the stream", "close frame"])
+def test_a_client_that_leaves_with_unread_answers_ends_its_waits(
+    node: RestNode, loop: MemoryLoop, how: str
+) -> None:
     node.store.put(b"k", bytes(4000), None)
     with Socket(node) as socket:
         assert socket.call("POST", "/v1/locks/l", body=TTL).status == 200
@@ -189,7 +192,11 @@ def test_a_client_that_leaves_with_unread_answers_ends_its_waits(node: RestNode,
         socket.begin_many(200, "GET", "/v1/kv/k")
         loop.skip(1)
         assert not node.is_idle
-        socket.end()
+        if how == "close frame":
+            socket.protocol.send_close()
+            socket.flush()
+        else:
+            socket.end()
         loop.skip(1)
         assert node.is_idle
 
