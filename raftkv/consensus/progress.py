@@ -8,6 +8,9 @@ from enum import Enum
 
 from raftkv.consensus.types import Entry, Index, Timing
 
+# An idle follower gets a message at least once in this many times ``Timing.pace_ms``.
+_IDLE_PACES = 10
+
 
 class Mode(Enum):
     PROBE = "probe"
@@ -19,7 +22,7 @@ class Mode(Enum):
 class Pace:
     """Limits how often a follower is sent one kind of message. If the last majority was reached without the
     follower, it gets a message at most every ``Timing.pace_ms``, because one message for several requests
-    costs less (decision 46).
+    costs less (decision 46). An idle follower gets one even less often (decision 129).
 
     Pacing only delays messages, as any network may, so safety doesn't depend on it.
     """
@@ -27,7 +30,18 @@ class Pace:
     # Whether the follower was part of the last majority.
     is_needed: bool = True
 
+    # When the pace last allowed a message, and when it allows the next one.
+    last_ms: float = float("-inf")
     next_ms: float = float("-inf")
+
+    def postpone(self, now_ms: float, timing: Timing) -> None:
+        """Begin the wait again, because a request has just succeeded without the follower, which is idle.
+
+        So the follower still gets its message within ``pace_ms`` if the requests stall, or end.
+        """
+        if now_ms < self.next_ms:
+            longest_ms = min(_IDLE_PACES * timing.pace_ms, timing.heartbeat_ms)
+            self.next_ms = min(now_ms + timing.pace_ms, self.last_ms + longest_ms)
 
 
 @dataclass(slots=True)
@@ -92,6 +106,15 @@ class Progress:
     # The pace of the heartbeats that confirm reads.
     round_pace: Pace = field(default_factory=Pace)
 
+    # The value of ``Leader.appended_bytes`` when ``entry_pace`` last allowed a message.
+    paced_bytes: int = 0
+
+    # Whether the follower reports that no client waits for its entries, and the leader knows of none either.
+    is_idle: bool = False
+
+    # When the leader last learned that something waits for the follower.
+    awaited_ms: float = float("-inf")
+
     # The round of the last heartbeat that was sent to the follower.
     sent_round: int = 0
 
@@ -121,6 +144,15 @@ class Progress:
         follower.
         """
         self.answered, self.link_lost = False, True
+
+    def wake(self, now_ms: float, commit_index: Index) -> None:
+        """Record that something waits for the follower. If it was idle, it gets at once what it lacks."""
+        self.awaited_ms = now_ms
+        if self.is_idle:
+            self.is_idle = False
+            self.entry_pace.is_needed = True
+            self.round_pace.is_needed = True
+            self.commit_wanted = max(self.commit_wanted, commit_index)
 
     def is_reachable(self, now_ms: float, timing: Timing) -> bool:
         """Whether the follower was heard from within an election timeout, and its connection hasn't broken

@@ -51,6 +51,8 @@ async def wait_until_fresh(
     level, min_revision, max_staleness_ms = consistency
     if level != "stale":
         await service.barrier(deadline, by_lease=level == "lease")
+    else:
+        await service.before_stale_read(deadline)
     if min_revision:
         await service.reached(min_revision, deadline)
         check_same_history(store, min_revision)

@@ -69,6 +69,14 @@ class OpenNode(Protocol):
         """
         ...
 
+    def before_stale_read(self, deadline: float) -> Awaitable[None]:
+        """Has the leader keep this node up to date for stale reads. It never raises.
+
+        It usually returns at once. If the leader may have held entries back because this node was idle, it
+        waits for them, but only for some milliseconds.
+        """
+        ...
+
     def unconfirmed_members(self, deadline: float) -> Awaitable[list[NodeId]]:
         """Wait until every member has applied what this node has applied now. Returns the members that
         haven't confirmed that at the deadline, or when this node stops: usually none. It never raises.

@@ -4,6 +4,7 @@ Rules:
 
 - The replica that has the request asks each member itself. A committed index means the same in every term, so
   neither the leader nor an election plays a part. Nothing is sent while no request waits.
+- The leader is one of the members that are asked. It then holds no entries back from idle followers.
 - A member confirms an index once it has applied the entry, *and* has it on its own disk. After a restart, it
   serves no stale read before it has applied that entry again (``Following._note_freshness``).
 - The members are those of the latest committed membership, and of any later one in the log. So a request
@@ -71,11 +72,13 @@ class Confirmations:
         self._requests.append(_Request(index, ticket, deadline_ms))
         self._expiry_due_ms = min(self._expiry_due_ms, deadline_ms)
         self._agenda.parts[self] = None
+        self._node.wake_followers()
 
     def step(self, sender: NodeId, message: ReportApplied | AppliedIndex) -> None:
         if isinstance(message, ReportApplied):
             self._questions[sender] = message
             self._agenda.parts[self] = None
+            self._node.wake_followers()
         elif self._requests:
             self._confirmed[sender] = max(message.index, self._confirmed.get(sender, Index(0)))
 

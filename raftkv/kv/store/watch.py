@@ -214,6 +214,8 @@ class Hub:
         # them, because such requests have a limit of their own.
         self.for_locks = 0
         self.is_closed = False
+        # This is called for each new watcher.
+        self.on_watch: Callable[[], None] = lambda: None
         self._watchers: dict[Watcher, None] = {}
         self._keys: dict[bytes, dict[Watcher, None]] = {}
         # The watched prefixes, grouped by their length.
@@ -256,6 +258,7 @@ class Hub:
         wake: Callable[[], None],
     ) -> Watcher:
         self.look()
+        self.on_watch()
         watcher = Watcher(self, start, end, None if after == self.revision else after, wake)
         watcher.group = group
         group[watcher] = self._watchers[watcher] = None

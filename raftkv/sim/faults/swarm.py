@@ -65,7 +65,9 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = with_bootstrap(plan, Random(f"initial members of {seed}"))
     plan = with_gray_failures(plan, Random(f"gray failures of {seed}"))
     pace_ms = Random(f"pace of {seed}").choice((0.0, 5.0, 5.0, plan.timing.heartbeat_ms))
-    plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms))
+    # Clients use all nodes, so followers only become idle if that takes little time.
+    idle_after_ms = Random(f"idleness of {seed}").choice((1.0, 1.0, 100.0, plan.timing.idle_after_ms))
+    plan = replace(plan, timing=replace(plan.timing, pace_ms=pace_ms, idle_after_ms=idle_after_ms))
     plan = with_lost_log_ends(plan, Random(f"ends of logs of {seed}"))
     plan = with_features(plan, Random(f"machine of {seed}"))
     plan = with_disk_shortages(plan, Random(f"shortages of {seed}"))

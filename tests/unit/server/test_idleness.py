@@ -1,0 +1,48 @@
+"""When a node tells its peers that it is idle. ``tools/mutants/idleness.py`` shows what follows from that."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+from raftkv import Node
+from tests.support.kv.words import Words
+from tests.support.server.embedded import configs
+from tests.support.virtual_time import after
+
+# This is longer than it takes to become idle, and to report that.
+LONG_S = 3
+
+
+@asynccontextmanager
+async def two_nodes(directory: Path, *, with_machines: bool = False) -> AsyncIterator[list[Node]]:
+    async with AsyncExitStack() as stack:
+        nodes = [Node(config, Words() if with_machines else None) for config in configs(directory, 2)]
+        for node in nodes:
+            await stack.enter_async_context(node)
+        for node in nodes:
+            await node.barrier()
+        yield nodes
+
+
+async def calls_its_peer_idle(node: Node) -> bool:
+    await asyncio.sleep(LONG_S)
+    (peer,) = node._started.service.peers()
+    assert peer.status is not None
+    return "idle" in peer.status
+
+
+async def test_a_node_is_not_idle_while_a_read_waits_for_a_revision(tmp_path: Path) -> None:
+    async with two_nodes(tmp_path) as (one, other):
+        assert await calls_its_peer_idle(one)
+        waiting = asyncio.ensure_future(other._started.service.reached(100, after(60_000)))
+        assert not await calls_its_peer_idle(one)
+        waiting.cancel()
+        assert await calls_its_peer_idle(one)
+
+
+async def test_a_node_with_a_programs_own_machine_is_never_idle(tmp_path: Path) -> None:
+    async with two_nodes(tmp_path, with_machines=True) as (one, _):
+        assert not await calls_its_peer_idle(one)

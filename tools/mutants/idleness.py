@@ -1,0 +1,239 @@
+"""Mutants of idle followers, and their scenarios, for ``table.py``.
+
+In each scenario, a client writes to the leader all the time, and one follower has fallen behind because it is
+idle. Whatever then waits for that follower must be served as if it had never been idle.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from typing import Any
+from unittest.mock import patch
+
+from raftkv.consensus.node import ConsensusNode
+from raftkv.consensus.progress import Pace
+from raftkv.consensus.types import Timing
+from raftkv.database import NodeDatabase
+from raftkv.database.consistency import Consistency
+from raftkv.kv.commands.operations import Put
+from raftkv.server.driver import Driver
+from raftkv.server.monitors import idleness
+from raftkv.server.monitors.idleness import Idleness
+from raftkv.sim.node.server import SimServer
+from tools.mutants.cluster import PLAN, Request, ScriptedCluster, checked_scenario, scenario
+from tools.mutants.mutant import Mutant
+
+_TIMING = Timing(pace_ms=5.0, idle_after_ms=300.0)
+
+# A follower that isn't idle is at most this far behind (decision 46).
+_PROMPT_MS = 10.0
+
+# Within this time, a follower would become idle again.
+_LONG_MS = 1_200
+
+_NETWORK = replace(PLAN.network, min_delay_ms=0.1, mean_delay_ms=0.02)
+_FAST = {"timing": _TIMING, "network": _NETWORK, "fsync_ms": 0.05}
+
+_INIT = Idleness.__init__
+
+
+class _Writer:
+    """Writes to the leader, one write after another, and notes when each one was acknowledged."""
+
+    def __init__(self, cluster: ScriptedCluster) -> None:
+        self.cluster = cluster
+        self.acknowledged_ms: dict[int, float] = {}
+        # By then, the nodes have registered their starts, and have reported that they are idle.
+        cluster.wait(2_000)
+        cluster.send(cluster.leader, self._write)
+
+    async def _write(self, db: NodeDatabase, deadline: float) -> None:
+        while True:
+            written = await db.execute(Put(b"k", b"write %d" % len(self.acknowledged_ms)), deadline=deadline)
+            self.acknowledged_ms[written.revision] = self.cluster.world.now_ms
+            await asyncio.sleep(0.002)
+
+    def lag_ms(self, server: SimServer) -> float:
+        """How long ago the oldest write that ``server`` lacks was acknowledged."""
+        now_ms = self.cluster.world.now_ms
+        return now_ms - self.acknowledged_ms.get(server.machine.store.revision + 1, now_ms)
+
+    def spare(self) -> SimServer:
+        """Return a follower that is further behind than only an idle follower can be."""
+        for _ in range(500):
+            self.cluster.wait(1)
+            for server in self.cluster.nodes:
+                if self.lag_ms(server) > 1.5 * _PROMPT_MS:
+                    return server
+        raise AssertionError("no entries are held back from an idle follower")
+
+    def expect_prompt(self, servers: list[SimServer], duration_ms: int) -> None:
+        for _ in range(duration_ms):
+            self.cluster.wait(1)
+            for server in servers:
+                lag_ms = self.lag_ms(server)
+                assert lag_ms <= _PROMPT_MS, f"{server.name} is {lag_ms:.0f} ms behind"
+
+
+def _duration_ms(cluster: ScriptedCluster, server: SimServer, request: Request[object]) -> float:
+    """Send a request, and return how long it took."""
+
+    async def timed(db: NodeDatabase, deadline: float) -> float:
+        began_ms = cluster.world.now_ms
+        await request(db, deadline)
+        return cluster.world.now_ms - began_ms
+
+    return cluster.call(server, timed)
+
+
+async def _begin_watch(db: NodeDatabase, deadline: float) -> None:
+    db.watch(b"other", None)
+
+
+@checked_scenario(**_FAST)
+def watch_on_an_idle_follower(cluster: ScriptedCluster) -> None:
+    """The follower must keep up from the watch's beginning, and for as long as it lasts."""
+    writer = _Writer(cluster)
+    writer.spare()
+
+    # The followers may swap their places in the majority, so each node gets a watch.
+    for server in cluster.nodes:
+        cluster.send(server, _begin_watch)
+    cluster.wait(2)
+    writer.expect_prompt(cluster.nodes, _LONG_MS)
+
+
+@checked_scenario(**_FAST)
+def stale_reads_on_an_idle_follower(cluster: ScriptedCluster) -> None:
+    """Even the first read must be as fresh as on any follower. Further reads must not wait."""
+    writer = _Writer(cluster)
+    spare = writer.spare()
+
+    async def read(db: NodeDatabase, deadline: float) -> None:
+        await db.refresh(Consistency("stale"), deadline)
+        lag_ms = writer.lag_ms(spare)
+        assert lag_ms <= _PROMPT_MS, f"a stale read is {lag_ms:.0f} ms behind"
+
+    assert _duration_ms(cluster, spare, read) < _TIMING.pace_ms, "the first stale read waits for long"
+    for _ in range(_LONG_MS // 100):
+        writer.expect_prompt([spare], 100)
+        assert not _duration_ms(cluster, spare, read), "a further stale read waits"
+
+
+@checked_scenario(**_FAST)
+def stale_read_without_the_leader(cluster: ScriptedCluster) -> None:
+    """The entries that were held back can't arrive. The read must be served all the same."""
+    spare = _Writer(cluster).spare()
+    cluster.network.cut(cluster.network.links_of(spare.name))
+    took_ms = _duration_ms(cluster, spare, lambda db, until: db.refresh(Consistency("stale"), until))
+    assert took_ms < _PROMPT_MS + 1, f"a stale read waits {took_ms:.0f} ms for the leader"
+
+
+@checked_scenario(**_FAST)
+def idle_follower_must_confirm(cluster: ScriptedCluster) -> None:
+    """First the leader, and then the other follower, has a write that all members must confirm."""
+    writer = _Writer(cluster)
+    for is_leader in (True, False):
+        spare = writer.spare()
+        asking = next(each for each in cluster.nodes if each.leads == is_leader and each is not spare)
+        took_ms = _duration_ms(cluster, asking, lambda db, until: db.service.unconfirmed_members(until))
+        assert took_ms < _TIMING.pace_ms, f"{spare.name} confirms a write after {took_ms:.0f} ms"
+        cluster.wait(2 * _TIMING.idle_after_ms)
+
+
+# The simulator's model doesn't know the accounts.
+@scenario(**_FAST)
+def idle_follower_must_check_credentials(cluster: ScriptedCluster) -> None:
+    """The accounts change while the follower is behind."""
+    writer = _Writer(cluster)
+    spare = writer.spare()
+    cluster.send(cluster.leader, lambda db, until: db.accounts.require_everywhere(until))
+    cluster.wait(_TIMING.pace_ms)
+    assert spare.node is not None
+    assert spare.node.database.accounts.required, f"{spare.name} still serves clients without credentials"
+
+
+@checked_scenario(**_FAST)
+def needed_follower_hangs(cluster: ScriptedCluster) -> None:
+    """The idle follower must take its place in the majority within the usual pace."""
+    writer = _Writer(cluster)
+    spare = writer.spare()
+    needed = next(each for each in cluster.nodes if not each.leads and each is not spare)
+    cluster.network.clog(cluster.network.links_of(needed.name), cluster.world.now_ms + 200)
+    put = Put(b"k", b"meanwhile")
+    took_ms = _duration_ms(cluster, cluster.leader, lambda db, until: db.execute(put, deadline=until))
+    assert took_ms < _TIMING.pace_ms + 1, f"a write waits {took_ms:.0f} ms for {spare.name}"
+
+
+@checked_scenario(**_FAST)
+def followers_report_nothing(cluster: ScriptedCluster) -> None:
+    """Nodes of release 0.1 don't say whether they have watches."""
+    writer = _Writer(cluster)
+    with patch.object(Idleness, "report", lambda _: {}):
+        cluster.wait(600)
+        writer.expect_prompt(cluster.nodes, 200)
+
+
+def _nothing(*_: Any) -> None:
+    pass
+
+
+def _without_waiters(self: Idleness, core: Any, has_waiters: Any) -> None:
+    _INIT(self, core, lambda: False)
+
+
+async def _without_waiting(self: Idleness, deadline: float) -> None:
+    self.note_client()
+
+
+def _all_are_idle(self: Idleness) -> None:
+    self._node.note_idle(dict.fromkeys(self._node.membership.members, self._core.clock() * 1000))
+
+
+def _until_the_heartbeat(self: Pace, now_ms: float, timing: Timing) -> None:
+    self.next_ms = self.last_ms + timing.heartbeat_ms
+
+
+ALL = (
+    Mutant(
+        "an idle follower hides a new watch",
+        ((Idleness, "note_client", _nothing),),
+        scenario=watch_on_an_idle_follower,
+    ),
+    Mutant(
+        "an idle follower forgets its watches",
+        ((Idleness, "__init__", _without_waiters),),
+        scenario=watch_on_an_idle_follower,
+    ),
+    Mutant(
+        "an idle follower reads before it catches up",
+        ((Idleness, "before_stale_read", _without_waiting),),
+        scenario=stale_reads_on_an_idle_follower,
+    ),
+    Mutant(
+        "an idle follower reads only with a leader",
+        ((idleness, "_CATCH_UP_PACES", 1_000),),
+        scenario=stale_read_without_the_leader,
+    ),
+    Mutant(
+        "an idle follower confirms late",
+        ((ConsensusNode, "wake_followers", _nothing),),
+        scenario=idle_follower_must_confirm,
+    ),
+    Mutant(
+        "an idle follower keeps old permissions",
+        ((Driver, "wake_followers", _nothing),),
+        scenario=idle_follower_must_check_credentials,
+    ),
+    Mutant(
+        "an idle follower joins the majority late",
+        ((Pace, "postpone", _until_the_heartbeat),),
+        scenario=needed_follower_hangs,
+    ),
+    Mutant(
+        "an idle follower needn't say so",
+        ((Idleness, "check", _all_are_idle),),
+        scenario=followers_report_nothing,
+    ),
+)
