@@ -30,6 +30,9 @@ _MAX_OPENING = 8
 # A server that keeps sending without being asked must not hold up a call.
 _MAX_IDLE_READS = 16
 
+# A socket that has had an answer within this time isn't checked: it could just as well break during the call.
+_JUST_USED_S = 0.0005
+
 
 class _Unused:
     """The sockets that carry no call. Once ``is_retired``, they are closed instead of kept."""
@@ -69,6 +72,8 @@ class _Socket:
 
     def is_usable(self) -> bool:
         """Reads what has arrived while the socket was idle. Returns whether it can carry a call."""
+        if self._number and time.monotonic() - self.used_s < _JUST_USED_S:
+            return True
         for _ in range(_MAX_IDLE_READS):
             if self.websocket.is_closed or not self._read(0.0):
                 return not self.websocket.is_closed and time.monotonic() - self.used_s < MAX_IDLE_S
