@@ -15,11 +15,10 @@ from typing import Any
 
 from raftkv.client.async_client import AsyncClient, AsyncTxnBuilder
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.http.caller import Caller
+from raftkv.client.http.retries import RetryingCall
 from raftkv.client.recipes import life_cycle
 from raftkv.client.recipes.locks import Held
 from raftkv.client.recipes.partitions import AsyncPartitions
-from raftkv.client.requests import Request
 from raftkv.errors import Outcome, RaftkvError
 from raftkv.kv.commands.commands import OnceForClient
 from raftkv.kv.commands.results import Rejected
@@ -52,7 +51,7 @@ def observed() -> Iterator[None]:
         (Held, "release", _release),
         (AsyncKeptLease, "start", _keep),
         (AsyncPartitions, "changed", _partitions),
-        (Caller, "first_success", _attempts),
+        (RetryingCall, "run", _attempts),
     ]
     for calls in (AsyncClient, AsyncTxnBuilder):
         methods = [name for name, each in vars(calls).items() if inspect.iscoroutinefunction(each)]
@@ -119,13 +118,12 @@ async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any
     return result
 
 
-async def _attempts(
-    loop: ProgramLoop, method: Method, caller: Caller, request: Request, /, *args: Any, **options: Any
-) -> Any:
+async def _attempts(loop: ProgramLoop, method: Method, call: RetryingCall[Any]) -> Any:
+    """Observes a call's attempts. Each error passes here, also that of a call on a WebSocket."""
     try:
-        return await method(caller, request, *args, **options)
+        return await method(call)
     except RaftkvError as error:
-        if error.outcome is Outcome.NOT_APPLIED and (key := parse_numbered_key(request.key or "")):
+        if error.outcome is Outcome.NOT_APPLIED and (key := parse_numbered_key(call._request.key or "")):
             run_of(loop).outcomes.denied(key, loop.name, error)
         raise
 

@@ -291,7 +291,10 @@ class ProgramFaults:
         """
         random = self._random
         idle_s, manner = random.choice(_IDLE_S), random.choice(tuple(_PROXIES))
-        self._run.sockets.proxy = Proxy(self._run.processes, idle_s * 1000, manner)
+
+        # The proxy that answers is like nginx, which by default lets no WebSocket through.
+        passes_upgrade = manner != "answers"
+        self._run.sockets.proxy = Proxy(self._run.processes, idle_s * 1000, manner, passes_upgrade)
         self._world.tell("", f"A proxy {_PROXIES[manner]} connections that are idle for {idle_s} s")
 
     def _balancer(self, _: Process) -> None:

@@ -11,15 +11,17 @@ from __future__ import annotations
 import os
 import random
 import sys
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
 from math import inf
 from typing import Any, NoReturn
+from weakref import WeakSet
 
 from structlog import DropEvent
 
 from raftkv.base.logs import redirected
 from raftkv.client.async_client import ENDPOINTS_VARIABLE, AsyncClient
+from raftkv.client.http import loop_websockets
 from raftkv.sim.programs.cluster import SimCluster
 from raftkv.sim.programs.conditions import Conditions, RunFailure, summary
 from raftkv.sim.programs.faults import ProgramFaults
@@ -281,20 +283,38 @@ def run_of(loop: HostLoop) -> ProgramRun:
 def _isolated(seed: int, endpoints: str) -> Iterator[None]:
     """Sets the state of the whole interpreter for a run. A notebook's own running loop is restored later."""
     outer, hooks = running_loop(), sys.get_asyncgen_hooks()
-    settings = {name: os.environ.pop(name) for name in list(os.environ) if name.startswith("RAFTKV_")}
+    settings = {name: os.environ.pop(name) for name in list(os.environ) if _is_setting(name)}
     os.environ[ENDPOINTS_VARIABLE] = endpoints
     set_running_loop(None)
-    sys.set_asyncgen_hooks(None, _close_later)
+    generators = WeakSet[AsyncGenerator[Any, Any]]()
+    sys.set_asyncgen_hooks(generators.add, _close_later)
     random.seed(seed)
     try:
         with redirected(_drop):
             yield
     finally:
+        _close_websockets(generators)
         discard_coroutines()
         sys.set_asyncgen_hooks(*hooks)
         set_running_loop(outer)
         os.environ.pop(ENDPOINTS_VARIABLE, None)
         os.environ.update(settings)
+
+
+def _is_setting(name: str) -> bool:
+    """Whether an environment variable changes what clients do. With a proxy, they open no WebSockets."""
+    return name.startswith("RAFTKV_") or name.lower() == "http_proxy"
+
+
+def _close_websockets(generators: Iterable[Any]) -> None:
+    """Closes the generators that own the clients' WebSockets, as asyncio does at the end of an event loop.
+
+    A finalizer refers to each of them, which would keep the whole run in memory.
+    """
+    for each in list(generators):
+        if each.ag_code.co_filename == loop_websockets.__file__:
+            with suppress(StopIteration):
+                each.aclose().send(None)
 
 
 def _close_later(generator: AsyncGenerator[Any, Any]) -> None:

@@ -21,10 +21,11 @@ from typing import Any, Literal
 from raftkv.sim.world.loop import VirtualLoop, settle
 from raftkv.sim.world.world import Callback, World
 
-Manner = Literal["closes", "drops", "answers"]
+Manner = Literal["closes", "drops", "resets", "answers"]
 
 _MIN_DELAY_MS, _MEAN_DELAY_MS = 0.5, 1.0
 _HIGH_WATER_BYTES = 64 << 10  # asyncio's default
+_UPGRADE, _UPGRADED = b"Upgrade: websocket\r\n", b"HTTP/1.1 101 "
 
 # Late data arrives within this time. Its receiver sees the end of the connection this much later again.
 LATEST_MS = 1_000.0
@@ -50,13 +51,17 @@ class SocketFaults:
 class Proxy:
     """A proxy that ends the connections of ``hosts`` that were idle for ``idle_ms``.
 
-    It "closes" them, or "drops" them without telling either end, as a firewall does. Or it "answers" as nginx
-    does: with 504 if a request waits for its response, and with 502 if the node is down.
+    It "closes" them, or "drops" them without telling either end, as a firewall does. One that "resets" them
+    only tells the client when that sends again. Or it "answers" as nginx does: with 504 if a request waits
+    for its response, and with 502 if the node is down.
+
+    Unless it ``passes_upgrade``, it removes the header that asks for a WebSocket.
     """
 
     hosts: Container[str]
     idle_ms: float
     manner: Manner
+    passes_upgrade: bool = True
 
 
 class Sockets:
@@ -168,6 +173,7 @@ class Sockets:
             back.send(partial(loop.post, settle, accepted, None, error))
 
         there.send(arrive)
+        own.may_upgrade = proxy is None or proxy.passes_upgrade
         own.begin(protocol)
         try:
             await accepted
@@ -214,6 +220,13 @@ class _Socket(asyncio.Transport):
         super().__init__({"peername": (outgoing.hosts[1], 0)})
         self.loop = loop
         self.peer: _Socket | None = None
+        self.may_upgrade = True
+
+        # The node has accepted this client's WebSocket, so what follows isn't HTTP.
+        self._is_upgraded = False
+
+        # A proxy has forgotten the connection, and ends it when more data arrives.
+        self._is_forgotten = False
         self._sockets = sockets
         self._world = sockets.world
         self._open = sockets.open
@@ -247,6 +260,9 @@ class _Socket(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         if data and not self.is_closing():
+            if not self.may_upgrade and data.startswith(b"GET ") and _UPGRADE in data:
+                self._world.probes["upgrade removed by a proxy"] += 1
+                data = data.replace(_UPGRADE, b"")
             self._written_ms = self._world.now_ms
             self._unsent += data
             self._flush()
@@ -294,6 +310,9 @@ class _Socket(asyncio.Transport):
     def _arrive(self, data: bytes) -> None:
         peer, world = self.peer, self._world
         if peer is None:
+            if data and self._is_forgotten:
+                world.probes["WebSocket reset by a proxy"] += self._is_upgraded
+                self.end_with(b"")
             return
         if data and self._sockets.draw_fault("lost"):
             self._break(peer, "is lost")
@@ -313,6 +332,9 @@ class _Socket(asyncio.Transport):
         self.end_with(b"")
 
     def _receive(self, data: bytes) -> None:
+        if data.startswith(_UPGRADED):
+            self._is_upgraded = True
+            self._world.probes["WebSocket opened"] += 1
         self._received_ms = self._world.now_ms
         self._arrived.append(data)
         self.loop.post(self._read)
@@ -325,7 +347,7 @@ class _Socket(asyncio.Transport):
 
     @property
     def awaits_response(self) -> bool:
-        return self._written_ms > self._received_ms
+        return self._written_ms > self._received_ms and not self._is_upgraded
 
     def end_when_idle(self, proxy: Proxy) -> None:
         """Lets ``proxy`` end the connection once it is idle. Must be called on the client's end."""
@@ -336,7 +358,11 @@ class _Socket(asyncio.Transport):
             self._world.at(idle_at_ms, partial(self.end_when_idle, proxy))
             return
         self.peer = peer.peer = None
-        if proxy.manner != "drops":
+        self._world.probes["idle WebSocket ended by a proxy"] += self._is_upgraded
+        if proxy.manner == "resets":
+            self._is_forgotten = True
+            peer.end_with(b"")
+        elif proxy.manner != "drops":
             answers = proxy.manner == "answers" and self.awaits_response
             self.end_with(_error_page("504 Gateway Time-out") if answers else b"")
             peer.end_with(b"")

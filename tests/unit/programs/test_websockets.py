@@ -1,0 +1,69 @@
+"""The clients of simulated programs use WebSockets, as real clients do."""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import weakref
+from contextlib import suppress
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, RaftkvError
+from raftkv.sim.world.sockets import Proxy
+from raftkv.sim.world.world import World
+from raftkv.testing import Sim, simulate
+from tests.support.programs.faults import without_faults
+
+
+async def count(client: AsyncClient) -> None:
+    while True:
+        with suppress(RaftkvError):
+            await client.increment("count")
+        await asyncio.sleep(0.5)
+
+
+def played() -> World:
+    """Plays a seed in which a client is still open at the end."""
+    worlds = []
+
+    @simulate(seeds=1, duration=4)
+    async def run(sim: Sim) -> None:
+        worlds.append(sim._run.world)
+        sim.process("counter", count)
+
+    run()
+    assert worlds[0].probes["WebSocket opened"]
+    return worlds.pop()
+
+
+def test_a_proxy_in_the_environment_changes_no_run(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("http_proxy", raising=False)
+    monkeypatch.delenv("HTTP_PROXY", raising=False)
+    digest = played().digest
+    monkeypatch.setenv("HTTP_PROXY", "http://proxy.invalid:3128")
+    assert played().digest == digest
+
+
+def test_an_open_socket_does_not_keep_its_run_in_memory() -> None:
+    world = weakref.ref(played())
+    gc.collect()
+    assert world() is None
+
+
+@pytest.mark.parametrize("passes_upgrade", [True, False])
+def test_calls_use_a_socket_if_the_proxy_lets_them(passes_upgrade: bool) -> None:
+    @without_faults
+    async def run(sim: Sim) -> None:
+        sim._run.sockets.proxy = Proxy({"test"}, 60_000.0, "answers", passes_upgrade)
+        async with AsyncClient(learn=False) as client:
+            over_rest: list[Any] = []
+            attempt = client._caller.attempt
+            vars(client._caller)["attempt"] = lambda each: over_rest.append(each) or attempt(each)  # type: ignore[func-returns-value]
+            for number in range(1, 11):
+                assert (await client.increment("count")).value == number
+                await asyncio.sleep(0.1)
+        assert len(over_rest) == (2 if passes_upgrade else 10)
+
+    run()
