@@ -1,12 +1,13 @@
 """Runs one seed in which tasks share real clients, while nodes fail, responses get lost and shards move.
 
 The store is that of a run with history, without archives: checked nodes with the real REST API. Every second
-seed is secured, and two seeds in four are sharded.
+seed is secured, two seeds in four are sharded, and four in five have a proxy.
 """
 
 from __future__ import annotations
 
 import asyncio
+import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -14,10 +15,13 @@ from dataclasses import replace
 from functools import partial
 from random import Random
 from typing import TypeVar
+from unittest.mock import patch
 
 from raftkv import verify
-from raftkv.client.calls.accounts import Permission
+from raftkv.client.calls.accounts import AccessToken, Permission
+from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken
+from raftkv.database import NodeDatabase
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.errors import PermissionDenied
 from raftkv.kv.store.history import Change
@@ -26,32 +30,69 @@ from raftkv.sim.history.groups import HistoryClusters, HistoryGroup
 from raftkv.sim.history.operators import SECOND
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.history.run import HistoryRun
+from raftkv.sim.node.rest import RestFrontEnd
+from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import Report, report
 from raftkv.sim.sharding.group_clusters import GroupBackup
-from raftkv.sim.world.sockets import SocketFaults
+from raftkv.sim.world.sockets import Proxy, SocketFaults
 from raftkv.verify.history import Get, History, Operation, RecordedOutcome
+from tools.shared_client.examination import check_revocation, check_waits
+from tools.shared_client.joined import JoinedIncrements
+from tools.shared_client.locks import SharedLock
 from tools.shared_client.transport import SimClient
 from tools.shared_client.workload import UNAVAILABLE, SharedClient
 
 T = TypeVar("T")
 
 PROBES = (
-    "write lost with its WebSocket",
+    *(
+        f"{kind} {fate} WebSocket"
+        for kind in ("read", "write", "lock wait")
+        for fate in ("answered on a", "cancelled on a", "lost with its")
+    ),
     "call without permission refused on a WebSocket",
+    "revoked token refused on a WebSocket",
+    "stopping node answered on a WebSocket",
+    "leader crashed with calls on a WebSocket",
+    "upgrade removed by a proxy",
+    "idle WebSocket ended by a proxy",
+    "WebSocket reset by a proxy",
     "shard moved under shared clients",
+    "joined call answered twice",
 )
 
 _ROOT_TOKEN = "0123456789abcdef" * 4
 _PREFIX, _FORBIDDEN_KEY = "app/", b"forbidden"
 _KEYS = [f"{_PREFIX}{number}".encode() for number in range(4)]
+_LOCK = f"{_PREFIX}lock"
 _FAULTS = ("power_cut", "kill", "mass_power_cut", "stop", "transfer", "pause", "isolate", "snapshot")
-# There are this many clients, and each has this many tasks.
-_CLIENTS, _TASKS = 2, 10
+# There are this many clients. Each has this many tasks for keys, and this many for the lock.
+_CLIENTS, _TASKS, _LOCK_TASKS = 2, 8, 2
 # Tasks call in bursts, because a run should be long enough for elections, but have few calls.
-_BURSTS, _BURST_S, _CALLS = 6, 0.75, 2
+_BURSTS, _BURST_S, _CALLS = 6, 0.75, 3
 _MEAN_PAUSE_S = 0.002
 _RETRY_S = 0.25
 _SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.15)
+
+# In this share of the bursts, a node with calls in progress is killed or stopped, for at most this long.
+_STRIKES, _MAX_DOWN_MS = 0.3, 1_500.0
+
+# That happens within this time after the burst has begun.
+_STRIKE_S = 0.02
+
+# After the faults, nodes have caught up and late data has arrived within this time.
+_SETTLING_S = 3.0
+_SHUTDOWN_S = 1.0
+
+# The seeds take turns with these. Idle connections end between two bursts.
+_CLIENT_HOSTS = ("client",)
+_PROXIES = (
+    None,
+    Proxy(_CLIENT_HOSTS, 60_000.0, "closes"),
+    Proxy(_CLIENT_HOSTS, 500.0, "closes"),
+    Proxy(_CLIENT_HOSTS, 500.0, "resets"),
+    Proxy(_CLIENT_HOSTS, 60_000.0, "closes", passes_upgrade=False),
+)
 
 
 def play(seed: int) -> Report:
@@ -60,11 +101,50 @@ def play(seed: int) -> Report:
     return replace(report(run), outcomes=sum((each.outcomes for each in run.shared), Counter()))
 
 
+def has_websockets(seed: int) -> bool:
+    """Whether the clients of this seed can open WebSockets."""
+    proxy = _proxy_of(seed)
+    return proxy is None or proxy.passes_upgrade
+
+
+def _proxy_of(seed: int) -> Proxy | None:
+    return _PROXIES[seed % len(_PROXIES)]
+
+
 def _is_secured(seed: int) -> bool:
     return seed % 2 == 1
 
 
+class _FrontEnd(RestFrontEnd):
+    """A front end that ends its connections as a real node does."""
+
+    @property
+    def calls(self) -> int:
+        """The number of calls in progress on all WebSockets."""
+        dispatcher = self._rest._dispatcher
+        return dispatcher._context.limits.max_connections - dispatcher._sockets.free_calls
+
+    async def drain(self, within_s: float) -> None:
+        await self._rest.drain(within_s)
+
+    async def shutdown(self) -> None:
+        await self._rest.close(_SHUTDOWN_S)
+
+
 class _Group(HistoryGroup):
+    def __init__(self, clusters: HistoryClusters, name: str, backup: GroupBackup | None) -> None:
+        super().__init__(clusters, name, backup)
+        self._front_ends: dict[SimServer, _FrontEnd] = {}
+
+    def front_end(self, server: SimServer, config: Config, database: NodeDatabase) -> _FrontEnd:
+        database.accounts.set_root_tokens(self.root_tokens)
+        self._front_ends[server] = _FrontEnd(server, self._sockets, config, database)
+        return self._front_ends[server]
+
+    def calls(self) -> dict[SimServer, int]:
+        """Returns how many calls on WebSockets each open node has in progress."""
+        return {server: each.calls for server, each in self._front_ends.items() if server.takes_requests}
+
     def _note_changes(self, changes: list[Change]) -> None:
         """Checks that the forbidden key isn't written. The model of the past isn't used here."""
         if any(key == _FORBIDDEN_KEY for _, key, *_ in changes):
@@ -96,22 +176,20 @@ class SharedClientRun(HistoryRun):
         self.shared: list[SharedClient] = []
         self._history: History = []
 
+    def play(self) -> None:
+        # A client opens no WebSocket through a proxy that the environment names.
+        with patch.dict(os.environ, no_proxy="*"):
+            super().play()
+
     async def story(self) -> None:
         if self.plan.joins:
             await self.operators.join()
-        token = await self._until_served(self._create_user) if self.is_secured else ""
+        token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
+        self.clusters.sockets.proxy = _proxy_of(self.seed)
         for number in range(_CLIENTS):
             self.shared.append(shared := self._share(f"c{number}", token))
             await self._until_served(shared.prepare)
-
-        self.clusters.sockets.faults = _SOCKET_FAULTS
-        mover = self.clusters.start_task(self._move_shards())
-        began_s = self._loop.time()
-        work = [self._work(each, began_s) for each in self.shared for _ in range(_TASKS)]
-        for task in [self.clusters.start_task(each) for each in work]:
-            await task
-        mover.cancel()
-
+        await self._work_with_faults()
         self._heal()
         for shared in self.shared:
             await self._until_served(shared.check_counter)
@@ -120,18 +198,46 @@ class SharedClientRun(HistoryRun):
         for shared in self.shared:
             await shared.client.close()
         self._check()
+        await self._examine(token)
 
-    def _connect(self, token: str) -> SimClient:
-        random = self.world.random
+    async def _work_with_faults(self) -> None:
+        self.clusters.sockets.faults = _SOCKET_FAULTS
+        first, lock = self.shared[0], SharedLock(_LOCK, self.world.random)
+        joined = JoinedIncrements(first.client, f"{first.read_key}-joined", first.read_key)
+        steps: list[Callable[[], Awaitable[None]]] = [joined.step, self._strike]
+        for each in self.shared:
+            steps += [partial(self._call_keys, each)] * _TASKS + [
+                partial(lock.step, each.client)
+            ] * _LOCK_TASKS
+        mover = self.clusters.start_task(self._move_shards())
+        began_s = self._loop.time()
+        for task in [self.clusters.start_task(self._in_bursts(step, began_s)) for step in steps]:
+            await task
+        mover.cancel()
+        self.world.probes["joined call answered twice"] += joined.repeated
+
+    async def _examine(self, token: str) -> None:
+        await asyncio.sleep(_SETTLING_S)
+
+        # Idle connections stay open now, because a wait on a closed socket would go on over REST.
+        if uses_socket := has_websockets(self.seed):
+            self.clusters.sockets.proxy = None
+        async with self._connect(token) as client:
+            await check_waits(client, f"{_PREFIX}held", self._count_calls, uses_socket=uses_socket)
+        if self.is_secured:
+            revoked = await self._create_token()
+            async with self._connect(_ROOT_TOKEN) as admin, self._connect(str(revoked.token)) as user:
+                await check_revocation(admin, user, revoked.id, _KEYS[0], is_sharded=self.plan.joins)
+
+    def _connect(self, token: str, *, learn: bool = False) -> SimClient:
         urls = [url for group in self.groups for url in group.urls]
-        return SimClient(
-            self.world.probes, random.sample(urls, len(urls)), token=token, learn=random.random() < 0.5
-        )
+        self.world.random.shuffle(urls)
+        return SimClient(self.world.probes, urls, token=token, learn=learn)
 
     def _share(self, name: str, token: str) -> SharedClient:
         return SharedClient(
             name,
-            self._connect(token),
+            self._connect(token, learn=self.world.random.random() < 0.5),
             self.world.random,
             self._history.append,
             prefix=f"{_PREFIX}{{{name}}}/",
@@ -144,22 +250,55 @@ class SharedClientRun(HistoryRun):
                 return await call()
             await asyncio.sleep(_RETRY_S)
 
-    async def _create_user(self) -> str:
-        """Creates a user for the keys of the workload, and returns its token."""
+    async def _create_token(self) -> AccessToken:
+        """Creates a user for the keys of the workload, and returns a new token of it."""
         async with self._connect(_ROOT_TOKEN) as admin:
             await admin.roles.set("app", [Permission(("read", "write"), prefix=_PREFIX)])
             await admin.users.set("app", roles=["app"])
-            return str((await admin.tokens.create("app")).token)
+            return await admin.tokens.create("app")
 
-    async def _work(self, shared: SharedClient, began_s: float) -> None:
-        random = self.world.random
+    async def _in_bursts(self, step: Callable[[], Awaitable[None]], began_s: float) -> None:
         for burst in range(_BURSTS):
             await asyncio.sleep(began_s + burst * _BURST_S - self._loop.time())
-            for _ in range(_CALLS):
-                if self.is_secured and random.random() < 0.05:
-                    await self._intrude(shared)
-                await shared.step(random.choice(_KEYS))
-                await asyncio.sleep(random.expovariate(1 / _MEAN_PAUSE_S))
+            await step()
+
+    async def _call_keys(self, shared: SharedClient) -> None:
+        random = self.world.random
+        for _ in range(_CALLS):
+            if self.is_secured and random.random() < 0.05:
+                await self._intrude(shared)
+            await shared.step(random.choice(_KEYS))
+            await asyncio.sleep(random.expovariate(1 / _MEAN_PAUSE_S))
+
+    def _calls_at_nodes(self) -> dict[SimServer, int]:
+        groups = [each for each in self.groups if isinstance(each, _Group)]
+        return {server: calls for group in groups for server, calls in group.calls().items()}
+
+    def _count_calls(self) -> int:
+        return sum(self._calls_at_nodes().values())
+
+    async def _strike(self) -> None:
+        """Sometimes kills or stops a node with calls in progress. Random faults would rarely meet any."""
+        random, world = self.world.random, self.world
+        await asyncio.sleep(random.uniform(0, _STRIKE_S))
+        busy = [
+            server for server, calls in self._calls_at_nodes().items() if calls and not server.is_stopping
+        ]
+        if not busy or random.random() >= _STRIKES:
+            return
+        server = random.choice(busy)
+        if random.random() < 0.5:
+            world.probes["leader crashed with calls on a WebSocket"] += server.leads
+            world.after(0.0, server.kill)
+        else:
+            server.stop()
+        world.after(random.uniform(0, _MAX_DOWN_MS), partial(self._restart, server))
+
+    def _restart(self, server: SimServer) -> None:
+        if server.is_up and server.is_stopping:
+            self.world.after(_RETRY_S * 1000, partial(self._restart, server))
+        else:
+            server.start()
 
     async def _intrude(self, shared: SharedClient) -> None:
         """Makes a call without permission. It must fail, and the calls that travel with it must not."""
@@ -167,16 +306,14 @@ class SharedClientRun(HistoryRun):
         call = self.world.random.choice((client.get, partial(client.put, value="")))
         try:
             await call(_FORBIDDEN_KEY, timeout=1.0)
-        except PermissionDenied:
-            self.world.probes["call without permission refused"] += 1
-        except UNAVAILABLE:
-            pass
-        else:
-            raise InvariantBroken(f"{shared.name} has used a key without permission")
+        except (PermissionDenied, *UNAVAILABLE):
+            return
+        raise InvariantBroken(f"{shared.name} has used a key without permission")
 
     async def _move_shards(self) -> None:
-        """Moves the shards of the keys and counters back and forth. Each move begins just before a burst."""
-        shards = [shard_of(key) for key in (*_KEYS, *(f"{{{each.name}}}".encode() for each in self.shared))]
+        """Moves the shards of the keys, the counters and the lock back and forth, just before each burst."""
+        counters = [f"{{{each.name}}}".encode() for each in self.shared]
+        shards = [shard_of(key) for key in (*_KEYS, *counters, _LOCK.encode())]
         live, moving = self.clusters.live, dict[int, str]()
         await asyncio.sleep(_BURST_S - 0.02)
         while self.plan.joins:

@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from http import HTTPStatus
 from itertools import count
 from math import inf
 from random import Random
@@ -19,7 +18,6 @@ from typing import Any, TypeVar
 from raftkv import errors
 from raftkv.client import operations
 from raftkv.client.errors import Unreachable
-from raftkv.client.requests import Reply, Request
 from raftkv.consensus.types import InvariantBroken
 from raftkv.kv.commands.results import MAX_KEPT_BYTES
 from raftkv.verify import history
@@ -34,19 +32,10 @@ UNAVAILABLE = (
     *(errors.Overloaded, errors.TooManyRequests, errors.DiskFull, errors.NotInStore, errors.WrongCluster),
 )
 # Transactions read this value up to twice. A node keeps such a result for a retry, but not much more.
-_VALUE_TO_READ = b"v" * (MAX_KEPT_BYTES // 3)
+VALUE_TO_READ = b"v" * (MAX_KEPT_BYTES // 3)
 _TIMEOUTS_S = (0.02, 0.15, 0.5, 2.0, 5.0, 5.0)
-# Only calls with the same timeout are joined, so only this share of the calls draws a new one.
-_NEW_TIMEOUT = 0.1
 _CANCELLED = 0.1  # share of the calls
 _CANCEL_AFTER_S = 0.005  # on average
-
-
-def has_joined_calls(request: Request, reply: Reply) -> bool:
-    """Whether the response answers several calls. Calls that the node only hands back don't count."""
-    if request.path != "/v1/calls" or reply.status != HTTPStatus.OK:
-        return False
-    return sum("alone" not in each for each in reply.json()["results"]) > 1
 
 
 class SharedClient:
@@ -72,9 +61,8 @@ class SharedClient:
         self.name, self.client = name, client
         self.outcomes = Counter[str]()
         self._random, self._record, self._now = random, record, now
-        self._counter_key, self._read_key = f"{prefix}counter", f"{prefix}value"
+        self._counter_key, self.read_key = f"{prefix}counter", f"{prefix}value"
         self._numbers = count()
-        self._timeout_s = max(_TIMEOUTS_S)
 
         # This is the last mod_revision that a task has seen for each key, or 0 for a missing key.
         self._mod_revisions: dict[bytes, int] = {}
@@ -87,7 +75,7 @@ class SharedClient:
 
     async def prepare(self) -> None:
         """Writes the value that transactions read. Raises ``RaftkvError``, and can then be repeated."""
-        await self.client.put(self._read_key, _VALUE_TO_READ)
+        await self.client.put(self.read_key, VALUE_TO_READ)
 
     async def step(self, key: bytes) -> None:
         """Makes one call, which is usually about ``key``. Raises if its result is wrong."""
@@ -115,7 +103,7 @@ class SharedClient:
             raise InvariantBroken(f"{self.name} has counted {total}, not {least} to {self._increments}")
 
     async def _increment(self) -> None:
-        reads = [operations.Get(self._read_key)] * self._random.randint(0, 2)
+        reads = [operations.Get(self.read_key)] * self._random.randint(0, 2)
         txn = operations.Txn(then=(operations.Increment(self._counter_key), *reads))
         before = max(self._counted, default=0)
         self._increments += 1
@@ -129,7 +117,7 @@ class SharedClient:
                 f"an increment of {self.name} returns {counted.value}, but the counter was at least {before},"
                 f" at most {self._increments} increments were applied, and each returns another value"
             )
-        if [item.value for item in items] != [_VALUE_TO_READ] * len(reads):
+        if [item.value for item in items] != [VALUE_TO_READ] * len(reads):
             raise InvariantBroken(f"a transaction of {self.name} reads {items}")
         self._counted.add(counted.value)
 
@@ -168,11 +156,9 @@ class SharedClient:
         """Makes a call with a random timeout, and sometimes cancels it."""
         random, result = self._random, None
         cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None
-        if random.random() < _NEW_TIMEOUT:
-            self._timeout_s = random.choice(_TIMEOUTS_S)
         try:
             async with asyncio.timeout(cancel_after_s) as cancellation:
-                result = await call(self._timeout_s)
+                result = await call(random.choice(_TIMEOUTS_S))
             outcome, label = RecordedOutcome.OK, "ok"
         except UNAVAILABLE as error:
             outcome = (

@@ -5,11 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
+from pathlib import Path
 
 import pytest
 
 from raftkv.sim import play
 from tests.support.waiting import DEADLINE_S
+from tools.shared_client import run as shared_clients
 
 # These are the arguments of ``play``: the seed, its faults, the consensus, the groups, and the history.
 RUNS = (
@@ -18,7 +20,14 @@ RUNS = (
     (15, None, "raft", 1, True),
     (5, None, "raft", 3, False),
 )
-DIGESTS = f"from raftkv.sim import play; print([play(*run).digest for run in {RUNS}])"
+
+# The clients of this seed use WebSockets, with tokens, at a sharded store.
+SHARED = 3
+DIGESTS = f"""
+from raftkv.sim import play
+from tools.shared_client import run as shared_clients
+print([play(*run).digest for run in {RUNS}] + [shared_clients.play({SHARED}).digest])
+"""
 
 
 @pytest.mark.deep
@@ -26,12 +35,13 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
     hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"  # not that of this process
     done = subprocess.run(
         [sys.executable, "-c", DIGESTS],
+        cwd=Path(__file__).parents[3],
         env={**os.environ, "PYTHONHASHSEED": hash_seed},
         capture_output=True,
         text=True,
         check=True,
         timeout=DEADLINE_S,
     )
-    own = [play(*run).digest for run in RUNS]
+    own = [play(*run).digest for run in RUNS] + [shared_clients.play(SHARED).digest]
     assert done.stdout == f"{own}\n"
-    assert len(set(own)) == len(RUNS)
+    assert len(set(own)) == len(own)

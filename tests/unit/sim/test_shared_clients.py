@@ -8,22 +8,23 @@ from itertools import count
 import pytest
 
 from tests.support.scale import scaled
-from tools.shared_client.run import PROBES, play
+from tools.shared_client.run import PROBES, has_websockets, play
 from tools.shared_client.transport import ANSWERED
 
-KINDS = ("open", "secured", "sharded", "sharded and secured")  # by seed
+# These seeds have each kind of store, and each kind of proxy.
+SEEDS = 5
 
 
 @pytest.mark.deep
 def test_no_seed_fails_and_every_situation_occurs() -> None:
     probes, outcomes = Counter[str](), Counter[str]()
     for seed in count():
-        if seed >= max(len(KINDS), scaled(4)) and all(probes[name] for name in PROBES):
+        if seed >= max(SEEDS, scaled(4)) and all(probes[name] for name in PROBES):
             break
         assert seed < scaled(4) + 100, f"never seen: {[name for name in PROBES if not probes[name]]}"
         done = play(seed)
         assert done.failure is None, f"seed {seed}: {done.failure}\n{done.trace}"
-        assert done.probes[ANSWERED], f"seed {seed}, {KINDS[seed % len(KINDS)]}: no WebSocket was used"
+        assert bool(done.probes[ANSWERED]) == has_websockets(seed), f"seed {seed}"
         probes.update(done.probes)
         outcomes.update(done.outcomes)
     assert outcomes.keys() == {"ok", "fail", "unknown", "cancelled"}
