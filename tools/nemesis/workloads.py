@@ -118,10 +118,11 @@ async def run(options: argparse.Namespace) -> None:
                 client(access.Intruder, "a client without permission", options.guest_token),
                 client(access.FormerWorker, "a client with a revoked token", options.admin_token),
             ]
+        has_ended = asyncio.Event()
         async with asyncio.TaskGroup() as watching:
             for each in () if is_sharded else watchers.RANGES:
                 name = f"watcher.{each}"
-                watching.create_task(run_watcher(watchers.Watcher(name, nodes, rng(name), record), stopping))
+                watching.create_task(run_watcher(watchers.Watcher(name, nodes, rng(name), record), has_ended))
             async with asyncio.TaskGroup() as working:
                 for worker in clients:
                     working.create_task(worker.run(stopping))
@@ -138,12 +139,13 @@ async def run(options: argparse.Namespace) -> None:
                     working.create_task(reader.run(stopping))
                 await follow_members(nodes, stopping)
             await client(LastKeyWriter, "last").run(stopping)
+            has_ended.set()
 
 
-async def run_watcher(watcher: watchers.Watcher, stopping: asyncio.Event) -> None:
-    """Stop it ``WATCHERS_DEADLINE_S`` after the end: then the checker reports what it hasn't received."""
+async def run_watcher(watcher: watchers.Watcher, has_ended: asyncio.Event) -> None:
+    """Stop it ``WATCHERS_DEADLINE_S`` after the last write: then the checker reports what it lacks."""
     running = asyncio.create_task(watcher.run())
-    ending = asyncio.create_task(stopping.wait())
+    ending = asyncio.create_task(has_ended.wait())
     await asyncio.wait((running, ending), return_when=asyncio.FIRST_COMPLETED)
     with suppress(TimeoutError):
         await asyncio.wait_for(running, WATCHERS_DEADLINE_S)
