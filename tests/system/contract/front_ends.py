@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import json
 import ssl
+import time
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
@@ -344,8 +345,10 @@ class AsyncClient(FrontEnd):
         """A client whose reads fail gets no socket. Some promises are about such clients."""
         async with self._opening:
             key, self._opening_key = self._opening_key, None
+            deadline_s = time.monotonic() + DEADLINE_S
             with suppress(Failure):
                 while key is not None and not self.carried_calls:
+                    assert time.monotonic() < deadline_s, "the client opens no WebSocket"
                     await self._run(self._client.get, key, consistency="stale")
 
     async def _call(self, method: Callable[..., Any], *arguments: Any, **options: Any) -> Any:
