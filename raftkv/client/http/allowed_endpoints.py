@@ -15,9 +15,13 @@ VARIABLE = "RAFTKV_TEST_ENDPOINTS"
 current = os.environ.get(VARIABLE)
 
 
+def allows(endpoint: str) -> bool:
+    return current is None or endpoint in current.split(",")
+
+
 def check(endpoint: str) -> None:
     """Raises ``Absent`` unless ``endpoint`` is allowed."""
-    if current is not None and endpoint not in current.split(","):
+    if not allows(endpoint):
         raise Absent(
             "nothing was sent, because a test with raftkv's fixtures may only use its own clusters. Give "
             "this client the fixture raftkv_endpoints. If it is created on import, set 'raftkv_isolation = "

@@ -151,8 +151,8 @@ class SocketCalls:
         """Sends a request with its time ``limits`` as a call. Returns None if it must use REST."""
         if self._tracer[0] in sys.modules and self._is_traced():
             return None
-        if allowed_endpoints.current is not None:
-            allowed_endpoints.check(endpoint)
+        if allowed_endpoints.current is not None and not allowed_endpoints.allows(endpoint):
+            return None
         target = target_of(request, limits)
         headers = (
             request.headers if request.key is None else {**request.headers, IDEMPOTENCY_KEY: request.key}

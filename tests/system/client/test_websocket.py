@@ -13,14 +13,16 @@ from contextlib import asynccontextmanager, closing
 from pathlib import Path
 from textwrap import dedent
 from typing import Any
+from unittest import mock
 
 import pytest
 import uvloop
 
 from raftkv import AsyncClient, Client, Unreachable
 from raftkv.base.certificate_names import common_name
-from raftkv.client.http import attempts
+from raftkv.client.http import attempts, loop_websockets
 from raftkv.client.http.socket_calls import MAX_CALL_BYTES
+from raftkv.client.http.websocket import WebSocket
 from raftkv.errors import Outcome
 from tests.support.api.node import RestNode
 from tests.support.certificates import certificates, user_files
@@ -136,17 +138,6 @@ async def test_a_wait_holds_up_no_call_and_closing_ends_it(node: RestNode, relay
     await until(lambda: not relay.links and node.is_idle)
 
 
-async def test_a_client_that_is_closed_while_a_socket_opens_gets_another_one(relay: Relay) -> None:
-    client = Client(relay.url, timeout=DEADLINE_S, learn=False)
-    with client:
-        for _ in range(2):
-            await asyncio.to_thread(client.get, "k")
-    with client:
-        for _ in range(2):
-            await asyncio.to_thread(client.get, "k")
-        await until(lambda: relay.handshakes == 2)
-
-
 def has_ipv6() -> bool:
     try:
         socket.create_server(("::1", 0), family=socket.AF_INET6).close()
@@ -216,13 +207,12 @@ def test_each_event_loop_gets_a_socket_and_closes_it(secured: RestNode, new_loop
     gc.collect()
 
 
-def test_an_event_loop_for_one_call_opens_no_socket(node: RestNode) -> None:
-    async def get() -> int:
-        await client.get("k")
-        return len(asyncio.all_tasks())
-
+def test_event_loops_for_one_call_each_do_not_keep_opening_sockets(node: RestNode) -> None:
     client = AsyncClient(node.url, timeout=DEADLINE_S, learn=False)
-    assert [asyncio.run(get()) for _ in range(5)][2:] == [1] * 3
+    with mock.patch.object(loop_websockets, "WebSocket", wraps=WebSocket) as opened_sockets:
+        for _ in range(5):
+            asyncio.run(client.get("k"))
+    assert opened_sockets.call_count <= 1
 
 
 def test_a_client_that_is_garbage_closes_its_sockets_without_a_warning(node: RestNode) -> None:

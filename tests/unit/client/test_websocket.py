@@ -13,6 +13,7 @@ import pytest
 
 from raftkv import AsyncClient, Get, Increment, RaftkvError, Txn, Unauthenticated, Unreachable
 from raftkv.api.http import call_socket
+from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.connecting import CONNECT_S
 from raftkv.client.http.loop_websockets import MAX_SOCKETS, SILENT_S
 from raftkv.client.http.socket_calls import MAX_CALL_BYTES, REFUSED_S
@@ -261,6 +262,15 @@ async def test_copies_of_a_client_keep_the_setting(relay: Relay, websocket: bool
             for _ in range(5):
                 await copy.get("k")
     assert relay.handshakes == 2 * websocket
+
+
+async def test_an_open_socket_does_not_lead_out_of_a_tests_isolation(
+    node: RestNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(allowed_endpoints, "current", "http://127.0.0.1:1")
+    with pytest.raises(Unreachable, match="nothing was sent"):
+        await client.put("k", "v")
+    assert node.store.revision == 0
 
 
 # -- broken sockets ------------------------------------------------------------------------------------------
