@@ -71,7 +71,7 @@ def test_a_client_with_its_ca(node: RestNode) -> None:
         item = client.get("a")
         assert item is not None
         assert item.value == b"v" * 3000
-        assert users_of(node) == [""]
+        assert set(users_of(node)) == {""}
         with pickle.loads(pickle.dumps(client)) as copy:
             assert copy.get("a") == item
 

@@ -227,7 +227,8 @@ def test_a_client_that_is_garbage_closes_its_sockets_without_a_warning(node: Res
 # -- in programs of their own --------------------------------------------------------------------------------
 
 BEGINNING = """
-import asyncio, gc, os, signal, sys, threading, time
+import asyncio, gc, os, signal, socket, sys, threading, time
+from contextlib import suppress
 import raftkv
 from tests.support.client.carried import CarriedCalls
 
@@ -323,12 +324,15 @@ def test_a_child_opens_sockets_of_its_own(node: RestNode, patch: str) -> None:
                 client.put(str(os.getpid()), str(os.getpid()))
                 assert client.get(str(os.getpid())).text == str(os.getpid())
 
-        time.sleep(0.001)
-        before = files()
+        def is_connection(file):
+            with suppress(OSError), socket.socket(fileno=os.dup(file)) as copy:
+                return copy.family == socket.AF_INET
+
         warm_up()
+        assert any(map(is_connection, range(3, 64)))
         if not (child := os.fork()):
             gc.collect()
-            assert files() <= before + 1
+            assert not any(map(is_connection, range(3, 64)))
             count()
             client.close()
             os._exit(0)
