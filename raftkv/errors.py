@@ -329,6 +329,24 @@ class NotHolder(RaftkvError):
     status, code, title = 409, "not_holder", "Not held with this lease"
 
 
+class LeaseLost(RaftkvError):
+    """A lease has ended or may have ended, so the keys that are attached to it may be deleted."""
+
+    code, title = "lease_lost", "The lease has ended"
+
+
+class JobLost(LeaseLost):
+    """A delivery of a job has ended. Another worker may have the job by now."""
+
+    status, code, title = 409, "job_lost", "The job is lost"
+
+
+class NoSuchJob(RaftkvError):
+    """A queue has no job and no dead letter with this id."""
+
+    status, code, title = 404, "no_such_job", "No such job"
+
+
 class UpgradeUnfinished(RaftkvError):
     """The request needs a feature that not all members support yet. Finish the upgrade first."""
 

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from raftkv.errors import Outcome, RaftkvError, TooManyRequests, WrongCluster
+from raftkv.errors import LeaseLost, Outcome, RaftkvError, TooManyRequests, WrongCluster
 
 _KNOWN = frozenset({"type", "title", "status", "detail", "code", "outcome", "leader", "retry_after_ms"})
 
@@ -38,22 +38,16 @@ class BadAnswer(RaftkvError):
     code, title = "bad_answer", "Not a response of a raftkv node"
 
 
-class LeaseLost(RaftkvError):
-    """A lease has ended or may have ended, so the keys that are attached to it may be deleted."""
-
-    code, title = "lease_lost", "The lease has ended"
-
-
 class LockLost(LeaseLost):
     """A lock or a leadership isn't held, or no longer. Another client may hold it by now."""
 
     code, title = "lock_lost", "The lock is lost"
 
 
-class JobLost(LeaseLost):
-    """A delivery of a job has ended. Another worker may have the job by now."""
+class DuplicateJob(RaftkvError):
+    """A job wasn't added, because a job with its id waits or runs. Nothing was changed."""
 
-    code, title = "job_lost", "The job is lost"
+    status, code, title = 409, "duplicate_job", "The job exists already"
 
 
 class BarrierBroken(RaftkvError):

@@ -17,12 +17,12 @@ from collections.abc import Callable
 from math import inf
 from typing import Self
 
-from raftkv.client.errors import LeaseLost
 from raftkv.client.logs import logger
 from raftkv.errors import (
     BadRequest,
     CrossShard,
     FutureRevision,
+    LeaseLost,
     LockHeld,
     NoSuchLease,
     NotHolder,
@@ -56,6 +56,11 @@ class Setbacks:
         self._failures = 0
         # The errors with these codes were logged since the last success.
         self._logged: set[str] = set()
+
+    @property
+    def is_well(self) -> bool:
+        """Whether it has started, and has had no error since its last success."""
+        return self.has_started and not self._failures
 
     def succeeded(self) -> None:
         """Records that it works, for the first time or again."""

@@ -124,6 +124,10 @@ class OpenNode(Protocol):
         """A sentence that says whose full disk keeps this node's requests from finishing, or ""."""
         ...
 
+    def wall_ms(self) -> int | None:
+        """The date and time on which the members agree, in ms since 1970, or None if it isn't known yet."""
+        ...
+
     def cluster_time(self) -> tuple[int, bool]:
         """Returns the cluster time in ms, and whether it is exact. A follower has the last
         heartbeat's time.

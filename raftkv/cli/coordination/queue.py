@@ -12,6 +12,7 @@ from dataclasses import asdict
 import click
 
 from raftkv import Client, DeadLetter, Job, JobLost, PermissionDenied
+from raftkv.base.queues import MAX_ATTEMPTS, checked_id
 from raftkv.base.text import rough_age
 from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import (
@@ -35,7 +36,7 @@ from raftkv.cli.output import Failure, print_json, print_rows, printable, show
 from raftkv.cli.units import parse_duration
 from raftkv.client.encoding import field, key_bytes
 from raftkv.client.recipes.base import prefix_of
-from raftkv.client.recipes.queue_keys import MAX_ATTEMPTS, checked_delay_s, checked_id
+from raftkv.client.recipes.job import checked_delay_s
 
 _COUNTS = ("waiting", "delayed", "running", "dead")
 _PREVIEW_BYTES = 60

@@ -12,14 +12,14 @@ from typing import Protocol, TypeVar
 
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.encoding import Key
-from raftkv.client.errors import LeaseLost, Unreachable
+from raftkv.client.errors import Unreachable
 from raftkv.client.logs import logger
 from raftkv.client.results import DeleteResult, LeaseInfo
 from raftkv.client.runtime.background import Background
 from raftkv.client.runtime.interface import Pause, Runtime, Signal, cut_short
 from raftkv.client.runtime.suspends import CHECK_S, Instant, sleep_with_suspends, timeout_with_suspends
 from raftkv.client.setbacks import Setbacks, is_temporary
-from raftkv.errors import NoSuchLease, RaftkvError
+from raftkv.errors import LeaseLost, NoSuchLease, RaftkvError
 
 T = TypeVar("T")
 

@@ -39,10 +39,6 @@ class WorkerLock:
     def is_shared(self) -> bool:
         return not self._upgrading
 
-    def add_holder(self, holder: object) -> None:
-        """Add a further holder for a caller that has the lock already."""
-        self._holders.add(holder)
-
     async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T | None:
         """Acquires the lock once it is shared. Returns the result of ``wait``, or None at an upgrade."""
         await self._changed.until(lambda: not self._upgrading)

@@ -7,7 +7,7 @@ and they send with urllib3. Only background work, such as the renewal of a lease
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from types import TracebackType
 from typing import Any, Self
 
@@ -39,7 +39,7 @@ from raftkv.client.sync.calls import (
 )
 from raftkv.client.sync.iterators import Steps, Watch
 from raftkv.client.sync.locks import KeptLease, Leadership, Lock, ReadWriteLock
-from raftkv.client.sync.recipes import Barrier, Partitions, Queue, RateLimiter, Registration
+from raftkv.client.sync.recipes import Barrier, Job, Partitions, Queue, RateLimiter, Registration, for_jobs
 from raftkv.client.sync.runner import Runner
 from raftkv.client.sync.view import View, restart_views
 from raftkv.client.sync.wrapper import Wrapper, blocking
@@ -206,6 +206,32 @@ class Client(BaseClient, Wrapper[AsyncClient]):
     move_member = blocking(AsyncClient.move_member)
     take_snapshot = blocking(AsyncClient.take_snapshot)
     backup = blocking(AsyncClient.backup, Runner.iterate)
+
+    def work(
+        self,
+        functions: Mapping[Any, Callable[[Job], object]],
+        *,
+        concurrency: int = 1,
+        time_limit: Duration | None = None,
+        grace: Duration | None = GRACE_S,
+        until_empty: bool = False,
+        max_jobs: int | None = None,
+    ) -> None:
+        calls = {
+            each._inner if isinstance(each, Queue) else each: for_jobs(self._runner, function)
+            for each, function in functions.items()
+        }
+        working = self._inner.work(
+            calls,
+            concurrency=concurrency,
+            time_limit=time_limit,
+            grace=grace,
+            until_empty=until_empty,
+            max_jobs=max_jobs,
+        )
+        self._runner.run(working)
+
+    work.__doc__ = AsyncClient.work.__doc__
 
     def run_as_leader(
         self,

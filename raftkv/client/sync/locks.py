@@ -6,9 +6,10 @@ from typing import TypeVar
 
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease
-from raftkv.client.errors import LeaseLost, LockLost
+from raftkv.client.errors import LockLost
 from raftkv.client.recipes.locks import AsyncLeadership, AsyncLock, AsyncReadWriteLock, Held
 from raftkv.client.sync.wrapper import ContextWrapper, Wrapper, blocking
+from raftkv.errors import LeaseLost
 
 H = TypeVar("H", bound=Held)
 K = TypeVar("K", bound=Held | AsyncKeptLease)

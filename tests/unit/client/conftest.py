@@ -10,7 +10,7 @@ import pytest
 from raftkv import AsyncClient
 from raftkv.client.calls import leases
 from raftkv.client.recipes import clock as cluster_clock
-from raftkv.client.recipes import lease_pool, partitions, schedule, spare_leases
+from raftkv.client.recipes import partitions, schedule, spare_leases, worker_lease
 from raftkv.client.runtime import suspends
 from tests.support.api.node import RestNode
 from tests.support.client.account import account  # noqa: F401
@@ -35,7 +35,7 @@ def clock(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> SimpleNamespace:
         CLOCK_BOOTTIME=None,
         CLOCK_MONOTONIC_RAW=None,
     )
-    for module in (cluster_clock, lease_pool, leases, partitions, schedule, spare_leases, suspends):
+    for module in (cluster_clock, worker_lease, leases, partitions, schedule, spare_leases, suspends):
         monkeypatch.setattr(module, "time", clock)
     return clock
 

@@ -1,0 +1,126 @@
+"""The keys of a queue. Each begins with ``queues/{NAME}/``. Clients of 0.1.0 use the same keys directly.
+
+| key | value |
+|---|---|
+| ``jobs/DUE-ID-ATTEMPTS`` | a job: due at this time in µs, after so many attempts |
+| ``jobs/DUE-ID-ATTEMPTS.CRASHES`` | the same, if the last so many attempts ended with their worker |
+| ``jobs/.../claim`` | empty, and attached to the lease of the job's worker |
+| ``ids/ID`` | the rest of the job's key after ``jobs/`` |
+| ``later/DUE-ID`` | the priority of a delayed job, unless that is 0 |
+| ``dead/ID`` | a job that has used up its attempts |
+| ``errors/ID`` | JSON with the ``error``, ``time``, ``attempts`` and ``priority`` of that dead letter |
+| ``paused`` | empty. It exists while the queue is paused |
+| ``jobs/waiting/...``, ``jobs/handed/...`` | only used by workers of 0.1.0 |
+
+A job has one key in ``ids/``, and one in ``jobs/``, or two while it runs. So counting the keys of ranges
+tells how many jobs run.
+
+The times before September 2020 are divided into a *band* for each priority other than 0. When a job with a
+priority is due, its DUE is the start of its band plus the time in ms. So the order of the keys is the order
+of priorities, except that priority 0 comes last. Workers of 0.1.0 see ordinary jobs that are long due.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import NamedTuple
+
+from raftkv.base.queues import MAX_ATTEMPTS, MAX_PRIORITY
+from raftkv.kv.store.store import prefix_end
+
+QUEUES = b"queues/{"
+
+# A job without a delay is dated back by this much, so that it is also due by a clock that is a little behind.
+HEAD_START_US = 1_000_000
+_BAND = 8 * 10**12
+_LOW_BANDS, _AFTER_BANDS = MAX_PRIORITY * _BAND, 2 * MAX_PRIORITY * _BAND
+_JOB = re.compile(rb"([0-9]{17})-(.*)-([0-9]{1,7})(?:\.([0-9]{1,7}))?", re.DOTALL)
+
+Range = tuple[bytes, bytes]
+
+
+class JobKey(NamedTuple):
+    """The parts of a job's key."""
+
+    due: int
+    id: bytes
+    attempts: int = 0
+    crashes: int = 0
+
+    def __bytes__(self) -> bytes:
+        crashes = b".%d" % self.crashes if self.crashes else b""
+        return b"%017d-%b-%d%b" % (self.due, self.id, self.attempts, crashes)
+
+    @property
+    def priority(self) -> int:
+        """The priority of the job's band. It is 0 for a delayed job."""
+        band = self.due // _BAND
+        return 0 if self.due >= _AFTER_BANDS else MAX_PRIORITY - band - (band >= MAX_PRIORITY)
+
+    @property
+    def due_us(self) -> int:
+        return self.due if self.due >= _AFTER_BANDS else self.due % _BAND * 1000
+
+    @property
+    def next_band(self) -> int:
+        """The first DUE after the job's band."""
+        return (self.due // _BAND + 1) * _BAND
+
+    @staticmethod
+    def parse(name: bytes) -> JobKey:
+        """Parses what follows ``jobs/``.
+
+        A key that no put has made has no attempts left. If it sorts among the due jobs, it becomes a dead
+        letter. Otherwise, it is never due.
+        """
+        if (found := _JOB.fullmatch(name)) is None:
+            return JobKey(10**17 - 1, name, MAX_ATTEMPTS, MAX_ATTEMPTS)
+        due, job_id, attempts, crashes = found.groups()
+        return JobKey(int(due), job_id, int(attempts), int(crashes or 0))
+
+
+def in_band(priority: int, due_ms: int) -> int:
+    """Returns the DUE of a job that is due since ``due_ms``, and has a priority other than 0."""
+    return (MAX_PRIORITY - priority - (priority < 0)) * _BAND + due_ms
+
+
+class QueueKeys:
+    """The keys and ranges of one queue."""
+
+    def __init__(self, name: bytes) -> None:
+        self.prefix = prefix = QUEUES + name + b"}/"
+        self.end = end_of(prefix)
+        self.jobs = prefix + b"jobs/"
+
+        # The character ":" sorts right after the digits, with which the names of jobs begin.
+        self.jobs_end = self.jobs + b":"
+        self.ids = prefix + b"ids/"
+        self.later = prefix + b"later/"
+        self.dead = prefix + b"dead/"
+        self.errors = prefix + b"errors/"
+        self.paused = prefix + b"paused"
+
+    def at(self, due: int) -> bytes:
+        return b"%b%017d" % (self.jobs, due)
+
+    @property
+    def low(self) -> Range:
+        """The range of the due jobs with a priority below 0."""
+        return self.at(_LOW_BANDS), self.at(_AFTER_BANDS)
+
+    def due_ranges(self, now_us: int) -> tuple[Range, Range, Range]:
+        """Returns the ranges of the jobs that are due, in the order in which they are delivered."""
+        low = self.low
+        return (self.jobs, low[0]), (low[1], self.at(now_us)), low
+
+    def later_of(self, job: JobKey) -> bytes:
+        return b"%b%017d-%b" % (self.later, job.due, job.id)
+
+    def due_later(self, now_us: int) -> Range:
+        """Returns the range in ``later/`` of the jobs that have become due, and must move to their bands."""
+        return self.later, b"%b%017d" % (self.later, now_us)
+
+
+def end_of(prefix: bytes) -> bytes:
+    """Returns the first key after all keys with ``prefix``, which ends with a slash."""
+    return prefix_end(prefix) or b""
