@@ -1,18 +1,23 @@
-"""Tasks that wait for one lock, on the WebSockets that also carry the other calls of their clients."""
+"""Tasks that wait for one lock, on the WebSockets that also carry the other calls of their clients.
+
+They manage their leases themselves, because ``AsyncClient.lock`` reads the real clock.
+"""
 
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from random import Random
 
 from raftkv.client.async_client import AsyncClient
-from raftkv.client.errors import LockLost
-from raftkv.client.recipes.locks import AsyncLock
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import LockHeld, NoSuchLease
 from tools.shared_client.workload import UNAVAILABLE
 
 _TTL_S, _TIMEOUT_S = 2.0, 1.0
+
+# A lease certainly lives this long, although clocks drift.
+_SAFE_S = _TTL_S / 2
 _WAITS_S = (0.0, 0.05, 0.5)
 _MEAN_HOLD_S = 0.05
 
@@ -24,29 +29,39 @@ class SharedLock:
     """Checks that the lock has one holder at a time, and that its fencing tokens grow."""
 
     def __init__(self, name: str, random: Random) -> None:
-        self.name = name
+        self._name = name
         self._random = random
-        self._holder: AsyncLock | None = None
         self._token = 0
+
+        # This is the lease of the holder, with the time until which it certainly lives.
+        self._holders: dict[int, float] = {}
 
     async def step(self, client: AsyncClient) -> None:
         """Tries to get the lock, and holds it for a moment."""
-        random = self._random
-        lock = client.lock(self.name, ttl=_TTL_S, wait=random.choice(_WAITS_S))
-        cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None
-        try:
-            async with asyncio.timeout(cancel_after_s):
-                await lock.acquire(timeout=_TIMEOUT_S)
-        except (LockHeld, LockLost, NoSuchLease, TimeoutError, *UNAVAILABLE):
-            return
-        if not lock.lost:
-            self._note_holder(lock)
-        await asyncio.sleep(random.expovariate(1 / _MEAN_HOLD_S))
-        await lock.release()
+        safe_until = asyncio.get_running_loop().time() + _SAFE_S
+        with suppress(*UNAVAILABLE, NoSuchLease):
+            lease = (await client.grant(_TTL_S, key=self._name, timeout=_TIMEOUT_S)).lease
+            with suppress(*UNAVAILABLE, LockHeld, TimeoutError):
+                self._note_holder(lease, await self._acquire(client, lease), safe_until)
+                await asyncio.sleep(self._random.expovariate(1 / _MEAN_HOLD_S))
+            self._holders.pop(lease, None)
+            await client.revoke(lease, timeout=_TIMEOUT_S)
 
-    def _note_holder(self, lock: AsyncLock) -> None:
-        if self._holder is not None and not self._holder.lost:
-            raise InvariantBroken(f"two tasks hold {lock}")
-        if lock.fencing_token <= self._token:
-            raise InvariantBroken(f"the fencing token {lock.fencing_token} follows {self._token}")
-        self._holder, self._token = lock, lock.fencing_token
+    async def _acquire(self, client: AsyncClient, lease: int) -> int:
+        """Returns the fencing token. Raises ``TimeoutError`` if the wait is cancelled."""
+        random = self._random
+        cancel_after_s = random.expovariate(1 / _CANCEL_AFTER_S) if random.random() < _CANCELLED else None
+        async with asyncio.timeout(cancel_after_s):
+            wait_s = random.choice(_WAITS_S)
+            holder = await client.locks.acquire(self._name, lease, wait=wait_s, timeout=_TIMEOUT_S)
+        return holder.fencing_token
+
+    def _note_holder(self, lease: int, token: int, safe_until: float) -> None:
+        now = asyncio.get_running_loop().time()
+        if now >= safe_until:
+            return
+        if any(now < until for until in self._holders.values()):
+            raise InvariantBroken(f"the lease {lease} gets the lock, but it is held: {self._holders}")
+        if token <= self._token:
+            raise InvariantBroken(f"the fencing token {token} follows {self._token}")
+        self._holders[lease], self._token = safe_until, token

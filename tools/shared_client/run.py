@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -18,6 +19,7 @@ from typing import TypeVar
 from unittest.mock import patch
 
 from raftkv import verify
+from raftkv.client import setbacks
 from raftkv.client.calls.accounts import AccessToken, Permission
 from raftkv.config import Config
 from raftkv.consensus.types import InvariantBroken
@@ -62,6 +64,7 @@ PROBES = (
 )
 
 _ROOT_TOKEN = "0123456789abcdef" * 4
+_UNIX_S = 1_893_456_000.0
 _PREFIX, _FORBIDDEN_KEY = "app/", b"forbidden"
 _KEYS = [f"{_PREFIX}{number}".encode() for number in range(4)]
 _LOCK = f"{_PREFIX}lock"
@@ -177,8 +180,15 @@ class SharedClientRun(HistoryRun):
         self._history: History = []
 
     def play(self) -> None:
-        # A client opens no WebSocket through a proxy that the environment names.
-        with patch.dict(os.environ, no_proxy="*"):
+        # A run must only depend on its seed. But clients draw ids and pauses at random, number their writes
+        # by the wall clock, and open no WebSocket through a proxy that the environment names.
+        random = Random(f"entropy of {self.seed}")
+        with (
+            patch.multiple(secrets, token_bytes=random.randbytes, randbits=random.getrandbits),
+            patch.object(setbacks, "random", random),
+            patch("time.time", lambda: _UNIX_S + self._loop.time()),
+            patch.dict(os.environ, no_proxy="*"),
+        ):
             super().play()
 
     async def story(self) -> None:
