@@ -101,9 +101,10 @@ class Exchanges:
                 response.close()
             return response.status, response.headers, b"".join(pieces)
 
-        connect_s = inf if attempt is None else attempt.connect_s
-        send = self._request if is_stable(request.path) else self._request_by_name
-        return await send(request, endpoint, read, timeout_s, connect_s)
+        connect_s, after_wait = (inf, None) if attempt is None else (attempt.connect_s, attempt.after_wait)
+        if not is_stable(request.path):
+            return await self._request_by_name(request, endpoint, read, timeout_s, connect_s)
+        return await self._request(request, endpoint, read, timeout_s, connect_s, after_wait=after_wait)
 
     async def open(
         self, request: Request, endpoint: str, *, head_s: float, connect_s: float = inf, stall_s: float = inf
@@ -152,6 +153,8 @@ class Exchanges:
         take: Callable[[Response], Awaitable[T]],
         limit_s: float,
         connect_s: float,
+        *,
+        after_wait: Callable[[], None] | None = None,
     ) -> T:
         """Sends a request, and returns the result of ``take`` for its response, all within ``limit_s``."""
         _check_headers(request.headers)
@@ -174,6 +177,8 @@ class Exchanges:
                     if entered is not None and not entered.is_admitted:
                         await entered.wait()
                         self._check_open()
+                        if after_wait is not None:
+                            after_wait()
                     if endpoint.startswith("https:"):
                         response = await self._send_with_tls(request, endpoint, progress)
                     else:

@@ -2,8 +2,8 @@
 
 Rules:
 
-- A socket only carries the first attempt of a request that is frequent, small and repeatable. Everything else
-  uses REST, so a socket that breaks costs one attempt.
+- A socket only carries requests that are frequent, small and repeatable: their first attempt, and an attempt
+  that had to wait for its turn with REST. Other attempts use REST, so a socket that breaks costs one attempt.
 - No call waits for a socket to open. A node offers one in its response to such a request. It is opened if the
   next such request follows within a short time.
 - A socket has the credentials and the certificate with which it was opened. If they change, it is replaced.

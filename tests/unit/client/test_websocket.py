@@ -20,6 +20,7 @@ from raftkv.client.http.socket_calls import MAX_CALL_BYTES, REFUSED_S
 from raftkv.errors import NoQuorum, Outcome
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
+from tests.support.client.carried import CarriedCalls
 from tests.support.client.node import ROOMY_LIMITS
 from tests.support.client.relay import IMPOSTORS, Relay
 from tests.support.virtual_time import MemoryLoop, advance
@@ -408,3 +409,11 @@ async def test_a_forgotten_client_closes_its_socket(relay: Relay) -> None:
     gc.collect()
     await advance(10)
     assert relay.sockets == []
+
+
+async def test_a_burst_of_a_new_client_moves_to_the_socket_once_it_is_open(node: RestNode) -> None:
+    async with AsyncClient(node.url, learn=False) as client:
+        carried = CarriedCalls(client)
+        counts = await asyncio.gather(*(client.increment("n") for _ in range(1000)))
+    assert sorted(each.value for each in counts) == list(range(1, 1001))
+    assert carried.count > 700
