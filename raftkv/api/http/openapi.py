@@ -54,6 +54,7 @@ _TAGS = {
     "leases": "Time limits that must be renewed. Attached keys are deleted when a lease expires",
     "locks": "Locks with a fair queue and fencing tokens",
     "elections": "Leader elections. The leader publishes a value",
+    "queues": "Queues of jobs, with priorities, retries and dead letters",
     "services": "Service discovery",
     "terraform": "States of Terraform and OpenTofu. The methods LOCK and UNLOCK are `x-lock` and `x-unlock`",
     "members": "Members of the cluster",

@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 
+from raftkv import errors
 from raftkv.errors import (
     Outcome,
     RaftkvError,
@@ -24,8 +25,11 @@ def ask_all(client: Connection, *, writes: bool) -> list[Reply]:
 
 
 def test_the_table_is_complete() -> None:
-    ours = {each for each in RaftkvError.__subclasses__() if each.__module__ == RaftkvError.__module__}
-    assert set(STATUS) == {RaftkvError, *ours}  # clients have more, which no server answers
+    """Only clients raise ``LeaseLost`` itself."""
+    ours = {
+        each for each in vars(errors).values() if isinstance(each, type) and issubclass(each, RaftkvError)
+    }
+    assert set(STATUS) == ours - {errors.LeaseLost}
 
 
 @pytest.mark.parametrize("kind", STATUS, ids=lambda kind: kind.code)

@@ -11,15 +11,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.errors import RaftkvError
 from raftkv.replica.interfaces import PeerView
+from tests.support.api import error_codes
 from tests.support.api.client import Connection, Reply, chunked, quote, request_bytes
 from tests.support.api.node import N2, RestNode
 from tests.support.scale import examples
 from tests.support.transport.wire.strategies import json_values
 from tests.support.virtual_time import MemoryLoop
 
-CODES = {error.code: error.status for error in RaftkvError.__subclasses__()}
+CODES = {code: status for status, code in error_codes.STATUS.values()}
 NEVER = ("internal", "no_quorum", "shutting_down", "timeout", "too_many_requests")
 
 
