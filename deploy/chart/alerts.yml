@@ -166,7 +166,11 @@ groups:
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail."
       - alert: RaftkvQueueStuck
-        expr: max by (job, queue) (raftkv_queue_oldest_age_seconds and on (job, instance) raftkv_has_leader == 1) > 900
+        expr: >-
+          max by (job, queue) (
+            (raftkv_queue_oldest_age_seconds unless on (job, instance, queue) raftkv_queue_paused == 1)
+            and on (job, instance) raftkv_has_leader == 1
+          ) > 900
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -1,4 +1,4 @@
-"""``raftkv queue ...``: put jobs, run a command for each, and look after dead letters."""
+"""``raftkv queue ...``: put jobs, run a command for each, and look after queues."""
 
 from __future__ import annotations
 
@@ -8,12 +8,16 @@ import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
+from datetime import datetime
+from itertools import islice
+from typing import Literal
 
 import click
 
-from raftkv import Client, DeadLetter, Job, JobLost, PermissionDenied
-from raftkv.base.queues import MAX_ATTEMPTS, checked_id
-from raftkv.base.text import rough_age
+from raftkv import Client, DeadLetter, Job, JobInfo, JobLost, QueueStats
+from raftkv.base.moments import parse_age, parse_moment
+from raftkv.base.queues import MAX_ATTEMPTS, MAX_PRIORITY, checked_id
+from raftkv.base.text import counted, rough_age
 from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
@@ -32,14 +36,18 @@ from raftkv.cli.options import (
     ttl_option,
     write_options,
 )
-from raftkv.cli.output import Failure, print_json, print_rows, printable, show
+from raftkv.cli.output import Failure, plain_columns, print_json, print_rows, printable, show
+from raftkv.cli.settings import CommandLineOption
 from raftkv.cli.units import parse_duration
+from raftkv.client.calls.queues import JobState
 from raftkv.client.encoding import field, key_bytes
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.job import checked_delay_s
 
 _COUNTS = ("waiting", "delayed", "running", "dead")
+_JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "error", "value")
 _PREVIEW_BYTES = 60
+_TIME_FORMS = "a time of today (09:20), or a date and time (2026-12-27T09:20)"
 
 
 @contextmanager
@@ -67,6 +75,15 @@ def _delay(ctx: click.Context, parameter: click.Parameter, value: str) -> float:
         return checked_delay_s(parse_duration(value))
 
 
+def _time(ctx: click.Context, parameter: click.Parameter, value: str | None) -> datetime | None:
+    if value is None:
+        return None
+    with suppress(ValueError):
+        if parse_age(value) is None:
+            return parse_moment(value)
+    raise click.BadParameter(f"{value!r} is not {_TIME_FORMS}. For a duration, use --delay")
+
+
 name_argument = click.argument("name", callback=_name)
 
 
@@ -91,6 +108,21 @@ def queue() -> None:
     metavar="DURATION",
     help="How long the job waits before a worker can get it.",
 )
+@click.option(
+    "--at",
+    cls=CommandLineOption,
+    callback=_time,
+    metavar="TIME",
+    help=f"Instead of --delay, when the job is due: {_TIME_FORMS}. A time in the past means now.",
+)
+@click.option(
+    "--priority",
+    type=click.IntRange(-MAX_PRIORITY, MAX_PRIORITY),
+    default=0,
+    metavar="N",
+    help="Of the jobs that are due, those with a higher priority are delivered first.",
+)
+@click.option("--fail-if-duplicate", is_flag=True, help="Exit with 1 if a job with this --id waits or runs.")
 @once_option
 @write_options
 def put(
@@ -99,6 +131,9 @@ def put(
     value: bytes,
     job_id: str | None,
     delay: float,
+    at: datetime | None,
+    priority: int,
+    fail_if_duplicate: bool,
     idempotency_key: str | None,
     client: Client,
     output: str,
@@ -107,9 +142,19 @@ def put(
 
     If VALUE is "-", it is read from standard input.
     """
+    if delay and at is not None:
+        raise click.UsageError("Use --delay or --at, not both.")
     if value == b"-":
         value = sys.stdin.buffer.read()
-    job_id = client.queue(name).put(value, id=job_id, delay=delay, idempotency_key=idempotency_key)
+    job_id = client.queue(name).put(
+        value,
+        id=job_id,
+        delay=delay,
+        at=at,
+        priority=priority,
+        if_duplicate="raise" if fail_if_duplicate else "ignore",
+        idempotency_key=idempotency_key,
+    )
     show({"id": job_id}, output, job_id)
 
 
@@ -117,21 +162,94 @@ def put(
 @click.argument("name", callback=_name, required=False)
 @read_options
 def list_queues(name: str | None, client: Client, output: str) -> None:
-    """Count the jobs of all queues. With a NAME, count those of one, and list its dead letters."""
-    stats = {each: client.queue(each).stats() for each in (_names(client) if name is None else [name])}
+    """Count the jobs of all queues that you may read.
+
+    With a NAME, count those of one queue, and list its dead letters.
+    """
+    stats = client.queues() if name is None else {name: client.queue(name).stats()}
     letters = () if name is None else client.queue(name).dead_letters()
     if output == "json":
         dead = {} if name is None else {"dead_letters": [_document(each) for each in letters]}
         print_json({"queues": [{"name": key, **asdict(each)} for key, each in stats.items()], **dead})
         return
-    rows = [
-        [_cell(key), *(str(getattr(each, state)) for state in _COUNTS), rough_age(each.oldest_age_s * 1000)]
-        for key, each in stats.items()
-    ]
-    print_rows(("queue", *_COUNTS, "oldest"), rows, empty="There are no queues.", numbers=_COUNTS)
+    rows = [_stats_row(key, each) for key, each in stats.items()]
+    print_rows(("queue", *_COUNTS, "oldest", "paused"), rows, empty="There are no queues.", numbers=_COUNTS)
     if letters:
         click.echo()
         print_rows(("dead letter", "time", "attempts", "error", "value"), [_row(each) for each in letters])
+
+
+@queue.command("jobs")
+@name_argument
+@click.option(
+    "--state", type=click.Choice(_COUNTS), help="Only jobs in this state. Default: all that aren't dead."
+)
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="List only the first N jobs.")
+@read_options
+def list_jobs(name: str, state: JobState | None, limit: int | None, client: Client, output: str) -> None:
+    """List the jobs of a queue in the order of their delivery, without taking them."""
+    jobs = islice(client.queue(name).jobs(state), limit)
+    if output == "json":
+        print_json({"jobs": [_job_document(each) for each in jobs]})
+    else:
+        rows = [_job_row(each, each.value[:_PREVIEW_BYTES]) for each in jobs]
+        print_rows(_JOB_COLUMNS, rows, empty="There are no jobs.", numbers=("priority", "attempts"))
+
+
+@queue.command("show")
+@name_argument
+@click.argument("job_id", metavar="ID", callback=_id)
+@read_options
+def show_job(name: str, job_id: str, client: Client, output: str) -> None:
+    """Show a job or a dead letter with its whole value, without taking it."""
+    if (job := client.queue(name).job(job_id)) is None:
+        raise Failure(
+            f"there is no job {_cell(job_id)} in the queue {_cell(name)}. It may be done or cancelled"
+        )
+    fields = list(zip(_JOB_COLUMNS, _job_row(job, job.value), strict=True))
+    show(_job_document(job), output, plain_columns(fields))
+
+
+@queue.command()
+@name_argument
+@write_options
+def pause(name: str, client: Client, output: str) -> None:
+    """Deliver no further jobs of a queue. Those that run may finish, and jobs can still be put."""
+    client.queue(name).pause()
+    show({"paused": True}, output, f"paused {_cell(name)}")
+
+
+@queue.command()
+@name_argument
+@write_options
+def resume(name: str, client: Client, output: str) -> None:
+    """Deliver the jobs of a paused queue again."""
+    client.queue(name).resume()
+    show({"paused": False}, output, f"resumed {_cell(name)}")
+
+
+@queue.command()
+@name_argument
+@click.option(
+    "--state",
+    cls=CommandLineOption,
+    type=click.Choice(["waiting", "delayed", "dead"]),
+    help="Only jobs in this state. Default: those that wait or are delayed.",
+)
+@click.option("--yes", is_flag=True, help="Don't ask for confirmation.")
+@write_options
+def clear(
+    name: str, state: Literal["waiting", "delayed", "dead"] | None, yes: bool, client: Client, output: str
+) -> None:
+    """Remove the jobs of a queue, except those that run. It asks for confirmation."""
+    if not yes:
+        if output == "json":
+            raise click.UsageError("Use --output json with --yes.")
+        stats, states = client.queue(name).stats(), ("waiting", "delayed") if state is None else (state,)
+        jobs = " and ".join(counted(getattr(stats, each), f"{each} job") for each in states)
+        click.confirm(f"Remove {jobs} from the queue {_cell(name)}?", abort=True, err=True)
+    removed = client.queue(name).clear(state)
+    show({"removed": removed}, output, f"removed {counted(removed, 'job')}")
 
 
 @queue.command()
@@ -231,23 +349,21 @@ def _for_each(ids: Sequence[str], act: Callable[[str], bool], done: str, why_not
         raise Failure(f"not {done}, because {why_not}: {', '.join(map(_cell, missed))}")
 
 
-def _names(client: Client) -> Iterator[str]:
-    cursor = None
-    while True:
-        try:
-            page = client.page(prefix="queues/{", delimiter="}/", keys_only=True, cursor=cursor)
-        except PermissionDenied as error:
-            raise Failure(
-                f"{error.detail}. Listing all queues needs the permission read on the prefix 'queues/'. "
-                "To see one of your queues, use raftkv queue list NAME"
-            ) from None
-        for prefix in page.prefixes:
-            # Keys that don't have a valid queue name belong to no queue, and are skipped.
-            with suppress(ValueError):
-                prefix_of("queues", name := prefix.removeprefix("queues/{").removesuffix("}/"))
-                yield name
-        if (cursor := page.cursor) is None:
-            return
+def _stats_row(name: str, stats: QueueStats) -> list[str]:
+    counts = [str(getattr(stats, state)) for state in _COUNTS]
+    return [_cell(name), *counts, rough_age(stats.oldest_age_s * 1000), "yes" if stats.paused else "no"]
+
+
+def _job_document(job: JobInfo) -> dict[str, object]:
+    document = asdict(job) | {"time": job.time and job.time.isoformat()}
+    del document["value"]
+    return document | field("value", job.value)
+
+
+def _job_row(job: JobInfo, value: bytes) -> list[str]:
+    time = "" if job.time is None else job.time.isoformat(timespec="seconds")
+    numbers = str(job.priority), str(job.attempts)
+    return [_cell(job.id), job.state, *numbers, time, _cell(job.error), printable(value)]
 
 
 def _document(letter: DeadLetter) -> dict[str, object]:

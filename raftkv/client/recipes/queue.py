@@ -21,6 +21,7 @@ from raftkv.client.calls.queues import (
     QueueCalls,
     QueueStats,
     read_job_info,
+    read_stats,
     value_field,
 )
 from raftkv.client.encoding import Data, data_bytes, whole_number
@@ -289,8 +290,7 @@ class AsyncQueue:
         Returns:
             The numbers, and the age of the oldest job.
         """
-        found = await self._calls.look("", timeout)
-        return QueueStats(**{name: found[name] for name in QueueStats.__match_args__})
+        return read_stats(await self._calls.look("", timeout))
 
     async def job(self, id: str, *, timeout: Duration | None = None) -> JobInfo | None:
         """Look up a job or a dead letter, without taking it.

@@ -189,6 +189,7 @@ class Client(BaseClient, Wrapper[AsyncClient]):
     partitions = blocking(AsyncClient.partitions, Partitions)
     barrier = blocking(AsyncClient.barrier, Barrier)
     queue = blocking(AsyncClient.queue, Queue)
+    queues = blocking(AsyncClient.queues)
     rate_limiter = blocking(AsyncClient.rate_limiter, RateLimiter)
     schedule_runs = blocking(AsyncClient.schedule_runs)
     partition_table = blocking(AsyncClient.partition_table)

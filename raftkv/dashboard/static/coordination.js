@@ -1,7 +1,7 @@
 // The view of locks, semaphores, elections, job queues, rate limiters, schedules, services and leases. It
 // reads them every second.
 
-import { read, request, staleness, write } from "./api.js";
+import { read, staleness, write } from "./api.js";
 import { END, bytesOf, fromText, prefixEnd, queryOf, readable, toUrl } from "./bytes.js";
 import {
   badge,
@@ -25,8 +25,9 @@ import { may } from "./model.js";
 
 // The instances of this many services are shown without a click.
 const MAX_SERVICES = 5;
-// Only this many job queues, rate limiters and schedules are shown, because each needs its own requests.
+// Only this many rate limiters and schedules are shown, because each needs its own requests.
 const MAX_RECIPES = 5;
+const MAX_QUEUES = 50;
 const MAX_DEAD_LETTERS = 50;
 const MAX_LIMITER_KEYS = 500;
 
@@ -70,10 +71,15 @@ export function coordinationView(place, signal, { name, lease }) {
     live("Locks and semaphores", mayList, () => locks(name)),
     live("Elections", mayList, () => elections(name)),
     columns(
-      live("Job queues", mayRead("queues"), () => jobQueues(name)),
+      live(
+        "Job queues",
+        true,
+        () => jobQueues(name),
+        !mayRead("queues") && quiet("Only the queues that you may read are shown."),
+      ),
       live("Rate limiters", mayRead("rate-limiters"), () => rateLimiters(name)),
     ),
-    name && live("Dead letters", true, () => deadLetters(name, retried), retried),
+    name && isQueueName(name) && live("Dead letters", true, () => deadLetters(name, retried), retried),
     live("Schedules", mayRead("schedules"), () => schedules(name)),
     live("Services", mayList, () => services(name)),
     live("Leases", true, leases),
@@ -126,77 +132,47 @@ async function recipes(kind, only) {
   return [found, prefixes.map((prefix) => [readable(prefix.slice(kind.length + 2, -2)), prefix])];
 }
 
-// The keys of a queue are described in client/recipes/queue_keys.py.
+const queuePath = (name) => `/v1/queues/${toUrl(name)}`;
+
+// A name with braces is that of no queue, but may be that of a lock.
+const isQueueName = (name) => !/[{}\0]/.test(name);
+
 async function jobQueues(only) {
-  const [found, named] = await recipes("queues", only);
-  async function row([name, prefix]) {
-    const count = (range) => read("/v1/kv", { ...range, count: true, limit: 0 });
-    const ids = await count({ prefix: `${prefix}ids/` });
-    const [jobs, dead] = await Promise.all([
-      count({ start: `${prefix}jobs/`, end: `${prefix}jobs/:`, revision: ids.revision || null }),
-      count({ prefix: `${prefix}dead/` }),
+  if (only && !isQueueName(only)) return quiet("There are none.");
+  const found = await (only ? read(queuePath(only)) : read("/v1/queues", { limit: MAX_QUEUES }));
+  const isUsed = (each) => each.paused || each.waiting + each.delayed + each.running + each.dead > 0;
+  const rows = (found.queues ?? [found])
+    .filter(isUsed)
+    .map((each) => [
+      h("span", {}, text(each, "name"), each.paused && [" ", badge("warn", "paused")]),
+      ...[each.waiting, each.delayed, each.running].map((count) => number(count)),
+      each.dead ? link(number(each.dead), { name: bytesOf(each, "name") }) : "0",
     ]);
-    const running = Math.max(0, Math.min(ids.count, jobs.count - ids.count));
-    const filter = { name: prefix.slice("queues/{".length, -2) };
-    const letters = dead.count ? link(number(dead.count), filter) : "0";
-    return jobs.count + dead.count > 0 && [name, number(jobs.count - 2 * running), number(running), letters];
-  }
-  const rows = (await Promise.all(named.map(row))).filter(Boolean);
-  const heads = ["Queue", "Waiting or delayed", "Running", "Dead letters"];
+  const heads = ["Queue", "Waiting", "Delayed", "Running", "Dead letters"];
   return listed(found, "Jobs", heads, rows, found.cursor);
 }
 
 async function deadLetters(name, outcome) {
+  const found = await read(`${queuePath(name)}/jobs`, { state: "dead", limit: MAX_DEAD_LETTERS });
   const prefix = `queues/{${name}}/`;
-  const [dead, errors] = await Promise.all(
-    ["dead/", "errors/"].map((kind) => read("/v1/kv", { prefix: prefix + kind, limit: MAX_DEAD_LETTERS })),
-  );
-  const records = new Map(errors.items.map((each) => [bytesOf(each, "key"), each.value]));
-  const rows = dead.items.map((item) => {
-    const key = bytesOf(item, "key");
-    const id = key.slice(`${prefix}dead/`.length);
-    const { error = "", time = "", attempts = "" } = parsed(records.get(`${prefix}errors/${id}`));
-    const retry = () => report(outcome, () => retryDeadLetter(prefix, id, item));
+  const mayRetry = may("write", prefix, prefixEnd(prefix));
+  const rows = found.jobs.map((job) => {
+    const id = bytesOf(job, "id");
+    const retry = () => report(outcome, () => retryDeadLetter(name, id));
     return [
-      keysLink(readable(id), { key }),
-      text(item, "value").slice(0, 60),
-      ...[error, time, attempts].map(String),
-      may("write", key) ? button("Retry", retry, { "aria-label": `Retry ${readable(id)}` }) : "",
+      readable(id),
+      text(job, "value").slice(0, 60),
+      ...[job.error, job.time, job.attempts].map((each) => String(each ?? "")),
+      mayRetry ? button("Retry", retry, { "aria-label": `Retry ${readable(id)}` }) : "",
     ];
   });
   const heads = ["Job", "Value", "Error", "Time", "Attempts", "Action"];
-  return listed(dead, "Dead letters", heads, rows, dead.cursor);
+  return listed(found, "Dead letters", heads, rows, found.cursor);
 }
 
-function parsed(record) {
-  try {
-    return JSON.parse(record) ?? {};
-  } catch {
-    return {};
-  }
-}
-
-async function retryDeadLetter(prefix, id, item) {
-  const key = (rest) => ({ key_base64: btoa(prefix + rest) });
-
-  // The cluster's time counts, because this computer's clock may be wrong.
-  const nowMs = (await (await request("/v1/status")).json()).wall_ms ?? Date.now();
-  const job = `${String(Math.floor(nowMs - 1000) * 1000).padStart(17, "0")}-${id}-0`;
-  const txn = {
-    if: [
-      { ...key(`dead/${id}`), target: "mod_revision", op: "==", value: item.mod_revision },
-      { ...key(`ids/${id}`), target: "exists", op: "==", value: false },
-    ],
-    then: [
-      { delete: key(`dead/${id}`) },
-      { delete: key(`errors/${id}`) },
-      { put: { ...key(`jobs/${job}`), value_base64: btoa(bytesOf(item, "value")) } },
-      { put: { ...key(`ids/${id}`), value_base64: btoa(job) } },
-    ],
-  };
-  const headers = { "Content-Type": "application/json" };
-  if (!(await write("POST", "/v1/txn", {}, { body: JSON.stringify(txn), headers })).succeeded)
-    throw new Error(`${readable(id)} wasn't retried: it has changed, or a new job has its id.`);
+async function retryDeadLetter(name, id) {
+  if (!(await write("POST", `${queuePath(name)}/jobs/${toUrl(id)}/retry`, {})).retried)
+    throw new Error(`${readable(id)} wasn't retried: it is gone, or a new job has its id.`);
   return `${readable(id)} is in the queue again.`;
 }
 

@@ -291,6 +291,8 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
         for text in "abc":
             queue.put(text)
         queue.get()
+        client.queue("sms").put("later", delay=3600)
+        client.queue("sms").pause()
         with pytest.raises(KeyboardInterrupt):
             client.schedule("report", "* * * * * *", stop)
         page.goto(f"{single.nodes[0].url}/ui#coordination")
@@ -300,7 +302,7 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
                 ["docshared lockholder", "joblockholder", *["poolsemaphore, 2 of 3 taken"] * 2],
             ),
             ("Current windows", ["api3,600 s2"]),
-            ("Jobs", ["mail210"]),
+            ("Jobs", ["mail2010", "sms paused0100"]),
             ("Last runs", ["report* * * * * * (UTC)"]),
         ):
             expect(page.get_by_role("group", name=name, exact=True).locator("tbody tr")).to_contain_text(

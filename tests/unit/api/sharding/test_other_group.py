@@ -205,6 +205,7 @@ OF_ALL_SHARDS = [
     "/v1/locks",
     "/v1/elections",
     "/v1/services",
+    "/v1/queues",
     "/v1/prometheus/services",
     "/v1/leases",
 ]

@@ -32,3 +32,20 @@ def test_a_queue_is_counted_once_wherever_it_is(groups: Groups, loop: MemoryLoop
     assert (loop.run(use("1")), reported()) == ((1, 0), [1, None])
     groups.move("g2")
     assert (loop.run(use("2")), reported()) == ((2, 0), [None, 2])
+
+
+def test_the_list_has_the_queues_of_all_groups_in_pages(groups: Groups) -> None:
+    groups.move("g2")
+    names = sorted([*"abcxyz", KEY], key=lambda name: name + "}")
+    for name in names:
+        assert groups.ask(groups.home, "PUT", f"/v1/queues/{name}/paused").status == 200
+    for limit in (1, 2, 3, 100):
+        found, query = [], ""
+        while True:
+            page = groups.ask(groups.other, "GET", f"/v1/queues?limit={limit}{query}").json
+            assert len(page["queues"]) <= limit
+            found += [(each["name"], each["paused"]) for each in page["queues"]]
+            if page["cursor"] is None:
+                break
+            query = f"&cursor={page['cursor']}"
+        assert found == [(name, True) for name in names]
