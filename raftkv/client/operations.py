@@ -148,7 +148,7 @@ class Claim:
     without a lease to its transaction, which hands the first key to the first waiter, unless it was claimed
     before. Its result has no value. The waiter gets a receipt, which is attached to its lease: the start of
     the range, ``handed/`` and the lease's id. It holds ``LENGTH:KEYVALUE`` with the key's length in bytes, or
-    nothing if the key and its value have more than 2 KiB. ``AsyncClient.queue`` is built on this.
+    nothing if the key and its value have more than 2 KiB. The queues of raftkv 0.1.0 wait like this.
 
     Attributes:
         lease: The id of a lease. The claim ends with it. None means the lease of the first waiter.

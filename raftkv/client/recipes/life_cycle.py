@@ -24,6 +24,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import (
     AbstractAsyncContextManager,
+    AbstractContextManager,
     aclosing,
     asynccontextmanager,
     contextmanager,
@@ -35,7 +36,7 @@ from typing import TypeVar
 
 from raftkv.base.durations import Duration, limit
 from raftkv.client.forks import notify_after_fork
-from raftkv.client.runtime.interface import Runtime, Signal, cut_short, wait_for
+from raftkv.client.runtime.interface import Runtime, Signal, Task, cut_short
 from raftkv.client.runtime.releasing import Releases
 from raftkv.client.runtime.sigterm import stopping_on_sigterm
 
@@ -89,7 +90,7 @@ class LifeCycle:
             self._count_late_start()
         grace_s = limit(grace)
         activity = Activity(self.runtime, self.releases, inf if grace_s is None else grace_s)
-        sigterm = stopping_on_sigterm(self.runtime, self._stop_main_loops) if is_main_loop else nullcontext()
+        sigterm = self.stopping_on_sigterm() if is_main_loop else nullcontext()
         self._activities[activity] = is_main_loop
         try:
             if self._is_stopped(is_main_loop):
@@ -99,6 +100,11 @@ class LifeCycle:
         finally:
             self._activities.pop(activity, None)
             self._activity_ended.notify()
+            activity.note_end()
+
+    def stopping_on_sigterm(self) -> AbstractContextManager[None]:
+        """Makes SIGTERM stop the main loops during a block, unless the program handles it."""
+        return stopping_on_sigterm(self.runtime, self._stop_main_loops)
 
     def _is_stopped(self, is_main_loop: bool) -> bool:
         return self.is_stopping if is_main_loop else self._stops_all
@@ -182,6 +188,26 @@ class LifeCycle:
         self._activities = {}
 
 
+class _Watched:
+    """A block of work that can't be cancelled. See ``Activity.watching``."""
+
+    def __init__(self, on_overdue: OnOverdue | None, time_limit_s: float | None, now: float) -> None:
+        self.on_overdue = on_overdue
+        self.time_limit_s = inf if time_limit_s is None else time_limit_s
+        self.deadline = now + self.time_limit_s
+        self.reasons: list[Stopped | TimeLimitExceeded] = []
+
+        # This becomes true when the watcher is done with the block.
+        self.is_checked = False
+        self._open = [True]
+
+    def maybe_end(self) -> bool:
+        """Returns True for the first caller: the block itself, or the watcher. Threads need no lock."""
+        with suppress(IndexError):
+            return self._open.pop()
+        return False
+
+
 class Activity:
     """A long-running activity of a client, such as a worker. Get one from ``LifeCycle.activity``."""
 
@@ -195,12 +221,23 @@ class Activity:
         self._runtime, self._releases = runtime, releases
         self._grace_ends = inf
         self._begin_grace = runtime.threadsafe(self._note_stop)
+        self._has_ended = False
+
+        # One task watches all blocks. It sleeps until ``_check_at``, even if the block ends earlier.
+        self._watcher: Task[None] | None = None
+        self._latest: _Watched | None = None
+        self._check_at = inf
 
     def stop(self) -> None:
         """Take no new work, and begin the grace period. This returns at once, and may be repeated."""
         if not self.is_stopping:
             self.is_stopping = True
             self._begin_grace()
+
+    def note_end(self) -> None:
+        """Lets the watcher end, if there is one."""
+        self._has_ended = True
+        self.changed.notify()
 
     def is_in(self, task: object) -> bool:
         """Whether ``task`` runs this activity, or its function."""
@@ -279,27 +316,52 @@ class Activity:
         """Watches a block of work that can't be cancelled, and yields a list for the reason to end it.
 
         If the block outlasts its time limit or the grace period, the reason is added to the list, and
-        ``on_overdue`` is called in another task. The end of the block waits for that call.
+        ``on_overdue`` is called in another task. The end of the block waits for that call. An activity has
+        one such block at a time.
         """
-        reasons: list[Stopped | TimeLimitExceeded] = []
-        has_ended = False
-
-        async def watch() -> None:
-            if (reason := await self._overdue(lambda: has_ended, time_limit_s)) is not None:
-                reasons.append(reason)
-                if on_overdue is not None:
-                    await on_overdue(reason)
-
-        task = None if on_overdue is None and time_limit_s is None else self._runtime.spawn(watch())
+        block = _Watched(on_overdue, time_limit_s, self._runtime.time())
+        if on_overdue is not None or time_limit_s is not None:
+            self._begin_watching(block)
         self.workers.add(worker := self._runtime.current())
         try:
-            yield reasons
+            yield block.reasons
         finally:
             self.workers.discard(worker)
-            has_ended = True
+            is_in_time = block.maybe_end()
+        if not is_in_time:
+            await self.changed.until(lambda: block.is_checked)
+
+    def _begin_watching(self, block: _Watched) -> None:
+        # NB: Either the watcher sees the new block, or this sees the time until which the watcher sleeps.
+        self._latest = block
+        if (watcher := self._watcher) is None or watcher.done() or not self._runtime.owns(watcher):
+            self._watcher = self._runtime.spawn(self._watch())
+        elif self._due_at(block) < self._check_at:
             self.changed.notify()
-        if task is not None:
-            await wait_for(self._runtime, task)
+
+    def _due_at(self, block: _Watched | None) -> float:
+        return inf if block is None or block.is_checked else min(block.deadline, self._grace_ends)
+
+    async def _watch(self) -> None:
+        while not self._has_ended:
+            block = self._latest
+            self._check_at = self._due_at(block)
+            is_outdated = await self.changed.until(
+                lambda: self._has_ended or self._due_at(self._latest) < self._check_at,
+                max(0.0, self._check_at - self._runtime.time()),
+            )
+            if block is not None and not is_outdated:
+                await self._end_overdue(block)
+
+    async def _end_overdue(self, block: _Watched) -> None:
+        try:
+            if block.maybe_end():
+                block.reasons.append(reason := self._reason(block.deadline, block.time_limit_s))
+                if block.on_overdue is not None:
+                    await block.on_overdue(reason)
+        finally:
+            block.is_checked = True
+            self.changed.notify()
 
     async def _overdue(
         self, is_done: Callable[[], bool], time_limit_s: float | None
@@ -310,6 +372,9 @@ class Activity:
         await self.changed.until(lambda: is_done() or self._grace_ends < inf, time_limit_s)
         if await self.changed.until(is_done, max(0.0, min(deadline, self._grace_ends) - now())):
             return None
+        return self._reason(deadline, time_limit_s)
+
+    def _reason(self, deadline: float, time_limit_s: float | None) -> Stopped | TimeLimitExceeded:
         if self._grace_ends < deadline:
             return Stopped(f"the grace period of {self.grace_s:g} s has ended")
         return TimeLimitExceeded(f"the time limit of {time_limit_s:g} s is exceeded")

@@ -33,7 +33,7 @@ from raftkv.client.recipes.isolation import WorkerLock
 from raftkv.client.recipes.job import AsyncJob, JobSource, checked_delay_s, is_cancelled
 from raftkv.client.recipes.leader import check_function
 from raftkv.client.recipes.life_cycle import GRACE_S, LifeCycle, Stopped, seconds_of_limit
-from raftkv.client.recipes.worker import Function, Handler, Worker, open_slot
+from raftkv.client.recipes.worker import Function, Handler, Slot, Worker, open_slot
 from raftkv.client.recipes.worker_lease import WorkerLeases
 from raftkv.client.requests import Request, query_of
 from raftkv.errors import NoSuchJob, Outcome, RaftkvError
@@ -277,7 +277,7 @@ class AsyncQueue:
         try:
             async with self._runtime.timeout(within_s):
                 with self._source.new_setbacks() as setbacks:
-                    return await self._source.take_through_errors(setbacks, until)
+                    return await self._source.take_through_errors(setbacks, until, waits_at_once=True)
         except TimeoutError:
             raise Unreachable(f"no node has answered within {within_s:g} s. No job was taken") from None
 
@@ -427,7 +427,7 @@ class AsyncQueue:
                             # After a mere "break", the program may still end the job itself.
                             consumer.note_cancellation()
                             if consumer.was_cancelled:
-                                await self._runtime.shield(job._end_after(Stopped()))
+                                await self._runtime.shield(_give_back(job, slot))
                             raise
 
     def _new_id(self, idempotency_key: str | None, position: int) -> str:
@@ -456,6 +456,11 @@ async def work_on(
     most = None if max_jobs is None else whole_number("max_jobs", max_jobs, _MAX_JOBS)
     worker = Worker(handlers, grace=grace, until_empty=until_empty, max_jobs=most)
     await worker.run(whole_number("concurrency", concurrency, _MAX_CONCURRENCY))
+
+
+async def _give_back(job: AsyncJob, slot: Slot) -> None:
+    await job._end_after(Stopped())
+    await slot.close()
 
 
 class _Consumer:

@@ -17,7 +17,7 @@ from math import inf
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.calls.queues import QueueCalls
 from raftkv.client.forks import SNAPSHOT_S
-from raftkv.client.runtime.interface import Pause, Runtime, Task
+from raftkv.client.runtime.interface import Pause, Runtime, Signal, Task
 from raftkv.errors import JobLost, RaftkvError
 
 # A job that was never received is released by the second check that finds it.
@@ -135,7 +135,7 @@ class WorkerLease:
 
     async def _check(self, *, is_patient: bool) -> None:
         """With ``is_patient``, a delivery that may be on its way is left to the next check."""
-        timeout_s = self._calls.caller.timeout_s if is_patient else self.kept.ttl_s
+        timeout_s = min(self._calls.caller.timeout_s, inf if is_patient else self.kept.ttl_s)
         found = await self._calls.look("/jobs", timeout_s, lease=self.kept.id)
         receipts = [each["receipt"] for each in found["jobs"]]
         earlier, self._unknown = self._unknown, {each for each in receipts if each not in self._is_held}
@@ -157,31 +157,40 @@ class WorkerLeases:
         self._ttl_s = ttl_s
         self._latest: WorkerLease | None = None
 
+        # These users need a new lease. The first one gets it for all.
+        self._asking: list[object] = []
+        self._changed = Signal(runtime)
+
     async def use(self, user: object) -> WorkerLease:
         """Returns a lease that may get a job. The caller must ``leave`` it. Raises ``RaftkvError``."""
         if (latest := self._usable(user)) is not None:
             return latest
+        self._asking.append(user)
+        try:
+            # The wait is limited, because the first user may belong to the parent process.
+            await self._changed.until(lambda: self._asking[0] is user or self._usable(user), CHECK_S)
+            while (latest := self._usable(user)) is None:
+                await self._grant()
+            return latest
+        finally:
+            self._asking.remove(user)
+            self._changed.notify()
+
+    async def _grant(self) -> None:
         kept = AsyncKeptLease(self.runtime, self.leases, self._ttl_s, self.calls.prefix)
         await kept.start()
         lease = WorkerLease(self, kept)
         lease.start_checking()
 
-        # If another task was faster, the new lease ends by itself.
-        if (latest := self._usable(user)) is not None:
-            return latest
+        # If another task was faster, its lease ends by itself.
         self._latest = lease
-        return lease if lease.maybe_use(user) else await self.use(user)
 
     async def end_unused(self) -> None:
         """Ends the latest lease now, unless something uses it."""
         if (latest := self._latest) is not None and latest.is_checked:
-            await self.runtime.shield(_end(latest))
+            await latest.end_if_unused()
+            await latest.stop_checking()
 
     def _usable(self, user: object) -> WorkerLease | None:
         latest = self._latest
         return latest if latest is not None and latest.is_checked and latest.maybe_use(user) else None
-
-
-async def _end(lease: WorkerLease) -> None:
-    await lease.end_if_unused()
-    await lease.stop_checking()

@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from raftkv import QueueStats
 from raftkv.client.http import attempts, retries
 from raftkv.client.runtime import threads
 from raftkv.testing import LocalCluster
@@ -42,14 +43,13 @@ def refuse(run: Callable[[], object]) -> None:
     raise RuntimeError("can't start new thread")
 
 
-def test_an_acknowledgement_succeeds_although_its_lease_cannot_be_kept(
+def test_an_acknowledgement_needs_no_thread(
     raftkv_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     with raftkv_cluster.client(timeout=60) as client:
         queue = client.queue("without threads", ttl=600)
         queue.put("job")
-        before = {each.lease for each in client.leases()}
         job = queue.get()
         monkeypatch.setattr(threads, "start_thread", refuse)
         job.ack()
-        assert {each.lease for each in client.leases()} <= before
+        assert queue.stats() == QueueStats(0, 0, 0, 0, 0)

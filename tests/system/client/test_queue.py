@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import subprocess
 import sys
 import threading
+from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
 
-from raftkv import Client, Job, JobLost
+from raftkv import Client, DuplicateJob, Job, JobLost, Put
+from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import started
 from tests.support.waiting import DEADLINE_S, block_until
@@ -37,9 +41,12 @@ def test_the_job_of_a_blocking_function_that_hangs_is_delivered_again(client: Cl
 
 
 @pytest.mark.parametrize(
-    ("error", "attempt"), [(KeyboardInterrupt(), 1), (SystemExit(0), 1), (SystemExit(1), 2)]
+    ("error", "attempt"),
+    [(KeyboardInterrupt(), 1), (SystemExit(143), 1), (SystemExit(0), 2), (SystemExit(1), 2)],
 )
-def test_only_a_failing_exit_uses_an_attempt(client: Client, error: BaseException, attempt: int) -> None:
+def test_an_exit_uses_an_attempt_unless_it_is_for_a_signal(
+    client: Client, error: BaseException, attempt: int
+) -> None:
     def end(job: Job) -> None:
         raise error
 
@@ -56,6 +63,112 @@ def test_a_new_queue_object_for_each_job_costs_no_threads(client: Client) -> Non
         client.queue("q", ttl=TTL_S).put("a")
         client.queue("q", ttl=TTL_S).get().ack()
     assert threading.active_count() < before + 10
+
+
+@pytest.mark.parametrize("is_loop", [False, True])
+def test_a_job_starts_no_thread(client: Client, monkeypatch: pytest.MonkeyPatch, is_loop: bool) -> None:
+    queue, start_thread, starts = client.queue("q", ttl=TTL_S, time_limit=TTL_S), threads.start_thread, []
+
+    def counted(run: Callable[[], object]) -> None:
+        starts.append(run)
+        start_thread(run)
+
+    def function(job: Job) -> None:
+        job.ack()
+        if job.text == "last":
+            client.stop()
+
+    queue.put_many([*["job"] * 200, "last"])
+    monkeypatch.setattr(threads, "start_thread", counted)
+    if is_loop:
+        for job in queue:
+            function(job)
+    else:
+        queue.work(function)
+
+    # Connections and the checks of the lease need some threads, more on a slow machine.
+    assert len(starts) < 100
+
+
+def test_the_grace_period_ends_a_later_job_of_a_blocking_worker(client: Client) -> None:
+    queue = client.queue("q", ttl=TTL_S)
+
+    def function(job: Job) -> None:
+        if job.text == "slow":
+            client.stop()
+            block_until(lambda: job.lost, "the job is taken away")
+
+    queue.put_many(["quick", "quick", "slow"])
+    queue.work(function, grace=0.01)
+    block_until(lambda: queue.stats().waiting, "the job is back")
+    job = queue.get()
+    assert (job.text, job.attempt) == ("slow", 1)
+
+
+def test_the_threads_of_a_worker_share_several_queues(client: Client) -> None:
+    together, names = threading.Barrier(3, timeout=DEADLINE_S), set()
+    queues = [client.queue(name, ttl=TTL_S) for name in "ab"]
+
+    def function(job: Job) -> None:
+        names.add(threading.get_ident())
+        together.wait()
+
+    for queue in queues:
+        queue.put_many(["job"] * 4)
+    client.work(dict.fromkeys(queues, function), concurrency=3, max_jobs=6)
+    assert (len(names), sum(queue.stats().waiting for queue in queues)) == (3, 2)
+    client.work({"a": lambda job: None, "b": lambda job: None}, concurrency=2, until_empty=True)
+    assert list(client.scan("queues/")) == []
+
+
+def test_a_stop_ends_all_threads_that_wait_for_several_queues(client: Client) -> None:
+    queues = [client.queue(name, ttl=TTL_S) for name in "ab"]
+    functions = dict.fromkeys(queues, lambda job: client.stop())
+    worker = threading.Thread(target=client.work, args=(functions,), kwargs={"concurrency": 3})
+    worker.start()
+    block_until(client.leases, "the worker has begun")
+    queues[1].put("job")
+    worker.join(DEADLINE_S)
+    assert (worker.is_alive(), list(client.scan("queues/"))) == (False, [])
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="signals need Unix")
+def test_sigterm_is_orderly_after_the_main_threads_slot_has_ended(node: RestNode, client: Client) -> None:
+    program = """if True:
+        import os, signal, sys, threading, time, raftkv
+
+        together = threading.Barrier(2)
+
+        def function(job):
+            together.wait()
+            if threading.current_thread() is not threading.main_thread():
+                while len(client._life._activities) > 1:
+                    time.sleep(0.01)
+                os.kill(os.getpid(), signal.SIGTERM)
+                while not client.stopping:
+                    time.sleep(0.01)
+
+        with raftkv.Client(sys.argv[1], timeout=600, learn=False) as client:
+            client.work({client.queue("q", ttl=3600): function}, concurrency=2, max_jobs=2, grace=None)
+        """
+    client.queue("q").put_many(["a", "b"])
+    subprocess.run([sys.executable, "-c", program, node.url], check=True, timeout=DEADLINE_S)
+    assert list(client.scan("queues/")) == []
+
+
+def test_the_blocking_client_manages_a_queue(client: Client) -> None:
+    queue = client.queue("q", ttl=TTL_S)
+    queue.put("plain", id="plain", writes=[Put("order", "17")])
+    queue.put("urgent", id="urgent", priority=5)
+    queue.put("later", id="later", at=datetime(2999, 1, 1, tzinfo=UTC))
+    with pytest.raises(DuplicateJob):
+        queue.put("again", id="plain", if_duplicate="raise")
+    assert [each.id for each in queue.jobs()] == ["urgent", "plain", "later"]
+    assert (queue.job("later").state, client.get("order").text) == ("delayed", "17")
+    queue.pause()
+    assert (queue.get(wait=0), queue.stats().paused) == (None, True)
+    queue.resume()
+    assert (queue.get().priority, queue.clear()) == (5, 2)
 
 
 def test_a_reopened_client_uses_no_lease_that_it_has_stopped_renewing(node: RestNode) -> None:

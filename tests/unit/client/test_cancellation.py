@@ -89,7 +89,6 @@ PROGRAMS: dict[str, Program] = {
     "registration": lambda client: hold(client.register("name", "host:80", ttl=TTL_S)),
     "run_as_leader": lambda client: client.run_as_leader("name", forever, ttl=TTL_S),
     "barrier_waiter": lambda client: client.barrier("name", 2, ttl=TTL_S).wait(),
-    "queue_waiter": lambda client: client.queue("name", ttl=TTL_S).get(),
 } | {
     each.__name__: each
     for each in (
@@ -186,6 +185,17 @@ async def test_a_job_keeps_its_attempt(client: AsyncClient, program: Program, ca
     await cancel(partial(program, client))
     again = await client.queue("name").get()
     assert again.attempt == 1
+
+
+@for_cancellations
+async def test_a_wait_for_a_job_leaves_nothing_behind(client: AsyncClient, cancel: Cancel) -> None:
+    queue = client.queue("name", ttl=TTL_S)
+    await cancel(queue.get)
+    await queue.put("value")
+    await asyncio.sleep(0.5)
+    assert not await held(client)
+    await asyncio.sleep(5)
+    assert (len(await client.leases()), (await queue.get()).attempt) == (0, 1)
 
 
 @for_cancellations

@@ -471,7 +471,7 @@ async def test_a_refusal_at_the_start_is_an_error(kind: Kind, missing: str, acco
     if missing == "everything" or kind.run is leader:
         await account.allow(prefix="elsewhere/")
     else:
-        await account.allow(("write",) if kind.run is schedule else ("read", "write"))
+        await account.allow(("write",) if kind.run in (schedule, worker, queue_loop) else ("read", "write"))
     async with account.client() as client, asyncio.timeout(1):
         with pytest.raises(PermissionDenied):
             await kind.run(client, lambda: pytest.fail("it has begun to work"))

@@ -1,16 +1,17 @@
-"""What a job costs, and that a loop which asks ahead for its next job harms no job (decision 62)."""
+"""What a job costs, and that a request which fails or is interrupted harms no job (decision 131)."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
 from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, AsyncJob, AsyncQueue, Claim, Outcome, Txn, Unreachable
-from raftkv.client.errors import ResultsNotKept
-from raftkv.errors import QuotaExceeded, TooCostly
+from raftkv import AsyncClient, AsyncJob, AsyncQueue, Outcome, Unreachable
+from raftkv.client.requests import Request
+from raftkv.kv.commands.operations import CLAIM
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account
 
@@ -42,33 +43,44 @@ async def other(node: RestNode) -> AsyncIterator[AsyncClient]:
         yield client
 
 
-def record_calls(monkeypatch: pytest.MonkeyPatch, *clients: AsyncClient) -> list[str]:
-    """The names of the calls that the queues of these clients begin from now on."""
-    names: list[str] = []
+def record_calls(monkeypatch: pytest.MonkeyPatch, client: AsyncClient) -> list[str]:
+    """The last parts of the paths of the client's calls that begin from now on."""
+    call, names = client._caller.call, list[str]()
 
-    def recording(name: str, call: Callable[..., Any]) -> Callable[..., Any]:
-        return lambda *arguments, **options: (names.append(name), call(*arguments, **options))[1]
+    async def recorded(request: Request, *more: Any) -> Any:
+        names.append(request.path.rpartition("/")[2])
+        return await call(request, *more)
 
-    for client in clients:
-        for name in ("commit", "get", "poll", "page", "scan", "watch", "lease", "grant", "revoke"):
-            monkeypatch.setattr(client, name, recording(name, getattr(client, name)))
+    monkeypatch.setattr(client._caller, "call", recorded)
     return names
 
 
 def intercept(
-    monkeypatch: pytest.MonkeyPatch, client: AsyncClient, instead: Callable[[Send], Awaitable[Any]]
-) -> list[Txn]:
-    """Replace the first write that both acknowledges and claims. Returns a list that will hold it."""
-    commit, seen = client.commit, list[Txn]()
+    monkeypatch: pytest.MonkeyPatch,
+    client: AsyncClient,
+    route: str,
+    instead: Callable[[Send], Awaitable[Any]],
+) -> list[Request]:
+    """Replace the first call of a route. Returns a list that will hold it."""
+    call, seen = client._caller.call, list[Request]()
 
-    async def intercepted(txn: Txn, **options: Any) -> Any:
-        if seen or len(txn.then) == 1 or not isinstance(txn.then[-1], Claim):
-            return await commit(txn, **options)
-        seen.append(txn)
-        return await instead(lambda: commit(txn, **options))
+    async def intercepted(request: Request, *more: Any) -> Any:
+        if seen or not request.path.endswith(f"/{route}"):
+            return await call(request, *more)
+        seen.append(request)
+        return await instead(lambda: call(request, *more))
 
-    monkeypatch.setattr(client, "commit", intercepted)
+    monkeypatch.setattr(client._caller, "call", intercepted)
     return seen
+
+
+async def lose_request(send: Send) -> None:
+    raise Unreachable("", outcome=Outcome.UNKNOWN)
+
+
+async def lose_response(send: Send) -> None:
+    await send()
+    await lose_request(send)
 
 
 def noting(done: list[tuple[str, int]]) -> Function:
@@ -93,10 +105,11 @@ def once_each(texts: str) -> list[tuple[str, int]]:
 # -- requests ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(("worker", "writes"), [(AsyncQueue.work, 2), (for_loop, 2), (get_loop, 3)])
-async def test_a_job_for_one_of_eight_idle_workers_takes_one_poll_and_no_read(
-    account: Account, monkeypatch: pytest.MonkeyPatch, worker: Worker, writes: int
+@pytest.mark.parametrize("worker", [AsyncQueue.work, for_loop, get_loop])
+async def test_a_job_for_one_of_eight_idle_workers_takes_three_requests(
+    account: Account, monkeypatch: pytest.MonkeyPatch, worker: Worker
 ) -> None:
+    await account.allow(("read", "write"), "queues/{q}/")
     async with account.client() as client:
         queue, done = client.queue("q", ttl=600), []
         working = [asyncio.create_task(worker(queue, noting(done))) for _ in range(8)]
@@ -107,17 +120,16 @@ async def test_a_job_for_one_of_eight_idle_workers_takes_one_poll_and_no_read(
                 calls.clear()
             await queue.put(str(number))
         await asyncio.sleep(0.01)
-        assert sorted(calls) == ["commit"] * writes * JOBS + ["poll"] * JOBS
+        assert sorted(calls) == sorted(["jobs", "take", "ack"] * JOBS)
         assert done == [(str(number), 1) for number in range(-8, JOBS)]
         for each in working:
             each.cancel()
         await asyncio.wait(working)
-        assert not (await client.page(prefix="queues/")).items
+        assert not (await client.page(prefix="queues/{q}/")).items
 
 
-@loops
 async def test_a_job_of_a_backlog_takes_one_request_of_its_worker(
-    client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch, worker: Worker
+    client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     await client.queue("q").put_many(["first", "second", *["job"] * JOBS, "stop", "left"])
     calls, before = record_calls(monkeypatch, other), {}
@@ -127,55 +139,51 @@ async def test_a_job_of_a_backlog_takes_one_request_of_its_worker(
         if job.text == "stop":
             other.stop()
 
-    await worker(other.queue("q"), function)
-    assert calls[before["second"] :] == ["commit"] * (JOBS + 2) + ["revoke"]
+    await other.queue("q").work(function)
+    assert calls[before["first"] : before["stop"]] == ["ack"] * (JOBS + 2)
     assert await drain(client.queue("q")) == [("left", 1)]
 
 
-@pytest.mark.parametrize("idle_s", [0.01, 1])
+@pytest.mark.parametrize("names", ["q", "qr"])
+async def test_an_idle_worker_writes_nothing_about_jobs(
+    node: RestNode, client: AsyncClient, names: str
+) -> None:
+    queues = {client.queue(name, ttl=600): noting([]) for name in names}
+    working = asyncio.create_task(client.work(queues, concurrency=3))
+    await asyncio.sleep(10)
+    before = len(node.service.commands)
+    await asyncio.sleep(70)
+    assert len(node.service.commands) == before
+    assert not any(CLAIM in each or b"jobs/" in each for each in node.service.commands)
+    client.stop()
+    await working
+
+
+async def test_held_jobs_share_one_lease_and_need_no_task(client: AsyncClient) -> None:
+    queue, tasks = client.queue("q"), []
+    await queue.put_many(["job"] * JOBS)
+    for _ in range(JOBS):
+        await queue.get()
+        tasks.append(len(asyncio.all_tasks()))
+    assert (len(await client.leases()), tasks[-1]) == (1, tasks[1])
+
+
+@pytest.mark.parametrize("idle_s", [0.01, 1, 6])
 @pytest.mark.parametrize("key", [None, "k"])
-@pytest.mark.parametrize(
-    ("value", "reads"), [(b"1:\xff\n", []), (bytes(3000), ["lease", "page"])], ids=[1, 2]
-)
+@pytest.mark.parametrize("value", [b"1:\xff\n", bytes(100_000)], ids=["small", "large"])
 async def test_an_idle_worker_gets_its_job_at_once(
-    client: AsyncClient,
-    other: AsyncClient,
-    monkeypatch: pytest.MonkeyPatch,
-    *,
-    idle_s: float,
-    key: str | None,
-    value: bytes,
-    reads: list[str],
+    client: AsyncClient, other: AsyncClient, idle_s: float, key: str | None, value: bytes
 ) -> None:
     getting = asyncio.create_task(other.queue("q").get())
     await asyncio.sleep(idle_s)
-    calls = record_calls(monkeypatch, other)
     await client.queue("q").put(value, id="größe:7", idempotency_key=key)
     job = await asyncio.wait_for(getting, 0.05)
     assert (job.id, job.value, job.attempt) == ("größe:7", value, 1)
-    if idle_s < 1 or not (key or reads):
-        assert calls == reads
     await job.ack()
     assert not (await client.page(prefix="queues/")).items
 
 
-async def test_an_old_receipt_is_no_job(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that is behind may still have the receipt of the lease's last job."""
-    queue, poll, results = client.queue("q"), client.poll, []
-
-    async def repeat_first_result(*arguments: Any, **options: Any) -> Any:
-        results.append(await poll(*arguments, **options))
-        return results[0]
-
-    monkeypatch.setattr(client, "poll", repeat_first_result)
-    getting = asyncio.create_task(queue.get())
-    await asyncio.sleep(0.01)
-    await queue.put("a")
-    await (await getting).ack()
-    assert await queue.get(wait=1) is None
-
-
-async def test_a_new_waiter_soon_finds_a_job_that_is_not_handed_over(client: AsyncClient) -> None:
+async def test_a_waiter_gets_a_delayed_job_when_it_is_due(client: AsyncClient) -> None:
     await client.queue("q").put("a", delay=0.01)
     assert (await asyncio.wait_for(client.queue("q").get(), 0.3)).text == "a"
 
@@ -193,26 +201,16 @@ async def test_a_loop_that_does_not_come_back_keeps_no_job(
     jobs: Any = aiter(other.queue("q"))
     for _ in "abc":
         await (await anext(jobs)).ack()
-    assert (await queue.stats()).running == len(rest[:1])
+    assert (await queue.stats()).running == 0
     if ending == "close":
         await other.__aexit__(None, None, None)
-    else:
-        await (jobs.aclose() if ending == "break" else asyncio.sleep(0.25))
+    elif ending == "break":
+        await jobs.aclose()
+    await asyncio.sleep(11)
     assert not await client.leases()
     await queue.put("f")
     assert await drain(queue) == once_each(rest + "f")
     await jobs.aclose()
-
-
-async def test_a_loop_that_pauses_does_not_ask_ahead(client: AsyncClient) -> None:
-    queue = client.queue("q")
-    await queue.put_many(list("abcd"))
-    async for job in queue:
-        await job.ack()
-        assert (await queue.stats()).running == 0
-        await asyncio.sleep(1)
-        if job.text == "d":
-            client.stop()
 
 
 async def test_a_function_that_goes_on_after_its_ack_holds_no_other_job(client: AsyncClient) -> None:
@@ -229,35 +227,49 @@ async def test_a_function_that_goes_on_after_its_ack_holds_no_other_job(client: 
     assert running == [0, 0, 0]
 
 
-# -- faults during the write ---------------------------------------------------------------------------------
+# -- faults during a request ---------------------------------------------------------------------------------
 
 
 @loops
-@pytest.mark.parametrize("fault", ["too large", "full", "costly", "lost request", "lost response"])
-async def test_a_write_that_fails_uses_no_attempt_of_the_next_job(
-    client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch, worker: Worker, fault: str
+@pytest.mark.parametrize("route", ["take", "ack"])
+@pytest.mark.parametrize("fault", [lose_request, lose_response])
+async def test_a_delivery_that_never_arrives_uses_no_attempt_and_at_most_ten_seconds(
+    client: AsyncClient,
+    other: AsyncClient,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    worker: Worker,
+    route: str,
+    fault: Callable[[Send], Awaitable[None]],
 ) -> None:
-    async def fail(send: Send) -> None:
-        if fault in ("too large", "lost response"):
-            await send()
-        errors = {"too large": ResultsNotKept(""), "full": QuotaExceeded(""), "costly": TooCostly("")}
-        raise errors.get(fault, Unreachable("", outcome=Outcome.UNKNOWN))
-
     await client.queue("q").put_many(list("abcd"))
-    seen, done = intercept(monkeypatch, other, fail), []
-    working = asyncio.gather(worker(other.queue("q"), noting(done)), return_exceptions=True)
-    await asyncio.sleep(1)
+    seen, done = intercept(monkeypatch, other, route, fault), []
+
+    async def keep_working() -> None:
+        # A loop raises the error of an acknowledgement.
+        while not other.stopping:
+            with suppress(Unreachable):
+                await worker(other.queue("q", ttl=600), noting(done))
+
+    working = asyncio.create_task(keep_working())
+    await asyncio.sleep(10)
+    repeated = [("a", 2)] if (route, fault) == ("ack", lose_request) else []
+    assert (len(seen), sorted(done)) == (1, sorted(once_each("abcd") + repeated))
     other.stop()
     await working
-    done += await drain(client.queue("q"))
-    assert (len(seen), sorted(set(done))) == (1, once_each("abcd"))
-    assert len(done) == 4 + (fault == "lost request")
 
 
 @loops
+@pytest.mark.parametrize("route", ["take", "ack"])
 @pytest.mark.parametrize("ending", ["stop", "cancel"])
-async def test_a_stop_during_the_write_uses_no_attempt_of_the_next_job(
-    client: AsyncClient, other: AsyncClient, monkeypatch: pytest.MonkeyPatch, worker: Worker, ending: str
+async def test_a_stop_during_a_request_uses_no_attempt_of_the_next_job(
+    client: AsyncClient,
+    other: AsyncClient,
+    monkeypatch: pytest.MonkeyPatch,
+    *,
+    worker: Worker,
+    route: str,
+    ending: str,
 ) -> None:
     async def stop(send: Send) -> Any:
         result = await send()
@@ -266,9 +278,12 @@ async def test_a_stop_during_the_write_uses_no_attempt_of_the_next_job(
         return result
 
     await client.queue("q").put_many(list("abcd"))
-    seen, done = intercept(monkeypatch, other, stop), []
+    seen, done = intercept(monkeypatch, other, route, stop), []
     working = asyncio.create_task(worker(other.queue("q"), noting(done)))
     await asyncio.wait([working])
+
+    # The event loop closes the generator of a cancelled loop afterwards.
+    await asyncio.sleep(0.01)
     assert (len(seen), len(await client.leases())) == (1, 0)
     assert done + await drain(client.queue("q")) == once_each("abcd")
 
@@ -282,16 +297,21 @@ async def test_a_job_that_was_claimed_ahead_is_released_before_another_runs_alon
     async def function(job: AsyncJob) -> None:
         running[job.text] = (await queue.stats()).running
 
+    async def slowly(send: Send) -> Any:
+        await asyncio.sleep(0.1)
+        return await send()
+
     async def bring_suspect(send: Send) -> Any:
         result = await send()
-        await client.revoke(suspect._lease.id)
+        await client.revoke(suspect._lease.kept.id)
         workers.append(asyncio.create_task(queue.work(function)))
         await asyncio.sleep(0.01)
         return result
 
     await client.queue("q").put_many(["suspect", "a", "b"])
     suspect = await client.queue("q").get()
-    intercept(monkeypatch, other, bring_suspect)
+    intercept(monkeypatch, other, "ack", bring_suspect)
+    intercept(monkeypatch, other, "release", slowly)
     workers.append(asyncio.create_task(queue.work(function)))
     await asyncio.sleep(1)
     other.stop()

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 
@@ -22,9 +21,7 @@ from raftkv import (
     LockLost,
     Put,
     RateLimited,
-    ResultsNotKept,
 )
-from raftkv.client.recipes.clock import REFRESH_S
 from tests.support.api.node import RestNode
 from tests.support.waiting import until
 
@@ -217,9 +214,9 @@ async def test_parties_must_agree(client: AsyncClient) -> None:
 async def test_idle_workers_get_jobs_in_order(client: AsyncClient) -> None:
     """pottery 3.0.1 raises "empty" if a job arrives during a wait without a timeout."""
     queue, waiting = client.queue(NAME), []
-    for count in range(1, 4):
+    for _ in range(3):
         waiting.append(asyncio.create_task(queue.get()))
-        await has_keys(client, f"queues/{{{NAME}}}/", count)
+        await asyncio.sleep(0.1)
     for text in "abc":
         await queue.put(text)
     assert [job.text for job in await asyncio.gather(*waiting)] == list("abc")
@@ -274,47 +271,43 @@ async def test_keys_that_are_no_jobs_stop_no_worker(client: AsyncClient) -> None
     assert [each.text for each in await queue.dead_letters()] == ["", "0-a"]
 
 
-async def test_a_clock_that_was_corrected_delays_no_later_job(
+async def test_a_wrong_clock_of_a_producer_delays_no_job(
     client: AsyncClient, clock: SimpleNamespace, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     queue, next_year = client.queue(NAME), clock.time() + 365 * 86_400
     with monkeypatch.context() as patch:
         patch.setattr(clock, "time", lambda: next_year)
         await queue.put("early")
-    await asyncio.sleep(REFRESH_S)
     await queue.put("a")
-    assert (await client.queue(NAME).get(wait=0)).text == "a"
+    assert [(await queue.get(wait=0)).text for _ in range(2)] == ["early", "a"]
 
 
 @pytest.mark.parametrize("workers", [1, 32])
 @pytest.mark.parametrize("are_idle", [False, True])
 async def test_a_job_takes_three_writes(
-    client: AsyncClient, workers: int, are_idle: bool, monkeypatch: pytest.MonkeyPatch
+    node: RestNode, client: AsyncClient, workers: int, are_idle: bool
 ) -> None:
-    queue, jobs, writes, commit = client.queue(NAME, ttl=600), 64, [], client.commit
-
-    async def counted(txn: Any, **options: Any) -> Any:
-        writes.append(txn)
-        return await commit(txn, **options)
+    queue, jobs = client.queue(NAME, ttl=600), 64
 
     async def work() -> None:
         for _ in range(jobs // workers):
             await (await queue.get()).ack(Increment(NAME))
 
-    monkeypatch.setattr(client, "commit", counted)
-    leases, working = len(await client.leases()), []
+    working = []
+    assert await queue.get(wait=0) is None
+    before = len(node.service.commands)
     if are_idle:
         working = [asyncio.create_task(work()) for _ in range(workers)]
-        await has_keys(client, f"queues/{{{NAME}}}/", workers)
+        await asyncio.sleep(0.1)
     for _ in range(jobs):
         await queue.put("")
     await asyncio.gather(*(working or [work() for _ in range(workers)]))
     assert (await client.get(NAME)).text == str(jobs)
-    assert len(writes) == 3 * jobs
-    assert len(await client.leases()) <= leases + workers
+    assert len(node.service.commands) - before == 3 * jobs
+    assert len(await client.leases()) == 1
 
 
-async def test_a_job_costs_one_attempt_however_many_idle_workers_have_died(client: AsyncClient) -> None:
+async def test_idle_workers_of_the_first_release_that_have_died_cost_no_attempt(client: AsyncClient) -> None:
     queue, dead = client.queue(NAME, max_attempts=2), []
     for place in "123":
         dead.append((await client.grant(600)).lease)
@@ -325,7 +318,7 @@ async def test_a_job_costs_one_attempt_however_many_idle_workers_have_died(clien
         await client.revoke(lease)
         await queue.put("later")
     await client.revoke(dead[2])
-    assert ((await living).id, (await living).attempt) == (job_id, 2)
+    assert ((await living).id, (await living).attempt) == (job_id, 1)
 
 
 async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: AsyncClient) -> None:
@@ -340,27 +333,12 @@ async def test_a_waiter_finds_a_delayed_job_behind_many_in_progress(client: Asyn
 async def test_a_worker_whose_lease_is_lost_passes_its_job_on(client: AsyncClient) -> None:
     """As after an outage, when the cluster still has the lease."""
     queue = client.queue(NAME, ttl=600)
-    assert await queue.get(wait=0) is None
-    ((lease, _),) = queue._leases._unused
     waiting = asyncio.create_task(queue.get())
-    await has_keys(client, f"queues/{{{NAME}}}/", 1)
-    lease._lose("no renewal was answered")
+    await asyncio.sleep(0.1)
+    queue._source.leases._latest.kept._lose("no renewal was answered")
     await queue.put("a")
-    assert not (await waiting).lost
+    assert ((await waiting).lost, (await waiting).attempt) == (False, 1)
     await (await waiting).ack()
-
-
-async def test_a_lost_response_costs_no_attempt(client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    queue, commit = client.queue(NAME), client.commit
-    await queue.put("large")
-
-    async def without_results(txn: Any) -> None:
-        monkeypatch.setattr(client, "commit", commit)
-        await commit(txn)
-        raise ResultsNotKept("too large for a retry")
-
-    monkeypatch.setattr(client, "commit", without_results)
-    assert (await queue.get()).attempt == 1
 
 
 async def test_a_copy_of_a_waiters_key_stops_no_worker(client: AsyncClient) -> None:

@@ -1,0 +1,422 @@
+"""Priorities, pauses, puts with writes, inspection, and workers for several queues."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import Counter
+from datetime import UTC, datetime, timedelta, timezone
+from typing import Any
+
+import pytest
+
+from raftkv import (
+    AsyncClient,
+    AsyncJob,
+    AsyncQueue,
+    BadRequest,
+    ConditionFailed,
+    DuplicateJob,
+    Increment,
+    Outcome,
+    Permission,
+    PermissionDenied,
+    Put,
+    QueueStats,
+    UpgradeUnfinished,
+    Value,
+)
+from tests.support.api.node import RestNode
+from tests.support.client.account import Account
+from tests.support.client.stub import Answer, Stub, problem
+
+
+def now() -> float:
+    return asyncio.get_running_loop().time()
+
+
+def time_of(node: RestNode) -> datetime:
+    return datetime.fromtimestamp(node.service.wall_ms() / 1000, UTC)
+
+
+async def nothing(job: AsyncJob) -> None:
+    pass
+
+
+async def drain(queue: AsyncQueue) -> list[str]:
+    texts = []
+
+    async def note(job: AsyncJob) -> None:
+        texts.append(job.text)
+
+    await queue.work(note, until_empty=True)
+    return texts
+
+
+async def keys(client: AsyncClient) -> list[str]:
+    return [item.key async for item in client.scan("queues/")]
+
+
+# -- priorities ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("priorities", [(0, 1, 100, 0, 1), (-1, 0, -100, 100, -1, 1, 0), (-5, -1, -5)])
+async def test_a_higher_priority_goes_first(client: AsyncClient, priorities: tuple[int, ...]) -> None:
+    queue = client.queue("q")
+    for position, priority in enumerate(priorities):
+        await queue.put(str(position), priority=priority)
+    expected = [str(each) for each in sorted(range(len(priorities)), key=lambda at: -priorities[at])]
+    assert [each.text async for each in queue.jobs()] == expected
+    assert (await drain(queue), await keys(client)) == (expected, [])
+
+
+async def test_jobs_that_are_put_together_keep_their_order_within_a_priority(client: AsyncClient) -> None:
+    queue, texts = client.queue("q"), [str(each) for each in range(70)]
+    await queue.put("plain")
+    await queue.put_many(texts, priority=3)
+    assert await drain(queue) == [*texts, "plain"]
+
+
+@pytest.mark.parametrize("priority", [7, -7])
+@pytest.mark.parametrize("history", ["delayed", "retried", "released", "crashed", "dead"])
+async def test_a_job_keeps_its_priority(client: AsyncClient, history: str, priority: int) -> None:
+    queue = client.queue("q", max_attempts=1 if history == "dead" else 5)
+    await queue.put("job", id="job", priority=priority, delay=2 if history == "delayed" else 0)
+    if history != "delayed":
+        job = await queue.get()
+        if history == "released":
+            await job.release()
+        elif history == "crashed":
+            await client.revoke(job._lease.kept.id)
+        else:
+            await job.retry(2)
+    assert (await queue.job("job")).priority == priority
+    if history == "dead":
+        assert await queue.retry_dead_letter("job")
+    await queue.put("lower", priority=priority - 1)
+    await queue.put("higher", priority=priority + 1)
+    await queue.put("plain")
+    await asyncio.sleep(3)
+    order = ["higher", "job", "lower"]
+    assert await drain(queue) == ([*order, "plain"] if priority > 0 else ["plain", *order])
+    assert await keys(client) == []
+
+
+@pytest.mark.parametrize("priority", [100, -100])
+async def test_a_priority_does_not_shorten_a_delay(client: AsyncClient, priority: int) -> None:
+    queue, began = client.queue("q"), now()
+    await queue.put("later", priority=priority, delay=7)
+    assert await queue.get(wait=0) is None
+    assert ((await queue.get()).priority, now() - began) == (priority, pytest.approx(7, abs=0.1))
+
+
+async def test_an_urgent_job_overtakes_the_backlog_of_a_busy_worker(client: AsyncClient) -> None:
+    queue, texts = client.queue("q"), []
+
+    async def function(job: AsyncJob) -> None:
+        texts.append(job.text)
+        await asyncio.sleep(1)
+
+    await queue.put_many(list("abcd"))
+    await queue.put("urgent", priority=1, delay=1.5)
+    await queue.work(function, until_empty=True)
+    assert texts == ["a", "b", "urgent", "c", "d"]
+
+
+# -- producers -----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"priority": 101},
+        {"priority": -101},
+        {"priority": 1.5},
+        {"at": 5},
+        {"at": datetime(2999, 1, 1, tzinfo=UTC), "delay": 1},
+        {"if_duplicate": "replace"},
+    ],
+    ids=str,
+)
+async def test_a_wrong_option_adds_no_job(client: AsyncClient, options: dict[str, Any]) -> None:
+    with pytest.raises((TypeError, ValueError)):
+        await client.queue("q").put("a", **options)
+    assert await keys(client) == []
+
+
+async def test_a_job_is_due_at_its_time(node: RestNode, client: AsyncClient) -> None:
+    queue, began = client.queue("q"), now()
+    due = (time_of(node) + timedelta(seconds=20)).astimezone(timezone(timedelta(hours=-7)))
+    await queue.put("later", id="later", at=due)
+    assert abs((await queue.job("later")).time - due) < timedelta(milliseconds=5)
+    assert ((await queue.get()).text, now() - began) == ("later", pytest.approx(20, abs=0.1))
+
+
+async def test_a_time_in_the_past_means_now(client: AsyncClient) -> None:
+    queue = client.queue("q")
+    await queue.put("first")
+    await queue.put("past", at=datetime(1980, 1, 1, tzinfo=UTC))
+    await queue.put("last")
+    assert (await queue.stats()).oldest_age_s < 1
+    assert await drain(queue) == ["first", "past", "last"]
+
+
+async def test_a_job_and_its_writes_happen_together_or_not_at_all(client: AsyncClient) -> None:
+    queue, is_open = client.queue("q"), Value("shop") == "open"
+    with pytest.raises(ConditionFailed):
+        await queue.put("closed", writes=[Increment("orders")], when=[is_open])
+    await client.put("shop", "open")
+    with pytest.raises(BadRequest):
+        await queue.put("invalid", writes=[Increment("orders"), Put("", "")])
+    for text in ("added", "duplicate"):
+        await queue.put(text, id="7", writes=iter([Increment("orders")]), when=iter([is_open]))
+    assert ((await client.get("orders")).text, await drain(queue)) == ("1", ["added"])
+
+
+async def test_a_duplicate_is_an_error_on_request(client: AsyncClient) -> None:
+    queue = client.queue("q")
+    for _ in range(2):
+        assert await queue.put("first", id="7", if_duplicate="raise", idempotency_key="k") == "7"
+    with pytest.raises(DuplicateJob, match="'7'") as raised:
+        await queue.put("second", id="7", if_duplicate="raise", writes=[Put("key", "")])
+    assert raised.value.outcome is Outcome.NOT_APPLIED
+    assert (await client.get("key"), await drain(queue)) == (None, ["first"])
+
+
+async def test_a_producer_needs_only_to_write(account: Account) -> None:
+    await account.allow(("write",), "queues/{q}/")
+    async with account.client() as client:
+        queue = client.queue("q")
+        await queue.put("a", id="7")
+        for call in (queue.get, lambda: queue.job("7"), lambda: anext(queue.jobs())):
+            with pytest.raises(PermissionDenied, match=r"read(,write)?:queues/\{q\}/\*"):
+                await call()
+        with pytest.raises(PermissionDenied, match="write:other"):
+            await queue.put("b", writes=[Put("other", "")])
+    assert await drain(account.admin.queue("q")) == ["a"]
+
+
+# -- pauses and inspection -----------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("names", ["q", "qr"])
+async def test_a_pause_lets_the_running_job_finish(client: AsyncClient, names: str) -> None:
+    queue, done = client.queue("q"), []
+
+    async def function(job: AsyncJob) -> None:
+        await asyncio.sleep(2)
+        done.append(job.text)
+
+    await queue.put_many(["a", "b"])
+    working = asyncio.create_task(client.work(dict.fromkeys(names, function), max_jobs=3))
+    await asyncio.sleep(1)
+    await queue.pause()
+    await queue.put("c", priority=1)
+    await asyncio.sleep(20)
+    stats = await queue.stats()
+    assert (done, stats.waiting, stats.running, stats.paused) == (["a"], 2, 0, True)
+    await queue.resume()
+    await asyncio.wait_for(working, 4.1)
+    assert (done, await queue.stats()) == (["a", "c", "b"], QueueStats(0, 0, 0, 0, 0))
+
+
+async def with_each_state(client: AsyncClient) -> tuple[AsyncQueue, AsyncJob]:
+    """Returns a queue whose jobs are named after their states, and the job that runs."""
+    queue = client.queue("q", max_attempts=1)
+    await queue.put_many({state: state for state in ("dead", "running", "waiting")})
+    await queue.put("delayed", id="delayed", delay="1h", priority=4)
+    await (await queue.get()).retry(error="no mail server")
+    return queue, await queue.get()
+
+
+async def test_jobs_are_listed_and_looked_up_without_a_write(node: RestNode, client: AsyncClient) -> None:
+    queue, _ = await with_each_state(client)
+    writes = len(node.service.commands)
+    states: tuple[tuple[Any, int], ...] = ("waiting", 0), ("delayed", 0), ("running", 1), ("dead", 1)
+    for state, attempts in states:
+        job = await queue.job(state)
+        assert (job.id, job.text, job.state, job.attempts) == (state, state, state, attempts)
+        assert [each.id async for each in queue.jobs(state)] == [state]
+    assert [each.id async for each in queue.jobs()] == ["running", "waiting", "delayed"]
+    assert ((await queue.job("dead")).error, await queue.job("unknown")) == ("no mail server", None)
+    assert len(node.service.commands) == writes
+
+
+@pytest.mark.parametrize("job_id", ["a/b", "..", "a/retry", "%2F ?#ü"])
+async def test_any_id_can_be_looked_up_retried_and_cancelled(client: AsyncClient, job_id: str) -> None:
+    queue = client.queue("a/jobs b", max_attempts=1)
+    await queue.put("a", id=job_id)
+    await (await queue.get()).retry()
+    assert await queue.retry_dead_letter(job_id)
+    assert ((await queue.job(job_id)).id, await queue.cancel(job_id)) == (job_id, True)
+
+
+@pytest.mark.parametrize(
+    ("state", "left"),
+    [
+        (None, {"dead"}),
+        ("waiting", {"dead", "delayed"}),
+        ("delayed", {"dead", "waiting"}),
+        ("dead", {"delayed", "waiting"}),
+    ],
+)
+async def test_clearing_spares_the_running_job(client: AsyncClient, state: Any, left: set[str]) -> None:
+    queue, running = await with_each_state(client)
+    assert await queue.clear(state) == 3 - len(left)
+    assert {each for each in ("dead", "delayed", "waiting") if await queue.job(each)} == left
+    await running.ack()
+    await queue.clear()
+    await queue.clear("dead")
+    assert await keys(client) == []
+
+
+async def test_a_long_queue_is_listed_and_cleared(client: AsyncClient) -> None:
+    queue = client.queue("q")
+    ids = await queue.put_many(["job"] * 230)
+    assert tuple([each.id async for each in queue.jobs()]) == ids
+    assert (await queue.clear(), await keys(client)) == (230, [])
+
+
+# -- workers -------------------------------------------------------------------------------------------------
+
+
+async def test_queues_share_one_limit_and_none_starves(client: AsyncClient) -> None:
+    running, most, done = set(), [], []
+
+    async def function(job: AsyncJob) -> None:
+        running.add(job)
+        most.append(len(running))
+        await asyncio.sleep(1)
+        running.remove(job)
+        done.append(job.text)
+
+    await client.queue("long").put_many(["long"] * 30, priority=100)
+    await client.queue("short").put_many(["short"] * 3)
+    await client.work(dict.fromkeys(["long", "empty", "short"], function), concurrency=3, until_empty=True)
+    assert (max(most), len(done), Counter(done[:6])) == (3, 33, {"long": 3, "short": 3})
+
+
+async def test_each_queue_has_its_function_and_wakes_the_worker_at_once(client: AsyncClient) -> None:
+    found = {name: asyncio.Queue[AsyncJob]() for name in "ab"}
+    working = asyncio.create_task(client.work({name: jobs.put for name, jobs in found.items()}))
+    for name, idle_s in zip("baab", (0.1, 7, 0.1, 70), strict=True):
+        await asyncio.sleep(idle_s)
+        await client.queue(name).put(name)
+        assert (await asyncio.wait_for(found[name].get(), 0.05)).text == name
+    client.stop()
+    await working
+
+
+@pytest.mark.parametrize("ending", ["stop", "cancel"])
+async def test_queues_share_one_stop(client: AsyncClient, ending: str) -> None:
+    for name in "ab":
+        await client.queue(name).put_many(["job"] * 3)
+    functions = dict.fromkeys("ab", lambda job: asyncio.sleep(3))
+    working = asyncio.create_task(client.work(functions, concurrency=4))
+    await asyncio.sleep(1)
+    assert len(await client.leases()) == 2
+    client.stop() if ending == "stop" else working.cancel()
+    await asyncio.wait([working])
+    left = [each.attempts for name in "ab" async for each in client.queue(name).jobs("waiting")]
+    assert (left, await client.leases()) == ([0] * (2 if ending == "stop" else 6), ())
+
+
+async def test_a_queue_that_is_refused_later_holds_up_no_other(account: Account) -> None:
+    async with account.client() as client:
+        await account.admin.queue("a").put_many(["job"] * 20)
+        working = asyncio.create_task(client.work(dict.fromkeys("ab", lambda job: asyncio.sleep(1))))
+        await asyncio.sleep(3.5)
+        await account.admin.roles.set("shop", [Permission(("read", "write"), prefix="queues/{a}/")])
+        await asyncio.sleep(10)
+        assert [type(each) for each in client.setbacks.values()] == [PermissionDenied]
+        assert (await client.queue("a").stats()).waiting == 6
+        await account.allow()
+        await asyncio.sleep(3)
+        assert (client.setbacks, working.done()) == ({}, False)
+    await working
+
+
+async def test_a_queue_that_is_refused_at_the_start_is_an_error(account: Account) -> None:
+    await account.allow(prefix="queues/{a}/")
+    async with account.client() as client:
+        await client.queue("a").put_many(["job"] * 5)
+        with pytest.raises(PermissionDenied, match=r"queues/\{b\}/"):
+            await client.work(dict.fromkeys("ab", nothing), concurrency=2)
+
+
+async def test_an_error_of_one_slot_ends_the_others(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    call = client._caller.call
+
+    async def fail_in_second_slot(request: Any, *more: Any) -> Any:
+        if asyncio.current_task() is not working and request.path.endswith("/take"):
+            raise BadRequest("wrong")
+        return await call(request, *more)
+
+    monkeypatch.setattr(client._caller, "call", fail_in_second_slot)
+    working = asyncio.create_task(client.work({"q": nothing}, concurrency=2))
+    with pytest.raises(BadRequest):
+        await working
+
+
+async def test_a_worker_ends_when_no_job_is_due(client: AsyncClient) -> None:
+    queue = client.queue("q")
+
+    async def function(job: AsyncJob) -> None:
+        if job.text == "first":
+            await queue.put("second")
+
+    await queue.put("first")
+    await queue.put("later", delay="1h")
+    await queue.work(function, until_empty=True)
+    assert ([each.text async for each in queue.jobs()], await client.leases()) == (["later"], ())
+
+
+@pytest.mark.parametrize("concurrency", [1, 3, 8])
+async def test_a_worker_takes_no_more_than_its_number_of_jobs(client: AsyncClient, concurrency: int) -> None:
+    queue = client.queue("q", max_attempts=1)
+
+    async def function(job: AsyncJob) -> None:
+        if job.text == "bad":
+            raise OSError
+
+    await queue.put_many(["bad", *["good"] * 9])
+    await client.work({queue: function}, concurrency=concurrency, max_jobs=5)
+    left = [item.version async for item in client.scan("queues/{q}/jobs/")]
+    assert (left, (await queue.stats()).dead) == ([1] * 5, 1)
+
+
+# -- nodes of 0.1.0 ------------------------------------------------------------------------------------------
+
+
+async def test_a_producer_is_told_to_upgrade_the_nodes() -> None:
+    async with Stub([problem(404, "not_found")]) as node, AsyncClient(node.url) as client:
+        queue = client.queue("q")
+        for call in (lambda: queue.put("a"), queue.stats, lambda: queue.job("7"), lambda: queue.cancel("7")):
+            with pytest.raises(UpgradeUnfinished, match="Upgrade the nodes first") as raised:
+                await call()
+            assert raised.value.outcome is Outcome.NOT_APPLIED
+
+
+async def test_a_call_goes_on_to_a_node_that_is_upgraded() -> None:
+    added = Answer({"jobs": [{"id": "7", "added": True}]})
+    async with (
+        Stub([problem(404, "not_found")]) as old,
+        Stub([added]) as new,
+        AsyncClient([old.url, new.url], learn=False) as client,
+    ):
+        assert await client.queue("q").put("a", id="7") == "7"
+
+
+async def test_a_worker_waits_for_the_upgrade_and_says_so(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    queue = client.queue("q")
+    await queue.put("a")
+    with monkeypatch.context() as patch:
+        patch.setattr(queue._calls, "_path", "/v1/unknown")
+        working = asyncio.create_task(queue.work(nothing, max_jobs=1))
+        await asyncio.sleep(20)
+    assert (working.done(), caplog.text.count("Upgrade the nodes first")) == (False, 1)
+    await working
+    assert await keys(client) == []

@@ -1,0 +1,42 @@
+"""A worker of a queue, while its node hangs."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftkv import AsyncClient, AsyncJob
+from tests.support.cluster.harness import running
+
+
+@pytest.mark.parametrize("names", ["q", "qr"])
+@pytest.mark.parametrize("is_leader", [False, True])
+async def test_a_node_that_hangs_delays_a_job_by_ten_seconds_at_most(
+    tmp_path: Path, names: str, is_leader: bool
+) -> None:
+    async with running(tmp_path) as cluster:
+        leader = await cluster.leader()
+        hanging = leader if is_leader else cluster.others(leader)[0]
+        others = [each.url for each in cluster.others(hanging)]
+        async with (
+            AsyncClient([hanging.url, *others], learn=False) as worker,
+            AsyncClient(others, learn=False) as producer,
+        ):
+            jobs = asyncio.Queue[AsyncJob]()
+            functions = {worker.queue(name, ttl=600): jobs.put for name in names}
+            working = asyncio.create_task(worker.work(functions))
+            await asyncio.sleep(0.2)
+            hanging.pause()
+            async with asyncio.timeout(10):
+                await producer.queue("q").put("first")
+                assert (await jobs.get()).attempt == 1
+
+            # The node may still claim a job for the request that the worker has given up.
+            await asyncio.sleep(0.2)
+            hanging.resume()
+            await producer.queue("q").put_many(["second", "third"])
+            async with asyncio.timeout(10):
+                assert [(await jobs.get()).attempt for _ in range(2)] == [1, 1]
+        await working
