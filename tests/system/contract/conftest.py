@@ -3,5 +3,8 @@
 import pytest
 
 pytest.register_assert_rewrite(
-    *(f"tests.system.contract.{name}" for name in ("guarantees", "security", "unsupported", "workloads"))
+    *(
+        f"tests.system.contract.{name}"
+        for name in ("guarantees", "recipes", "security", "unsupported", "workloads")
+    )
 )

@@ -1,4 +1,7 @@
-"""The promises of docs/guide/coordination.md, for both clients. Their keys are in the shard that moves."""
+"""The promises of docs/guide/coordination.md, for both clients, and for REST if it has routes for them.
+
+Their keys are in the shard that moves.
+"""
 
 from __future__ import annotations
 
@@ -7,22 +10,27 @@ from typing import Any
 
 import pytest
 
-from raftkv import BarrierBroken, Increment
+from raftkv import BarrierBroken, Increment, Put
 from tests.support.waiting import DEADLINE_S
 from tests.system.contract import front_ends
 from tests.system.contract.configurations import Api, Configuration
-from tests.system.contract.deployment import TAG
-from tests.system.contract.front_ends import LONG_TTL_S
+from tests.system.contract.deployment import TAG, may
+from tests.system.contract.front_ends import LONG_TTL_S, User
 from tests.system.contract.origins import Store
 from tests.system.contract.promises import Page, refused
 
 PAGE = Page("docs/guide/coordination.md")
 promise = PAGE.promise
 NAME = TAG[1:-1]
+QUEUE = f"/v1/queues/{NAME}"
 
 
 def has_python(configuration: Configuration) -> bool:
     return configuration.api in (Api.CLIENT, Api.ASYNC_CLIENT)
+
+
+def has_rest(configuration: Configuration) -> bool:
+    return configuration.api == Api.REST
 
 
 async def connect(store: Store, kind: str = "") -> tuple[Any, Any]:
@@ -95,6 +103,98 @@ async def a_job_is_delivered_until_it_is_acknowledged(store: Store) -> None:
     (counted,) = await call(second.ack, Increment(store.key()))
     assert counted.value == 1
     assert await call(queue.get, 0) is None
+
+
+async def queue_user(store: Store, name: str, actions: str) -> User:
+    """A user that may use the queue ``NAME`` with these actions, and the promises' keys."""
+    if not store.configuration.is_secured:
+        return store.app
+    return await store.add_user(name, may(actions, f"queues/{TAG}/"), may("read,write", TAG))
+
+
+@promise("Queues", when=has_python)
+async def a_paused_queue_keeps_its_jobs_in_the_order_of_priorities(store: Store) -> None:
+    client, call = await connect(store, "queues")
+    queue = client.queue(NAME, ttl=LONG_TTL_S)
+    await call(queue.pause)
+    for priority in (-1, 0, 1):
+        await call(queue.put, "work", priority=priority, writes=[Put(store.key(), str(priority))])
+    await store.after_a_move()
+    assert await call(queue.get, 0) is None
+    stats = await call(queue.stats)
+    assert (stats.waiting, stats.paused) == (3, True)
+    assert (await call(client.get, store.key())).text == "1"
+
+    await call(queue.resume)
+    for priority in (1, 0, -1):
+        job = await call(queue.get, DEADLINE_S)
+        assert job.priority == priority
+        await call(job.ack)
+
+
+@promise("Queues", when=has_rest)
+async def a_worker_needs_only_http(store: Store) -> None:
+    request = store.rest(await queue_user(store, "http-worker", "read,write")).request
+
+    async def post(path: str, **fields: object) -> Any:
+        return await request("POST", f"{QUEUE}/{path}", json=fields)
+
+    waiting = asyncio.create_task(request("POST", f"{QUEUE}/take", {"wait": "1h"}, json={"ttl": LONG_TTL_S}))
+    await store.after_a_move()
+    await post("jobs", jobs=[{"id": "a", "value": "first"}, {"id": "b", "value": "second"}])
+    first = (await waiting)["job"]
+    assert (first["id"], first["value"], first["attempt"]) == ("a", "first", 1)
+    await store.after_a_move()
+
+    count, worker = [{"increment": {"key": store.key()}}], {"lease": first["lease"]}
+    acknowledged = await post("ack", receipt=first["receipt"], then=count, next=worker)
+
+    # A node that is behind may not know of the next job yet.
+    second = acknowledged["job"] or (await post("take", **worker))["job"]
+    with refused("job_lost"):
+        await post("ack", receipt=first["receipt"], then=count)
+    assert (await store.connect().scan(store.key()))[store.key()].value == "1"
+
+    await post("release", receipt=second["receipt"])
+    again = (await post("take", **worker))["job"]
+    assert (again["id"], again["attempt"]) == ("b", 1)
+    assert (await post("fail", receipt=again["receipt"], error="bad", max_attempts=1))["dead"]
+    assert (await request("GET", f"{QUEUE}/jobs/b"))["error"] == "bad"
+    assert (await post("jobs/b/retry"))["retried"]
+    assert (await request("DELETE", f"{QUEUE}/jobs/b"))["deleted"] == 1
+    await request("DELETE", f"/v1/leases/{first['lease']}")
+
+
+@promise("Queues", when=has_rest)
+async def a_queue_is_managed_over_http(store: Store) -> None:
+    request = store.rest(await queue_user(store, "http-operator", "read,write")).request
+    jobs = [{"id": each, "value": "", "priority": number} for number, each in enumerate("aba")]
+    await request("PUT", f"{QUEUE}/paused")
+    added = (await request("POST", f"{QUEUE}/jobs", json={"jobs": jobs}))["jobs"]
+    assert [each["added"] for each in added] == [True, True, False]
+    await store.after_a_move()
+    assert (await request("POST", f"{QUEUE}/take", json={"ttl": LONG_TTL_S}))["job"] is None
+    assert [each["id"] for each in (await request("GET", f"{QUEUE}/jobs"))["jobs"]] == ["b", "a"]
+    assert (await request("DELETE", f"{QUEUE}/jobs"))["deleted"] == 2
+    await request("DELETE", f"{QUEUE}/paused")
+    stats = await request("GET", QUEUE)
+    assert (stats["waiting"], stats["paused"]) == (0, False)
+
+
+@promise("Queues", when=lambda c: has_rest(c) and c.is_secured)
+async def a_producer_needs_only_write_and_sees_no_job(store: Store) -> None:
+    request = store.rest(await queue_user(store, "http-producer", "write")).request
+    await request("POST", f"{QUEUE}/jobs", json={"id": "a", "value": "secret"})
+    for path in ("", "/jobs", "/jobs/a"):
+        with refused("permission_denied", saying="read"):
+            await request("GET", QUEUE + path)
+    with refused("permission_denied", saying="read"):
+        await request("POST", f"{QUEUE}/take", json={"ttl": LONG_TTL_S})
+
+    # The writes of a put are the caller's own.
+    with refused("permission_denied"):
+        await request("POST", f"{QUEUE}/jobs", json={"value": "", "then": [{"delete": {"key": f"x/{TAG}"}}]})
+    assert (await request("DELETE", f"{QUEUE}/jobs"))["deleted"] == 1
 
 
 @promise("Rate limiters", when=has_python)
