@@ -1,8 +1,9 @@
 """Measure the queue: writes for each job, and jobs per second beside kazoo's ``LockingQueue`` on ZooKeeper.
 
-Goals: at most two writes for a job with 1 to 32 workers, and twice kazoo's rate with 8 workers. Each worker
-is a process with a blocking client, and does nothing with its jobs. Each store has three nodes that sync to
-disk, and all share this machine. The comparison needs Debian's package ``zookeeper``.
+Goals: with 1 to 32 workers, two writes for a job of a backlog, and at most three if the workers wait for it.
+With 8 workers, twice kazoo's rate. Each worker is a process with a blocking client, and does nothing with its
+jobs. Each store has three nodes that sync to disk, and all share this machine. The comparison needs Debian's
+package ``zookeeper``.
 """
 
 from __future__ import annotations
@@ -29,7 +30,9 @@ from raftkv.launcher import free_ports
 from raftkv.testing import LocalCluster
 from tools.bench.common.harness import finish, make_parser, run_main, say
 
-MOST_WRITES, LEAST_RATIO, COMPARED_WORKERS = 2, 2.0, 8
+# A job is put and acknowledged. A worker that waits can't take it with its last acknowledgement.
+BACKLOG_WRITES, WAITING_WRITES = 2, 3
+LEAST_RATIO, COMPARED_WORKERS = 2.0, 8
 ZOOKEEPER = Path("/usr/share/java/zookeeper.jar")
 JOB, LAST = b"j" * 64, b"last"
 DEADLINE_S = 600
@@ -126,13 +129,13 @@ def jobs_per_second(opener: Opener, addresses: str, workers: int, jobs: int, *, 
 
 
 def count_writes(cluster: LocalCluster) -> tuple[float, float]:
-    """The transactions that the nodes have answered, and the commands that they have written to the log."""
-    pages = [urllib3.request("GET", f"{url}/metrics").data.decode() for url in cluster.endpoints.split(",")]
+    """The revision of the store, and the commands that the nodes have written to the log."""
+    urls = cluster.endpoints.split(",")
+    pages = [urllib3.request("GET", f"{url}/metrics").data.decode() for url in urls]
     families = [family for page in pages for family in text_string_to_metric_families(page)]
     samples = [each for family in families for each in family.samples]
-    requests = [each for each in samples if each.name == "raftkv_request_seconds_count"]
     return (
-        sum(each.value for each in requests if each.labels["route"] == "/v1/txn"),
+        urllib3.request("GET", f"{urls[0]}/v1/kv?limit=1").json()["revision"],
         sum(each.value for each in samples if each.name == "raftkv_batch_commands_sum"),
     )
 
@@ -156,7 +159,7 @@ def measure_writes(cluster: LocalCluster, jobs: int, numbers_of_workers: Sequenc
             (now - then) / jobs for now, then in zip(count_writes(cluster), before, strict=True)
         )
         say(f"| {workers} | {when(has_backlog)} | {rate:,.0f} | {writes:.2f} | {commands:.2f} |")
-        if round(writes, 1) > MOST_WRITES:
+        if round(writes, 1) > (BACKLOG_WRITES if has_backlog else WAITING_WRITES):
             missed.append(f"{writes:.2f} writes per job with {workers} workers")
     return missed
 
