@@ -12,10 +12,12 @@ import io
 import json
 import sys
 import tarfile
+from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
+from typing import Any
 
 from scripts.release import REPOSITORY, ReleaseError, release_commit
 from tests.support.cluster.harness import Node
@@ -23,6 +25,9 @@ from tools.bench.common.harness import Cluster, RunError, running_cluster
 from tools.bench.common.old_build import cached_build, run_step
 
 CLIENT_PROGRAM = Path(__file__).parent / "clients/python_program.py"
+
+# In this release, the client implements queues. Its nodes lack the routes that later clients need.
+CLIENT_QUEUES_RELEASE = "0.1.0"
 
 # With these options, a busy machine causes neither elections nor failed requests.
 PATIENT_OPTIONS = (
@@ -84,13 +89,26 @@ class Build:
         assert reports, f"{node.name} hasn't reported which code it runs"
         self._check_package(node.name, Path(reports[-1]["package"]))
 
-    async def run_client(self, node: Node) -> None:
+    async def run_client(self, node: Node, *arguments: str) -> None:
         """Run the program with this build's client, which only uses ``node``."""
-        command = self._command(f"runpy.run_path({str(CLIENT_PROGRAM)!r}, run_name='__main__')")
-        process = await asyncio.create_subprocess_exec(*command, node.url, stdout=asyncio.subprocess.PIPE)
-        report, _ = await process.communicate()
+        process = await self.start_program(CLIENT_PROGRAM, node.url, *arguments)
+        await process.communicate()
         assert process.returncode == 0, f"the client of {self.name} has failed on {node.name}, see above"
-        self._check_package("the client", Path(json.loads(report)["package"]))
+
+    async def start_program(self, path: Path, *arguments: str, **options: Any) -> Process:
+        """Start a program with this build's client. Its output is a pipe. ``options`` are for ``Popen``."""
+        command = self._command(f"runpy.run_path({str(path)!r}, run_name='__main__')")
+        process = await asyncio.create_subprocess_exec(*command, *arguments, stdout=PIPE, **options)
+        assert process.stdout is not None
+        try:
+            report = await process.stdout.readline()
+            assert report, f"{path.name} can't import the client of {self.name}"
+            self._check_package("the client", Path(json.loads(report)["package"]))
+        except BaseException:
+            with suppress(ProcessLookupError):
+                process.kill()
+            raise
+        return process
 
     def _command(self, statement: str) -> tuple[str, ...]:
         # With -I, Python ignores the working directory and PYTHONPATH.

@@ -1,7 +1,8 @@
 """Run one program (``clients/python_program.py``) with clients and nodes of different builds.
 
 The client of each release must work with this checkout's nodes. This checkout's client must work with the
-nodes of the last release. Those of 0.1.0 have no WebSockets, so there it must use REST.
+nodes of the last release. Those of 0.1.0 have no WebSockets, so there it must use REST. They have no routes
+for queues either. That is the one exception: the client must say that queues need newer nodes.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from scripts.release import REPOSITORY, released
 from tests.support.cluster.harness import Node
 from tools.bench.common.harness import Cluster, finish, make_parser, run_main, say
-from tools.e2e.builds import Build, cluster_of
+from tools.e2e.builds import CLIENT_QUEUES_RELEASE, Build, cluster_of
 
 # The client of this release joins concurrent calls into requests for this route.
 JOINING_RELEASE = "0.1.0"
@@ -29,7 +30,8 @@ EXPECTED_ERRORS = {"condition_failed", "key_not_found"}
 async def check(client: Build, nodes: Build, directory: Path | None) -> None:
     async with cluster_of(nodes, directory) as cluster:
         follower = cluster.others(await cluster.leader())[0]
-        await client.run_client(follower)
+        arguments = ["--without-queues"] if nodes.name == CLIENT_QUEUES_RELEASE else []
+        await client.run_client(follower, *arguments)
         if client.name == JOINING_RELEASE:
             await check_joined_calls(cluster, follower)
     say(f"The client of {client.name} works with the nodes of {nodes.name}")

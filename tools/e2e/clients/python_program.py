@@ -2,6 +2,7 @@
 
 The client of every release runs it. So it may only import the standard library and the public API of 0.1.0.
 Each run has keys of its own. It leaves a lease, a job and a dead letter, so that later snapshots have them.
+With ``--without-queues`` after the URL, it checks that the client refuses queues on these nodes.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from raftkv import AsyncClient, AsyncJob, Client, ConditionFailed, Increment, Put, Run, absent
+from raftkv import AsyncClient, AsyncJob, Client, ConditionFailed, Increment, Put, RaftkvError, Run, absent
 
 # This only turns a hang into a failure. No timeout or TTL may run out on a busy machine.
 DEADLINE_S = 60.0
@@ -151,8 +152,9 @@ async def queue(client: AsyncClient, name: str) -> None:
             await job.ack(Increment(name))
 
     async def is_waiting() -> bool:
+        """Only a worker of 0.1.0, whose queues can't be paused, leaves a key while it waits."""
         keys = [item.key async for item in client.scan("queues/")]
-        return any(name in key and "/jobs/waiting/" in key for key in keys)
+        return hasattr(jobs, "pause") or any(name in key and "/jobs/waiting/" in key for key in keys)
 
     async def is_done() -> bool:
         stats = await jobs.stats()
@@ -175,10 +177,22 @@ async def queue(client: AsyncClient, name: str) -> None:
     expect((await jobs.stats()).waiting, 1)
 
 
-async def main(url: str) -> None:
+async def refused_queue(client: AsyncClient, name: str) -> None:
+    jobs = client.queue(name)
+    calls: list[Callable[[], Awaitable[object]]] = [lambda: jobs.put("1"), lambda: jobs.get(0), jobs.stats]
+    for call in calls:
+        (error,) = await asyncio.gather(call(), return_exceptions=True)
+        assert isinstance(error, RaftkvError), error
+        expect((error.code, error.outcome), ("upgrade_unfinished", "not_applied"))
+        assert "Upgrade the nodes" in error.detail, error
+    expect([item async for item in client.scan("queues/")], [])
+
+
+async def main(url: str, *options: str) -> None:
+    queues = refused_queue if "--without-queues" in options else queue
     run_id = secrets.token_hex(4)
     async with AsyncClient(url, timeout=DEADLINE_S, learn=False) as client:
-        for part in (concurrent_calls, concurrent_threads, lease, lock, view, schedule, queue):
+        for part in (concurrent_calls, concurrent_threads, lease, lock, view, schedule, queues):
             async with asyncio.timeout(DEADLINE_S):
                 await part(client, f"{part.__name__}-{run_id}")
 
@@ -189,4 +203,4 @@ async def main(url: str) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(main(sys.argv[1]))
+    asyncio.run(main(*sys.argv[1:]))

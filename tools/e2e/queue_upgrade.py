@@ -1,0 +1,252 @@
+"""Upgrade the nodes, the workers and the producers of a queue from 0.1.0, while jobs arrive.
+
+The cluster is secured, and all clients have the role that 0.1.0 asks for. One new worker starts too early,
+and must wait. Later, a new producer puts jobs with priorities, and the queue is paused, while an old worker
+still runs. That worker ignores both.
+
+No job may be lost, become a dead letter, or begin before it is due. Each job's acknowledgement increments a
+counter, which must end at 1. New workers must take no job during the pause.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import json
+import os
+import secrets
+import tempfile
+import time
+from asyncio.subprocess import Process
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+from raftkv import AsyncClient, Permission, QueueStats
+from raftkv.client.http.credentials import TOKEN_VARIABLE
+from tests.support.cluster import access
+from tools.bench.common.harness import Cluster, finish, make_parser, run_main, say
+from tools.e2e.builds import CLIENT_QUEUES_RELEASE, Build, cluster_of
+from tools.e2e.clients import queue_program
+from tools.e2e.clients.queue_program import COUNTERS, DEADLINE_S, DELAY_S, QUEUE
+
+PREFIX = f"queues/{{{QUEUE}}}/"
+PRIORITIES = (100, -100)
+JOBS_PER_STEP = 4
+
+# A client of 0.1.0 estimates the cluster's time. On a busy machine, it may be wrong by this much.
+CLOCK_ERROR_S = 1.0
+
+
+@dataclass(eq=False)
+class Program:
+    """A process of ``queue_program.py``. ``reports`` has what it has printed, and ``log`` its errors."""
+
+    name: str
+    process: Process
+    log: Path
+    reports: list[dict[str, Any]] = field(default_factory=list)
+    is_stopped: bool = False
+
+    def __post_init__(self) -> None:
+        self._reading = asyncio.create_task(self._read())
+
+    async def _read(self) -> None:
+        assert self.process.stdout is not None
+        async for line in self.process.stdout:
+            self.reports.append(json.loads(line))
+
+    def check(self) -> None:
+        """Check that it runs, or has exited with 0 after ``stop``."""
+        status, expected = self.process.returncode, 0 if self.is_stopped else None
+        assert status == expected, f"{self.name} has exited with {status}:\n{self.log.read_text()[-2000:]}"
+
+    async def stop(self) -> None:
+        self.check()
+        self.is_stopped = True
+        self.process.terminate()
+        await asyncio.wait_for(asyncio.gather(self.process.wait(), self._reading), DEADLINE_S)
+        self.check()
+
+    async def kill(self) -> None:
+        with suppress(ProcessLookupError):
+            self.process.kill()
+        await asyncio.gather(self.process.wait(), self._reading)
+
+
+class QueueUpgrade:
+    """The steps of the upgrade. Each raises ``AssertionError`` if a check fails."""
+
+    def __init__(self, cluster: Cluster, admin: AsyncClient, token: str, stack: AsyncExitStack) -> None:
+        """``token`` is that of the workers and producers. ``stack`` kills them at its end."""
+        self._cluster = cluster
+        self._admin = admin
+        self._queue = admin.queue(QUEUE)
+        self._token = token
+        self._stack = stack
+        self._workers: list[Program] = []
+        self._producers: list[Program] = []
+        self._began_s = time.monotonic()
+
+    async def run(self, old: Build, new: Build) -> None:
+        old_worker, second = [await self._start_worker(old) for _ in range(2)]
+        old_producer = await self._start_producer(old)
+        await self._until_working("start with the old build", old_worker, second)
+
+        new_worker = await self._start_worker(new)
+        await self._until("a new worker waits", lambda: "Upgrade the nodes" in new_worker.log.read_text())
+        await self._until_working("start a new worker too early", old_worker, second)
+        assert not new_worker.reports, "a new worker has got a job from old nodes"
+
+        for node in self._cluster.nodes:
+            await node.terminate()
+            new.install(node)
+            node.start()
+            await self._cluster.until_serving(node)
+            new.check_node(node)
+            await self._cluster.caught_up(node)
+            await self._until_working(f"upgrade {node.name}", old_worker, second)
+
+        await second.stop()
+        await self._until_working("run old and new workers together", old_worker, new_worker)
+        second = await self._start_worker(new)
+        new_producer = await self._start_producer(new, *PRIORITIES)
+        await self._until_working("add a producer with priorities", old_worker, new_worker, second)
+
+        await self._pause(old_worker, [new_worker, second])
+        await old_producer.stop()
+        await self._until_each_kind("resume with only the new build", new_worker, second)
+        await new_producer.stop()
+        await self._until_stats(
+            "all jobs end", lambda stats: not stats.waiting + stats.delayed + stats.running
+        )
+        await new_worker.stop()
+        await second.stop()
+        await self._check_jobs()
+
+    async def _pause(self, old_worker: Program, new_workers: Sequence[Program]) -> None:
+        """During the pause, the old worker gets all jobs. Then it stops, and jobs gather."""
+        await self._queue.pause()
+        first = (await self._admin.put("pause", "has begun")).revision
+        await self._until_each_kind("pause, with an old worker", old_worker)
+        await old_worker.stop()
+        await self._until_stats("jobs gather", lambda stats: stats.waiting >= JOBS_PER_STEP)
+        last = (await self._admin.put("pause", "ends")).revision
+        await self._queue.resume()
+        await self._until_working("resume", *new_workers)
+        taken = [each for worker in new_workers for each in worker.reports if first < each["revision"] < last]
+        assert not taken, f"new workers have taken jobs during the pause: {taken}"
+
+    async def _start_worker(self, build: Build) -> Program:
+        self._workers.append(await self._start(f"worker{len(self._workers)}", build, "work"))
+        return self._workers[-1]
+
+    async def _start_producer(self, build: Build, *priorities: int) -> Program:
+        name = f"producer{len(self._producers)}"
+        self._producers.append(await self._start(name, build, "produce", *map(str, priorities)))
+        return self._producers[-1]
+
+    async def _start(self, name: str, build: Build, *arguments: str) -> Program:
+        log, environment = self._cluster.directory / f"{name}.log", os.environ | {TOKEN_VARIABLE: self._token}
+        with log.open("wb") as errors:
+            process = await build.start_program(
+                Path(queue_program.__file__),
+                urls_of(self._cluster),
+                *arguments,
+                stderr=errors,
+                env=environment,
+            )
+        program = Program(f"{name} of {build.name}", process, log)
+        self._stack.push_async_callback(program.kill)
+        return program
+
+    def _jobs(self) -> dict[str, dict[str, Any]]:
+        """The jobs that were put so far, by id."""
+        return {each["id"]: each for producer in self._producers for each in producer.reports}
+
+    async def _until_working(self, step: str, *workers: Program) -> None:
+        """Wait until each of the workers has begun further jobs."""
+        enough = {each: len(each.reports) + JOBS_PER_STEP for each in workers}
+        await self._until(step, lambda: all(len(each.reports) >= enough[each] for each in workers))
+
+    async def _until_each_kind(self, step: str, *workers: Program) -> None:
+        """Wait until the workers have begun further jobs of each priority, with and without a delay."""
+        earlier = {each: len(each.reports) for each in workers}
+
+        def has_each_kind() -> bool:
+            jobs = self._jobs()
+            ids = {each["id"] for worker in workers for each in worker.reports[earlier[worker] :]}
+            kinds = {(jobs[each]["priority"], jobs[each]["delay_s"]) for each in ids & jobs.keys()}
+            return kinds == set(product((0, *PRIORITIES), (0, DELAY_S)))
+
+        await self._until(step, has_each_kind)
+
+    async def _until(self, step: str, condition: Callable[[], bool]) -> None:
+        def holds() -> bool:
+            for program in (*self._workers, *self._producers):
+                program.check()
+            return condition()
+
+        await self._cluster.until(holds, f"the end of the step {step!r}")
+        say(f"{time.monotonic() - self._began_s:6.1f} s  {step:40} {len(self._jobs())} jobs")
+
+    async def _until_stats(self, what: str, condition: Callable[[QueueStats], bool]) -> None:
+        async def holds() -> bool:
+            return condition(await self._queue.stats())
+
+        await self._cluster.until(holds, what)
+
+    async def _check_jobs(self) -> None:
+        jobs = self._jobs()
+        letters = await self._queue.dead_letters()
+        assert not letters, f"{len(letters)} jobs have become dead letters, such as {letters[0]}"
+        counts = {item.key.removeprefix(COUNTERS): item.text async for item in self._admin.scan(COUNTERS)}
+        wrong = {each: counts.get(each) for each in jobs.keys() | counts.keys() if counts.get(each) != "1"}
+        assert not wrong, f"the writes of these jobs haven't happened once: {wrong}"
+        assert counts.keys() == jobs.keys(), "jobs have run that no producer has put"
+        for worker in self._workers:
+            for each in worker.reports:
+                early_s = jobs[each["id"]]["due_s"] - each["began_s"]
+                assert early_s < CLOCK_ERROR_S, f"{worker.name} has begun a job {early_s:.1f} s too early"
+        left = [item.key async for item in self._admin.scan(PREFIX)]
+        assert not left, f"the empty queue has keys: {left}"
+
+
+def urls_of(cluster: Cluster) -> str:
+    return ",".join(node.url for node in cluster.nodes)
+
+
+async def create_user(admin: AsyncClient) -> str:
+    """Returns the token of a user that may only use the queue and the counters."""
+    permissions = [Permission(("read", "write", "watch"), prefix=each) for each in (PREFIX, COUNTERS)]
+    await admin.roles.set("mailer", permissions)
+    await admin.users.set("mailer", roles=["mailer"])
+    token = (await admin.tokens.create("mailer")).token
+    assert token is not None
+    return token
+
+
+async def run(options: argparse.Namespace) -> None:
+    old, new = Build.of_release(CLIENT_QUEUES_RELEASE), Build.of_checkout()
+    root_token = os.environ[access.TOKEN_VARIABLE] = secrets.token_hex(32)
+    with tempfile.NamedTemporaryFile("w") as token_file:
+        print(root_token, file=token_file, flush=True)
+        async with (
+            cluster_of(old, options.directory, ("--root-token-file", token_file.name)) as cluster,
+            AsyncClient(urls_of(cluster), token=root_token, timeout=DEADLINE_S) as admin,
+            AsyncExitStack() as stack,
+        ):
+            await QueueUpgrade(cluster, admin, await create_user(admin), stack).run(old, new)
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("e2e queue-upgrade", "Upgrade a queue's nodes, workers and producers from 0.1.0.")
+    asyncio.run(run(parser.parse_args(arguments)))
+    return finish("queue-upgrade", [])
+
+
+if __name__ == "__main__":
+    run_main(main)
