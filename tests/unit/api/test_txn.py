@@ -245,6 +245,14 @@ def test_null_is_not_taken_for_a_range_without_an_end(client: Connection) -> Non
     assert (reply.status, reply.json["detail"]) == (400, "end can't be null: give text, or leave it out")
 
 
+def test_a_document_as_a_value_must_be_a_string(client: Connection) -> None:
+    reply = post(client, "/v1/txn", {"then": [{"put": {"key": "a", "value": {"to": "ada"}}}]})
+    assert (reply.status, reply.json["detail"]) == (
+        400,
+        "value must be text: send a JSON document as a string",
+    )
+
+
 def test_an_end_that_no_key_is_before_is_a_mistake(client: Connection) -> None:
     for document in ({"get": {"start": "a", "end": ""}}, {"delete": {"start": "a", "end_base64": ""}}):
         reply = post(client, "/v1/txn", {"then": [document]})
