@@ -119,7 +119,7 @@ CLIENT_PAGES = {
     "elections": "run_as_leader campaign leader observe Leadership Elections",
     "services": """register instances follow_instances services add_instance deregister
         Registration Instance""",
-    "queues": "queue Queue Job DeadLetter QueueStats",
+    "queues": "queue queues work Queue Job JobInfo DeadLetter QueueStats",
     "coordination": """schedule schedule_runs rate_limiter barrier partitions partition_table
         Run RunRecord RateLimiter Barrier Partitions PartitionChange PartitionTable""",
     "cluster": """status cluster members add_member promote_member replace_member move_member remove_member

@@ -1,0 +1,91 @@
+"""Run the producer and the worker that docs/guide/coordination.md writes with curl."""
+
+from __future__ import annotations
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from raftkv import Client
+from tests.support.pages import blocks, read
+from tests.support.waiting import DEADLINE_S, block_until
+
+SECTION = read("docs/guide/coordination.md").split("\n### With curl\n")[1].partition("\n## ")[0]
+NODE = "http://127.0.0.1:8001"
+pytestmark = pytest.mark.skipif(
+    not (shutil.which("curl") and shutil.which("jq")), reason="curl or jq isn't installed"
+)
+
+
+@pytest.fixture
+def node(raftkv_endpoints: str) -> str:
+    return raftkv_endpoints.partition(",")[0]
+
+
+@contextmanager
+def worker(node: str, folder: Path, command: str) -> Iterator[None]:
+    """Runs the worker for the queue ``mail``. It renews more often, and its lease outlasts a busy machine."""
+    (script,) = blocks(SECTION, "bash")
+    for printed, used in ((NODE, node), ("sleep 3", "sleep 0.2"), ('"10s"', '"10m"')):
+        assert printed in script
+        script = script.replace(printed, used)
+    arguments = ["bash", "-c", script, "worker.sh", "mail", "sh", "-c", command]
+    with subprocess.Popen(arguments, cwd=folder, start_new_session=True) as process:
+        try:
+            yield
+        finally:
+            os.killpg(process.pid, signal.SIGKILL)
+
+
+def test_the_worker_runs_the_jobs_by_priority(node: str, raftkv_client: Client, tmp_path: Path) -> None:
+    (producer,) = blocks(SECTION, "sh")
+    script = producer.replace(NODE, node)
+    run = subprocess.run(["bash", "-ec", script], capture_output=True, check=True, timeout=DEADLINE_S)
+    assert json.loads(run.stdout.splitlines()[-1])["waiting"] == 2
+    mail = raftkv_client.queue("mail")
+    mail.put(b"\xff\0\n")
+    with worker(node, tmp_path, "cat >>sent; echo >>sent"):
+        block_until(lambda: not list(mail.jobs()), "all jobs are acknowledged")
+    assert (tmp_path / "sent").read_bytes() == b"reset password\nwelcome ada\n\xff\0\n\n"
+
+
+def test_the_worker_reports_a_failure(node: str, raftkv_client: Client, tmp_path: Path) -> None:
+    mail = raftkv_client.queue("mail")
+    mail.put("welcome ada")
+    for _ in range(4):
+        mail.get().retry(0)
+    with worker(node, tmp_path, "exit 7"):
+        (letter,) = block_until(mail.dead_letters, "the last attempt has failed")
+    assert (letter.text, letter.error) == ("welcome ada", "exit code 7")
+
+
+def test_the_worker_renews_its_lease(
+    node: str, raftkv_endpoints: str, raftkv_client: Client, tmp_path: Path
+) -> None:
+    mail = raftkv_client.queue("mail")
+    mail.put("welcome ada")
+    remaining_s: list[float] = []
+
+    def is_renewed() -> bool:
+        (claim,) = (each for each in raftkv_client.scan("queues/{mail}/jobs/") if each.lease)
+
+        # Only the leader knows how long a lease has left.
+        for url in raftkv_endpoints.split(","):
+            with Client(url) as client:
+                lease = client.lease(claim.lease)
+            if lease.exact and lease.remaining_s is not None:
+                remaining_s.append(lease.remaining_s)
+        return remaining_s != sorted(remaining_s, reverse=True)
+
+    with worker(node, tmp_path, "until [ -e done ]; do sleep 0.1; done"):
+        block_until(lambda: mail.stats().running, "the job runs")
+        block_until(is_renewed, "the lease is renewed")
+        (tmp_path / "done").touch()
+        block_until(lambda: not list(mail.jobs()), "the job is acknowledged")
