@@ -5,6 +5,8 @@ from __future__ import annotations
 from raftkv import AsyncClient
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, Groups
+from tests.support.api.hold import Hold
+from tests.support.api.queues import Curl
 from tests.support.api.statuses import scraped
 from tests.support.virtual_time import MemoryLoop
 
@@ -49,3 +51,36 @@ def test_the_list_has_the_queues_of_all_groups_in_pages(groups: Groups) -> None:
                 break
             query = f"&cursor={page['cursor']}"
         assert found == [(name, True) for name in names]
+
+
+def test_waits_and_running_jobs_follow_their_shard(groups: Groups) -> None:
+    curl = Curl(groups.home)
+    curl.put("running")
+    running = curl.take()
+    waiting = [curl.waiter(), curl.waiter(), Curl(groups.other).waiter()]
+    groups.move("g2")
+    curl.put(*"abc")
+    assert sorted(each.reply().json["job"]["id"] for each in waiting) == [*"abc"]
+    curl.do("POST /ack", receipt=running["receipt"], then=[{"put": {"key": "{k}/result", "value": ""}}])
+    assert curl.counts() == {"running": 3}
+
+
+def test_a_claim_is_not_repeated_if_the_shard_moves_before_the_answer(groups: Groups) -> None:
+    curl = Curl(groups.home)
+    curl.put("a", "b")
+    lease = curl.do("POST /v1/leases", ttl="1h", key=KEY)["lease"]
+    with Hold(groups.home, groups.home.service, "propose", when_done=True) as hold:
+        sent = curl.once("key").send("POST /take", lease=lease)
+        hold.wait()
+        groups.move("g2")
+    assert (sent.reply().json["job"]["id"], curl.counts()) == ("a", {"waiting": 1, "running": 1})
+
+
+def test_writes_and_leases_must_be_in_the_shard_of_the_queue(groups: Groups) -> None:
+    curl, elsewhere = Curl(groups.other), [{"put": {"key": "elsewhere", "value": ""}}]
+    curl.put("a", "b")
+    lease = curl.do("POST /v1/leases", ttl="1h", key="elsewhere")["lease"]
+    assert curl.refusal("POST /jobs", value="", then=elsewhere) == "cross_shard"
+    assert curl.refusal("POST /ack", receipt=curl.take()["receipt"], then=elsewhere) == "cross_shard"
+    assert curl.refusal("POST /take", lease=lease) == "cross_shard"
+    assert curl.counts() == {"waiting": 1, "running": 1}

@@ -1,0 +1,103 @@
+"""The permissions on ``queues/{NAME}/*`` govern the routes of a queue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator
+from contextlib import closing
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from tests.support.api.accounts import ROOT_TOKEN, bearer
+from tests.support.api.hold import Hold
+from tests.support.api.node import RestNode
+from tests.support.api.queues import Curl
+from tests.support.virtual_time import MemoryLoop
+
+PREFIX = "queues/{k}/"
+
+
+@pytest.fixture
+def root(loop: MemoryLoop) -> Iterator[Curl]:
+    with closing(RestNode(loop, root_token=ROOT_TOKEN)) as node:
+        yield Curl(node, headers=tuple(bearer(ROOT_TOKEN)))
+
+
+def grant(root: Curl, name: str, actions: str) -> None:
+    root.do(f"PUT /v1/roles/{name}", permissions=[{"actions": actions.split(","), "prefix": PREFIX}])
+
+
+def user_with(root: Curl, actions: str, name: str = "ada") -> Curl:
+    grant(root, name, actions)
+    root.do(f"PUT /v1/users/{name}", roles=[name])
+    return replace(root, headers=tuple(bearer(root.do("POST /v1/tokens", user=name)["token"])))
+
+
+@pytest.mark.parametrize("actions", ["read", "write", "read,write"])
+def test_each_route_needs_its_permission_and_names_it(root: Curl, actions: str) -> None:
+    user = user_with(root, actions)
+    root.put(*"abcdef")
+    receipts = [{"receipt": root.take()["receipt"]} for _ in range(4)]
+    lease = root.do("POST /v1/leases", ttl="1h")["lease"]
+    requests: list[tuple[str, str, dict[str, Any]]] = [
+        *(("read", f"GET {path}", {}) for path in ("", "?wait=1s", "/jobs", "/jobs/a", "/jobs?lease=1")),
+        ("write", "POST /jobs", {"id": "new", "value": "", "priority": 1, "delay": "1s"}),
+        ("read,write", "POST /take", {"ttl": "1h"}),
+        ("read,write", "POST /ack", receipts.pop() | {"next": {"lease": lease}}),
+        *(("write", f"POST /{each}", receipts.pop()) for each in ("ack", "fail", "release")),
+        *(("write", route, {}) for route in ("DELETE /jobs/f", "POST /jobs/f/retry", "DELETE /jobs")),
+        *(("write", f"{method} /paused", {}) for method in ("PUT", "DELETE")),
+    ]
+    for needed, route, body in requests:
+        missing = user.ask(route, **body).json.get("permission")
+        assert missing == (None if needed in actions else f"{needed}:{PREFIX}*"), route
+        assert replace(user, name="other").refusal(route, **body) == "permission_denied"
+
+
+@pytest.mark.parametrize(
+    ("own", "permission"),
+    [
+        ({"then": [{"put": {"key": "secret", "value": ""}}]}, "write:secret"),
+        ({"then": [{"get": {"key": f"{PREFIX}ids/a"}}]}, f"read:{PREFIX}ids/a"),
+        ({"if": [{"key": f"{PREFIX}ids/a", "target": "exists"}]}, f"read:{PREFIX}ids/a"),
+    ],
+)
+def test_writes_and_conditions_are_the_callers(root: Curl, own: dict[str, Any], permission: str) -> None:
+    user = user_with(root, "write")
+    root.put("a")
+    assert user.ask("POST /ack", receipt=root.take()["receipt"], **own).json["permission"] == permission
+    assert user.ask("POST /jobs", value="", **own).json["permission"] == permission
+    assert root.counts() == {"running": 1}
+
+
+def test_a_worker_cannot_use_a_foreign_lease(root: Curl) -> None:
+    lease = root.do("PUT /v1/kv/secret?ttl=1h")["lease"]
+    root.put("a")
+    assert user_with(root, "read,write").refusal("POST /take", lease=lease) == "permission_denied"
+
+
+def test_a_permission_that_is_withdrawn_ends_a_wait(root: Curl) -> None:
+    user = user_with(root, "read,write")
+    waiting = [user.send("GET ?wait=1h"), user.waiter(), user.waiter()]
+    grant(root, "ada", "write")
+    assert [each.reply().status for each in waiting] == [403] * 3
+
+
+def test_permissions_are_checked_again_before_a_claim(root: Curl) -> None:
+    user = user_with(root, "read,write")
+    with Hold(root.node, root.node.service, "barrier") as hold:
+        sent = user.send("POST /take", ttl="1h")
+        hold.wait()
+        grant(root, "ada", "write")
+        root.put("a")
+    assert (sent.reply().status, root.counts()) == (403, {"waiting": 1})
+
+
+def test_an_anonymous_wait_gets_no_job_once_credentials_are_required(node: RestNode) -> None:
+    waiting = [Curl(node).waiter(), Curl(node).send("GET ?wait=1h")]
+    node.run(asyncio.sleep(0.1))
+    node.loop.call(node.service.database.accounts.set_root_tokens, [ROOT_TOKEN])
+    Curl(node, headers=tuple(bearer(ROOT_TOKEN))).put("a")
+    assert [each.reply().status for each in waiting] == [401, 401]
