@@ -18,7 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from math import inf
 from pathlib import Path
 from types import FrameType
@@ -43,6 +43,8 @@ TIMED_OUT = 124
 # A job that has used up its grace period has this time between SIGTERM and SIGKILL.
 _LAST_CHANCE_S = 1.0
 
+_ERROR_BYTES = 1024
+
 _WATCHDOG = (sys.executable, "-I", "-S", watchdog.__file__)
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 _OTHER_SIGNALS = (signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGUSR2, signal.SIGWINCH)
@@ -59,8 +61,12 @@ class Watchdog:
     def __init__(self, grace_s: float, margin_s: float) -> None:
         self._times = str(grace_s), str(margin_s)
         self._has_acted = False
-        self._pipe_reader, self._pipe_writer = os.pipe()
-        self._start()
+        with ExitStack() as pipes:
+            self._pipe_reader, self._pipe_writer = pipes.enter_context(_pipe())
+            self._errors_reader, self._errors_writer = pipes.enter_context(_pipe())
+            os.set_blocking(self._errors_reader, False)
+            self._start()
+            self._pipes = pipes.pop_all()
 
     def _start(self) -> None:
         self._process = start_own(
@@ -84,9 +90,16 @@ class Watchdog:
         """Run ``command`` in its own process group, which is watched from the beginning."""
         # NB: only this process sends deadlines. A deadline from the new process might overwrite a later one.
         self._input.write(_until_line(until_s))
-        fds = self._input.fileno(), self._pipe_reader
+        fds = self._input.fileno(), self._pipe_reader, self._errors_writer
         line = [*_WATCHDOG, "start", *map(str, fds), *command]
         return start_own(lambda: subprocess.Popen(line, env=env, stdin=stdin, process_group=0, pass_fds=fds))
+
+    def take_start_error(self) -> str | None:
+        """Return why the command couldn't be started, if so. An exit code may also be the command's own."""
+        try:
+            return os.read(self._errors_reader, _ERROR_BYTES).decode(errors="replace")
+        except BlockingIOError:
+            return None
 
     def tell(self, group: int, until_s: float) -> None:
         """Tell the watchdog to let ``group`` run until ``until_s``. Restarts the watchdog if it has ended."""
@@ -113,14 +126,23 @@ class Watchdog:
     def close(self) -> None:
         fcntl.fcntl(self._pipe_reader, fcntl.F_SETFL, 0)
         self._kill()
-        os.close(self._pipe_reader)
-        os.close(self._pipe_writer)
+        self._pipes.close()
 
     def _kill(self) -> None:
         self._process.kill()
         self._process.wait()
         self._input.close()
         self._output.close()
+
+
+@contextmanager
+def _pipe() -> Iterator[tuple[int, int]]:
+    reader, writer = os.pipe()
+    try:
+        yield reader, writer
+    finally:
+        os.close(reader)
+        os.close(writer)
 
 
 def _until_line(until_s: float) -> bytes:
@@ -146,6 +168,9 @@ class ProcessGroup:
     def was_lost(self) -> bool:
         """Return whether the watchdog has begun to stop the group, because its lease ends."""
         return self._watchdog.has_acted()
+
+    def take_start_error(self) -> str | None:
+        return self._watchdog.take_start_error()
 
     def poll(self) -> int | None:
         """Return the first process's exit code, or 128 plus the signal that killed it. None means it runs."""
@@ -207,6 +232,9 @@ class Child:
         # The exit code as a shell reports it, once the first process has exited.
         self.code: int | None = None
 
+        # Why the command couldn't be started. It is known together with ``code``.
+        self.start_error: str | None = None
+
         # Whether this process was told to stop.
         self.must_end = False
 
@@ -256,6 +284,7 @@ class Child:
                 self._enforce_limits()
             else:
                 self.code = TIMED_OUT if self.timed_out else code
+                self.start_error = self._group.take_start_error()
                 self._stop_the_rest()
         if time.monotonic() >= self._kill_at_s:
             self._group.signal_all(signal.SIGKILL)

@@ -21,6 +21,7 @@ from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandNotStarted,
     CommandPrevented,
+    StartFailed,
     Supervision,
     begin_supervising,
     run_while_valid,
@@ -139,6 +140,8 @@ def run_while_held(
         except (KeyboardInterrupt, SystemExit):
             client.stop()
             raise
+        except StartFailed as error:
+            raise Failure(str(error)) from None
         except CommandNotStarted as prevented:
             failure: RaftkvError = LockLost(f"{target} was lost, so {prevented}: {lease.why_lost}")
         except CommandPrevented as prevented:

@@ -2,19 +2,22 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import sys
 import tempfile
+import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager, suppress
-from dataclasses import asdict
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import asdict, dataclass
 from datetime import datetime
+from functools import partial
 from itertools import islice
-from typing import Literal
+from typing import IO, Literal
 
 import click
 
-from raftkv import Client, DeadLetter, Job, JobInfo, JobLost, QueueStats
+from raftkv import Client, DeadLetter, Job, JobInfo, QueueStats, RaftkvError
 from raftkv.base.moments import parse_age, parse_moment
 from raftkv.base.queues import MAX_ATTEMPTS, MAX_PRIORITY, checked_id
 from raftkv.base.text import counted, rough_age
@@ -22,6 +25,7 @@ from raftkv.cli.client_log import warn, warnings_shown
 from raftkv.cli.coordination.supervision import (
     MIN_TTL_S,
     CommandPrevented,
+    StartFailed,
     Supervision,
     begin_supervising,
     run_job,
@@ -43,11 +47,15 @@ from raftkv.client.calls.queues import JobState
 from raftkv.client.encoding import field, key_bytes
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.recipes.job import checked_delay_s
+from raftkv.client.setbacks import backoff_s
 
 _COUNTS = ("waiting", "delayed", "running", "dead")
 _JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "error", "value")
 _PREVIEW_BYTES = 60
 _TIME_FORMS = "a time of today (09:20), or a date and time (2026-12-27T09:20)"
+
+# How often a worker that pauses checks whether it must stop.
+_CHECK_S = 0.05
 
 
 @contextmanager
@@ -63,6 +71,12 @@ def _name(ctx: click.Context, parameter: click.Parameter, value: str | None) -> 
         with _as_usage_error():
             prefix_of("queues", value)
     return value
+
+
+def _names(ctx: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> tuple[str, ...]:
+    for each in values:
+        _name(ctx, parameter, each)
+    return values
 
 
 def _id(ctx: click.Context, parameter: click.Parameter, value: str | None) -> str | None:
@@ -281,6 +295,19 @@ def cancel(name: str, ids: Sequence[str], client: Client, output: str) -> None:
 @name_argument
 @click.argument("command", nargs=-1, required=True, type=click.UNPROCESSED)
 @click.option(
+    "--also",
+    "others",
+    cls=CommandLineOption,
+    callback=_names,
+    multiple=True,
+    metavar="NAME",
+    help="Also work on this queue. The queues take turns. Can be repeated.",
+)
+@click.option("--until-empty", is_flag=True, help="Exit as soon as no job is due.")
+@click.option(
+    "--max-jobs", type=click.IntRange(1, 10**18), metavar="N", help="Exit after N attempts of jobs."
+)
+@click.option(
     "--max-attempts",
     type=click.IntRange(1, MAX_ATTEMPTS),
     default=5,
@@ -301,6 +328,9 @@ def work(
     *,
     name: str,
     command: tuple[str, ...],
+    others: tuple[str, ...],
+    until_empty: bool,
+    max_jobs: int | None,
     max_attempts: int,
     backoff: float,
     ttl_s: float,
@@ -311,7 +341,10 @@ def work(
     """Run COMMAND for each job of the queue NAME, one at a time.
 
     COMMAND reads the job from standard input. If it exits with 0, the job is done. Otherwise, it is retried.
-    Its environment has RAFTKV_JOB_ID, RAFTKV_JOB_ATTEMPT and RAFTKV_FENCING_TOKEN.
+    Its environment has RAFTKV_JOB_QUEUE, RAFTKV_JOB_ID, RAFTKV_JOB_ATTEMPT and RAFTKV_FENCING_TOKEN.
+
+    If COMMAND can't be started, the job returns to the queue, and the attempt doesn't count. The worker tries
+    again after a pause. With --until-empty or --max-jobs, it exits with 1 instead.
 
     After SIGTERM, the current job may finish within --grace, and this process exits with 0.
     """
@@ -319,26 +352,98 @@ def work(
         raise Failure(f"there is no command {command[0]!r}, so every job would fail. No job was taken")
     ttl_s = max(MIN_TTL_S, ttl_s)
 
-    def run(job: Job) -> None:
+    # Without retries, a change of the cluster's leader during an acknowledgement would repeat the job.
+    with warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as worker:
+        begin_supervising(worker.stop)
+        runner = _Runner(worker, command, supervision, ttl_s, gives_up=until_empty or max_jobs is not None)
+        functions = {
+            worker.queue(each, ttl=ttl_s, max_attempts=max_attempts, backoff=backoff): partial(
+                runner.run, each
+            )
+            for each in dict.fromkeys((name, *others))
+        }
+        worker.work(functions, grace=None, until_empty=until_empty, max_jobs=max_jobs)
+    if runner.failure is not None:
+        raise runner.failure
+
+
+@dataclass
+class _Runner:
+    """Runs a command for each job. If it ``gives_up``, a failed start stops the worker with a ``failure``."""
+
+    worker: Client
+    command: tuple[str, ...]
+    supervision: Supervision
+    ttl_s: float
+    gives_up: bool
+    failure: Failure | None = None
+    _failed_starts: int = 0
+
+    def run(self, queue_name: str, job: Job) -> None:
         variables = {
+            "RAFTKV_JOB_QUEUE": queue_name,
             "RAFTKV_JOB_ID": job.id,
             "RAFTKV_JOB_ATTEMPT": str(job.attempt),
             "RAFTKV_FENCING_TOKEN": str(job.fencing_token),
         }
-        with tempfile.TemporaryFile() as stdin:
-            stdin.write(job.value)
-            stdin.seek(0)
-            try:
-                run_job(job, command, variables, supervision, ttl_s=ttl_s, on_stop=worker.stop, stdin=stdin)
-            except CommandPrevented as prevented:
-                warn(f"{job!r} returns to the queue: {prevented}")
-                with suppress(JobLost):
-                    job.release()
+        failed_starts, self._failed_starts = self._failed_starts, 0
+        try:
+            with self._input_of(job) as stdin:
+                run_job(
+                    job,
+                    self.command,
+                    variables,
+                    self.supervision,
+                    ttl_s=self.ttl_s,
+                    on_stop=self.worker.stop,
+                    stdin=stdin,
+                )
+        except CommandPrevented as prevented:
+            _give_back(job, prevented)
+        except StartFailed as error:
+            self._failed_starts = failed_starts + 1
+            _give_back(job, error)
+            self._pause_or_give_up(error)
 
-    # Without retries, a change of the cluster's leader during an acknowledgement would repeat the job.
-    with warnings_shown(), connect(client.endpoints, client.timeout_s, idempotent=True) as worker:
-        begin_supervising(worker.stop)
-        worker.queue(name, ttl=ttl_s, max_attempts=max_attempts, backoff=backoff).work(run, grace=None)
+    @contextmanager
+    def _input_of(self, job: Job) -> Iterator[IO[bytes]]:
+        """Yield a file with the job's value. Unlike a pipe, it is complete even if this process dies."""
+        with ExitStack() as stack:
+            try:
+                file = stack.enter_context(_file_in_memory())
+                rest = memoryview(job.value)
+                while rest:
+                    rest = rest[file.write(rest) :]
+                file.seek(0)
+            except OSError as error:
+                raise StartFailed(self.command, f"its input can't be prepared: {error}") from None
+            yield file
+
+    def _pause_or_give_up(self, error: StartFailed) -> None:
+        if self.gives_up:
+            self.failure = Failure(f"{error}. The attempt doesn't count")
+            self.worker.stop()
+            return
+        pause_s = backoff_s(self._failed_starts)
+        warn(f"The attempt doesn't count. This worker takes its next job in {pause_s:.0f} s")
+        until_s = time.monotonic() + pause_s
+        while time.monotonic() < until_s and not self.worker.stopping:
+            time.sleep(_CHECK_S)
+
+
+def _file_in_memory() -> IO[bytes]:
+    """Return an unbuffered file without a name. Only systems without ``memfd_create`` need a disk for it."""
+    if hasattr(os, "memfd_create"):
+        return os.fdopen(os.memfd_create("job"), "w+b", buffering=0)
+    return tempfile.TemporaryFile(buffering=0)
+
+
+def _give_back(job: Job, why: Exception) -> None:
+    warn(f"{job!r} returns to the queue: {why}")
+
+    # If the cluster doesn't answer, the client releases the job later.
+    with suppress(RaftkvError):
+        job.release()
 
 
 def _for_each(ids: Sequence[str], act: Callable[[str], bool], done: str, why_not: str, output: str) -> None:
@@ -361,9 +466,9 @@ def _job_document(job: JobInfo) -> dict[str, object]:
 
 
 def _job_row(job: JobInfo, value: bytes) -> list[str]:
-    time = "" if job.time is None else job.time.isoformat(timespec="seconds")
+    when = "" if job.time is None else job.time.isoformat(timespec="seconds")
     numbers = str(job.priority), str(job.attempts)
-    return [_cell(job.id), job.state, *numbers, time, _cell(job.error), printable(value)]
+    return [_cell(job.id), job.state, *numbers, when, _cell(job.error), printable(value)]
 
 
 def _document(letter: DeadLetter) -> dict[str, object]:
@@ -376,9 +481,9 @@ def _document(letter: DeadLetter) -> dict[str, object]:
 
 
 def _row(letter: DeadLetter) -> list[str]:
-    time = "" if letter.time is None else letter.time.isoformat()
+    when = "" if letter.time is None else letter.time.isoformat()
     value = printable(letter.value[:_PREVIEW_BYTES])
-    return [_cell(letter.id), time, str(letter.attempts), _cell(letter.error), value]
+    return [_cell(letter.id), when, str(letter.attempts), _cell(letter.error), value]
 
 
 def _cell(text: str) -> str:

@@ -6,6 +6,7 @@ import functools
 import signal
 import time
 from collections.abc import Callable, Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass
 from math import inf
 from typing import IO, TYPE_CHECKING, Any, Protocol
@@ -97,6 +98,13 @@ class CommandFailed(Exception):
         return str(self)
 
 
+class StartFailed(CommandFailed):
+    """The system couldn't start a command, as for a missing file or a lack of memory."""
+
+    def __init__(self, command: tuple[str, ...], why: object) -> None:
+        super().__init__(f"can't start {command[0]}: {why}")
+
+
 def run_while_valid(
     lease: Leased,
     command: tuple[str, ...],
@@ -109,7 +117,8 @@ def run_while_valid(
 ) -> Child:
     """Run ``command`` until its process group is gone.
 
-    See ``child`` for the arguments. Raises ``CommandPrevented`` if the lease has ended, or was about to.
+    See ``child`` for the arguments. Raises ``CommandPrevented`` if the lease has ended, or was about to,
+    and ``StartFailed`` if no process can be created.
     """
     from raftkv.cli.coordination.child import GRACE_SHARE, POLL_S, child  # noqa: PLC0415 - it needs Unix
 
@@ -118,7 +127,7 @@ def run_while_valid(
         if lease.lost or (on_stop is not None and has_seen_sigterm(signal.getsignal(signal.SIGTERM))):
             raise CommandNotStarted("the command was not started")
         time.sleep(POLL_S)
-    with child(
+    starting = child(
         command,
         variables,
         grace_s=supervision.grace_s,
@@ -126,7 +135,12 @@ def run_while_valid(
         lease=(ttl_s, lease.valid_until),
         on_stop=on_stop,
         stdin=stdin,
-    ) as running:
+    )
+    with ExitStack() as stack:
+        try:
+            running = stack.enter_context(starting)
+        except OSError as error:
+            raise StartFailed(command, error) from None
         while running.wait(POLL_S) is None:
             running.may_run_until(lease.valid_until)
         if running.was_lost or lease.lost:
@@ -150,6 +164,8 @@ def run_job(
     period. Raises ``CommandFailed``, or ``CommandPrevented`` if the lease or the stop has ended the command.
     """
     ended = run_while_valid(lease, command, variables, supervision, ttl_s=ttl_s, on_stop=on_stop, stdin=stdin)
+    if ended.start_error is not None:
+        raise StartFailed(command, ended.start_error)
     if ended.timed_out:
         raise CommandFailed(f"time limit of {supervision.time_limit_s:g} s exceeded")
 

@@ -11,9 +11,10 @@ is gone. All get a SIGKILL ``MARGIN_S`` before that time. The end of the input m
 now: it gets a SIGTERM in the same way, and a SIGKILL at most ``GRACE_S`` later. Before either signal, a line
 is written to standard output. The process exits when the group is gone.
 
-``watchdog.py start FD PIPE COMMAND...`` runs in its own process group. It writes that group to the watchdog's
-input ``FD``, and then becomes COMMAND. So the command is watched from its first moment. On Linux, the kernel
-kills the group when the file descriptor ``PIPE`` has no writer any more: see ``child.Watchdog``.
+``watchdog.py start FD PIPE ERRORS COMMAND...`` runs in its own process group. It writes that group to the
+watchdog's input ``FD``, and then becomes COMMAND. So the command is watched from its first moment. If it
+can't become COMMAND, it writes why to the file descriptor ``ERRORS``. On Linux, the kernel kills the group
+when the file descriptor ``PIPE`` has no writer any more: see ``child.Watchdog``.
 """
 
 import fcntl
@@ -124,7 +125,8 @@ def kill_group_when_closed(pipe: int) -> None:
     os.close(pipe)
 
 
-def start(watched_by: int, command: list[str]) -> None:
+def start(watched_by: int, errors: int, command: list[str]) -> None:
+    os.set_inheritable(errors, False)
     os.set_inheritable(watched_by, False)
     os.write(watched_by, f"group {os.getpid()}\n".encode())
 
@@ -134,14 +136,16 @@ def start(watched_by: int, command: list[str]) -> None:
     try:
         os.execvp(command[0], command)  # noqa: S606 - the command that the user gave, without a shell
     except OSError as error:
-        os.write(2, f"Error: {command[0]}: {(error.strerror or str(error)).lower()}\n".encode())
+        why = (error.strerror or str(error)).lower()
+        os.write(errors, why.encode())
+        os.write(2, f"Error: {command[0]}: {why}\n".encode())
         sys.exit(NOT_FOUND if isinstance(error, FileNotFoundError) else NOT_EXECUTABLE)
 
 
 if __name__ == "__main__":
     if sys.argv[1] == "start":
         kill_group_when_closed(int(sys.argv[3]))
-        start(int(sys.argv[2]), sys.argv[4:])
+        start(int(sys.argv[2]), int(sys.argv[4]), sys.argv[5:])
     for ignored in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
         signal.signal(ignored, signal.SIG_IGN)
     watch(float(sys.argv[2]), float(sys.argv[3]))

@@ -101,12 +101,16 @@ class FakeGroup:
     stopped_at_s: float | None = None
     killed_by: int = 0
     is_lost: bool = False
+    start_error: str | None = None
 
     def may_run_until(self, until_s: float) -> None:
         self.until_s = until_s
 
     def was_lost(self) -> bool:
         return self.is_lost
+
+    def take_start_error(self) -> str | None:
+        return self.start_error
 
     def poll(self) -> int | None:
         left_s = self.until_s - time.monotonic()

@@ -14,7 +14,7 @@ from unittest.mock import AsyncMock, Mock
 import pytest
 from click.testing import Result
 
-from raftkv import Client, Queue, RunRecord
+from raftkv import Client, Job, Queue, RunRecord
 from raftkv.cli.coordination.child import child
 from raftkv.client.runtime.releasing import RELEASE_S
 from raftkv.errors import NoQuorum, PermissionDenied, RaftkvError, Unauthenticated
@@ -184,10 +184,41 @@ def test_a_stop_just_before_the_start_begins_the_grace_period(
     assert (result.exit_code, len(node.service.machine.leases)) == (code, 0)
 
 
+def work_on_jobs(monkeypatch: pytest.MonkeyPatch, count: int) -> None:
+    """Let ``Client.work`` call its function for so many jobs outside of the loop, where that can block."""
+
+    def work(client: Client, functions: dict[Queue, Callable[[Job], None]], **options: object) -> None:
+        ((queue, function),) = functions.items()
+        for _ in range(count):
+            function(queue.get())
+
+    monkeypatch.setattr(Client, "work", work)
+
+
+def test_a_worker_that_cannot_create_processes_pauses_longer_and_uses_no_attempt(
+    node: RestNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tried_s = []
+
+    def start(*arguments: object) -> None:
+        tried_s.append(time.monotonic())
+        raise OSError("too many processes")
+
+    work_on_jobs(monkeypatch, 4)
+    monkeypatch.setattr("raftkv.cli.coordination.child.started", start)
+    run(node, "queue", "put", "mail", "hello")
+    result = run(node, "queue", "work", "mail", "--max-attempts", "1", "--ttl", "1h", "--", "true")
+    assert result.stderr.count("can't start true: too many processes") == 4
+    pauses_s = [later - earlier for earlier, later in pairwise(tried_s)]
+    assert all(pause_s >= least_s for pause_s, least_s in zip(pauses_s, (0.75, 1.5, 3), strict=True))
+    with Client(node.url, learn=False) as client, client.queue("mail").get() as job:
+        assert job.attempt == 1
+
+
 def test_a_job_that_is_claimed_at_a_stop_returns_without_using_an_attempt(
     node: RestNode, children: FakeChildren, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(Queue, "work", lambda queue, function, grace: function(queue.get()))
+    work_on_jobs(monkeypatch, 1)
     stop_before_the_start(children, monkeypatch)
     run(node, "queue", "put", "mail", "hello")
     assert run(node, "queue", "work", "mail", "--grace", "3s", "--", "true").exit_code == 0

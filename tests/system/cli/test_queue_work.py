@@ -1,0 +1,78 @@
+"""``raftkv queue work``, with real commands."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from raftkv import Client
+from tests.support.api.node import RestNode
+from tests.support.cli.run_commands import run, started
+from tests.support.waiting import DEADLINE_S
+
+WORK = ("queue", "work", "mail", "--ttl", "1h", "--max-attempts", "1")
+
+
+@pytest.fixture
+def client(node: RestNode) -> Iterator[Client]:
+    with Client(node.url, learn=False, timeout=DEADLINE_S) as client:
+        yield client
+
+
+@pytest.fixture
+def broken(tmp_path: Path) -> Path:
+    """An executable script whose interpreter is missing."""
+    script = tmp_path / "send"
+    script.write_text(f"#!{tmp_path}/interpreter\ncat\n")
+    script.chmod(0o755)
+    return script
+
+
+def test_queues_take_turns_until_the_worker_ends(
+    node: RestNode, client: Client, capfd: pytest.CaptureFixture[str]
+) -> None:
+    client.queue("mail").put_many(["a", "b", "c"])
+    client.queue("sms").put("d")
+    command = ("--also", "sms", "--", "sh", "-c", 'echo "$RAFTKV_JOB_QUEUE-$(cat)"')
+    assert run(node, *WORK, "--max-jobs", "2", *command).exit_code == 0
+    assert sorted(capfd.readouterr().out.split()) == ["mail-a", "sms-d"]
+    assert run(node, *WORK, "--until-empty", *command).exit_code == 0
+    assert (capfd.readouterr().out.split(), client.queues()) == (["mail-b", "mail-c"], {})
+
+
+@pytest.mark.skipif(not hasattr(os, "memfd_create"), reason="the system has no files in memory")
+def test_a_worker_needs_no_writable_directory(
+    node: RestNode, client: Client, capfd: pytest.CaptureFixture[str], tmp_path: Path
+) -> None:
+    client.queue("mail").put("hello")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(tempfile, "tempdir", str(tmp_path / "missing"))
+        assert run(node, *WORK, "--until-empty", "--", "cat").exit_code == 0
+    assert capfd.readouterr().out == "hello"
+
+
+def test_only_a_command_that_was_started_uses_an_attempt(
+    node: RestNode, client: Client, broken: Path
+) -> None:
+    queue = client.queue("mail")
+    queue.put("hello")
+    result = run(node, *WORK, "--until-empty", "--", str(broken))
+    assert result.exit_code == 1
+    assert f"can't start {broken}: no such file or directory" in result.stderr
+    assert [(each.state, each.attempts) for each in queue.jobs()] == [("waiting", 0)]
+    assert run(node, *WORK, "--until-empty", "--", "sh", "-c", "exit 127").exit_code == 0
+    assert [each.error for each in queue.dead_letters()] == ["exit code 127"]
+
+
+def test_a_worker_goes_on_when_its_command_is_repaired(node: RestNode, client: Client, broken: Path) -> None:
+    client.queue("mail").put("hello\n")
+    with started(node, *WORK, "--", str(broken)) as worker:
+        assert any(b"returns to the queue: can't start" in line for line in worker.stderr)
+        broken.with_name("interpreter").symlink_to("/bin/sh")
+        assert worker.stdout.readline() == b"hello\n"
+        worker.terminate()
+        assert worker.wait(DEADLINE_S) == 0
