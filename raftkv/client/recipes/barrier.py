@@ -23,6 +23,7 @@ from raftkv.client.encoding import whole_number
 from raftkv.client.errors import BarrierBroken
 from raftkv.client.operations import Delete, ModRevision, Operation, Put, Txn
 from raftkv.client.recipes.base import RecipeCalls, prefix_of
+from raftkv.client.recipes.permissions import ALL_ACTIONS, needing
 from raftkv.client.recipes.view import AsyncView
 from raftkv.client.results import Item
 from raftkv.client.runtime.interface import Runtime
@@ -124,7 +125,8 @@ class AsyncBarrier:
             raise RuntimeError(f"this object already waits at {self}: use one object for each task")
         self._is_waiting = True
         try:
-            number = await self._pass(timeout_s)
+            with needing(ALL_ACTIONS, self._prefix):
+                number = await self._pass(timeout_s)
             if not self._in_block:
                 await self._leave()
         except BaseException:

@@ -20,6 +20,7 @@ from raftkv.client.logs import logger
 from raftkv.client.native import native_lock
 from raftkv.client.recipes.changing_mapping import ChangingMapping
 from raftkv.client.recipes.life_cycle import Activity, LifeCycle, Stopped, seconds_of_limit
+from raftkv.client.recipes.permissions import needing
 from raftkv.client.recipes.view_cache import ViewCache, ViewState
 from raftkv.client.results import Event, Item, Page
 from raftkv.client.runtime.background import Background
@@ -358,8 +359,9 @@ class AsyncView(Background, ChangingMapping):
         """Returns the state to start from, and the watch that continues it, if the cluster is available."""
         state = None
         try:
-            state = await self._read(timeout)
-            return state, await self._watch_after(state.revision, timeout)
+            with needing("read,watch", self._prefix):
+                state = await self._read(timeout)
+                return state, await self._watch_after(state.revision, timeout)
         except RaftkvError as error:
             # An inherited view has started in the parent process, so it outlasts every error.
             if state is not None and (is_temporary(error) or self._is_inherited):

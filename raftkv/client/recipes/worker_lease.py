@@ -17,6 +17,7 @@ from math import inf
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.calls.queues import QueueCalls
 from raftkv.client.forks import SNAPSHOT_S
+from raftkv.client.recipes.permissions import needing
 from raftkv.client.runtime.interface import Pause, Runtime, Signal, Task
 from raftkv.errors import JobLost, RaftkvError
 
@@ -178,7 +179,8 @@ class WorkerLeases:
 
     async def _grant(self) -> None:
         kept = AsyncKeptLease(self.runtime, self.leases, self._ttl_s, self.calls.prefix)
-        await kept.start()
+        with needing("read,write", self.calls.prefix):
+            await kept.start()
         lease = WorkerLease(self, kept)
         lease.start_checking()
 

@@ -12,6 +12,7 @@ Rules:
 
 from __future__ import annotations
 
+import re
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Mapping
 from enum import StrEnum
@@ -33,6 +34,9 @@ class Action(StrEnum):
 
 
 KEY_ACTIONS = (Action.READ, Action.WRITE, Action.WATCH)
+
+# The keys of each recipe begin like this.
+_RECIPE = re.compile(rb"(?:barriers|partitions|queues|rate-limiters|schedules)/\{[^{}]+\}/")
 
 
 class Permission(NamedTuple):
@@ -168,6 +172,16 @@ def selection_of(start: bytes, end: bytes | None) -> dict[str, bytes]:
     if end is None:
         return {"start" if first else "prefix": first}
     return {"start": first, "end": client_key(end)}
+
+
+def permission_to_grant(actions: Iterable[Action], start: bytes, end: bytes | None) -> str:
+    """Like ``permission_text``, but names all keys of a recipe instead of those that one request uses."""
+    governing = governing_keys(start, end)
+    if governing is not None and (recipe := _RECIPE.match(governing[0])) is not None:
+        after = prefix_end(recipe[0]) or b""
+        if governing[1] is not None and governing[1] <= after:
+            return permission_text(actions, recipe[0], after)
+    return permission_text(actions, start, end)
 
 
 def permission_text(actions: Iterable[Action], start: bytes = FIRST_KEY, end: bytes | None = None) -> str:

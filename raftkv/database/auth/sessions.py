@@ -16,7 +16,7 @@ from time import time
 from raftkv.database.auth.account_rows import TOKEN_ID, is_name
 from raftkv.database.auth.accounts import ROOT, Accounts
 from raftkv.database.auth.passwords import PasswordChecks, Source
-from raftkv.database.auth.permissions import ADMINISTRATOR, NOTHING, Access, Action, permission_text
+from raftkv.database.auth.permissions import ADMINISTRATOR, NOTHING, Access, Action, permission_to_grant
 from raftkv.database.auth.usage import Usage
 from raftkv.errors import PermissionDenied, Unauthenticated
 
@@ -88,12 +88,12 @@ class Session:
         if self._version != self._accounts.version or self.expires_s <= time():
             self._renew()
         if not self._access.permits_key(action, key):
-            raise self.denied(permission_text([action], key, key + b"\0"))
+            raise self.denied(permission_to_grant([action], key, key + b"\0"))
 
     def require(self, action: Action, start: bytes, end: bytes | None) -> None:
         """Requires ``action`` on all keys from ``start`` to before ``end`` (None: to the last)."""
         if not self.access.permits(action, start, end):
-            raise self.denied(permission_text([action], start, end))
+            raise self.denied(permission_to_grant([action], start, end))
 
     def require_any(self, action: Action) -> None:
         """Requires ``action`` on at least one key."""

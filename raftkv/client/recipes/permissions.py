@@ -1,0 +1,24 @@
+"""Makes a refusal name all that a recipe needs. A node only knows what one request lacks."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raftkv.client.encoding import Key, key_bytes
+from raftkv.errors import PermissionDenied
+
+ALL_ACTIONS = "read,write,watch"
+
+
+@contextmanager
+def needing(actions: str, prefix: Key) -> Iterator[None]:
+    """Lets a ``PermissionDenied`` of the block name ``actions`` on the keys with ``prefix``."""
+    try:
+        yield
+    except PermissionDenied as error:
+        if lacking := error.extra.get("permission"):
+            keys = key_bytes(prefix).decode(errors="backslashreplace")
+            permission = error.extra["permission"] = f"{actions}:{keys}*"
+            error.detail = error.detail.replace(f"permission {lacking}", f"permission {permission}")
+        raise
