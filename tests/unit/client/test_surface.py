@@ -21,7 +21,7 @@ NAMES = [name.removeprefix("Async") for name in raftkv.__all__ if name.startswit
 # These have no ``timeout``, although they are coroutines.
 WITHOUT_TIMEOUT = {
     # The main loops don't end.
-    *("Client.run_as_leader", "Client.schedule", "Queue.work", "Partitions.changes"),
+    *("Client.run_as_leader", "Client.schedule", "Client.work", "Queue.work", "Partitions.changes"),
     # These wait for their ``pause``.
     *("Partitions.round", "Partitions.rounds"),
     # These send no request.
