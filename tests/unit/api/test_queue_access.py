@@ -60,8 +60,8 @@ def test_each_route_needs_its_permission_and_names_it(root: Curl, actions: str) 
     ("own", "permission"),
     [
         ({"then": [{"put": {"key": "secret", "value": ""}}]}, "write:secret"),
-        ({"then": [{"get": {"key": f"{PREFIX}ids/a"}}]}, f"read:{PREFIX}ids/a"),
-        ({"if": [{"key": f"{PREFIX}ids/a", "target": "exists"}]}, f"read:{PREFIX}ids/a"),
+        ({"then": [{"get": {"key": f"{PREFIX}ids/a"}}]}, f"read:{PREFIX}*"),
+        ({"if": [{"key": f"{PREFIX}ids/a", "target": "exists"}]}, f"read:{PREFIX}*"),
     ],
 )
 def test_writes_and_conditions_are_the_callers(root: Curl, own: dict[str, Any], permission: str) -> None:
