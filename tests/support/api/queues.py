@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import json
 from dataclasses import dataclass, replace
 from typing import Any
@@ -10,6 +9,7 @@ from typing import Any
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.groups import JSON, Sent
 from tests.support.api.node import RestNode
+from tests.support.virtual_time import advance
 
 
 @dataclass(frozen=True)
@@ -55,7 +55,7 @@ class Curl:
     def waiter(self, wait: str = "1h") -> Sent:
         """Send a request for a job, and let it begin to wait."""
         sent = self.send(f"POST /take?wait={wait}", ttl="1h")
-        self.node.run(asyncio.sleep(0.01))
+        self.node.run(advance(10))
         return sent
 
     def work_off(self) -> list[str]:
