@@ -1,1 +1,1 @@
-"""Runs in which many tasks share a real client and its WebSockets (docs/internals/simulator.md)."""
+"""Runs with real clients: tasks that share their WebSockets, and queues (docs/internals/simulator.md)."""

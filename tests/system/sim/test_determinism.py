@@ -11,6 +11,7 @@ import pytest
 
 from raftkv.sim import play
 from tests.support.waiting import DEADLINE_S
+from tools.shared_client import queue_run
 from tools.shared_client import run as shared_clients
 
 # These are the arguments of ``play``: the seed, its faults, the consensus, the groups, and the history.
@@ -25,8 +26,9 @@ RUNS = (
 SHARED = 3
 DIGESTS = f"""
 from raftkv.sim import play
-from tools.shared_client import run as shared_clients
-print([play(*run).digest for run in {RUNS}] + [shared_clients.play({SHARED}).digest])
+from tools.shared_client import queue_run, run as shared_clients
+digests = [play(*run).digest for run in {RUNS}]
+print(digests + [each.play({SHARED}).digest for each in (shared_clients, queue_run)])
 """
 
 
@@ -42,6 +44,8 @@ def test_a_seed_gives_the_same_trace_in_any_process() -> None:
         check=True,
         timeout=DEADLINE_S,
     )
-    own = [play(*run).digest for run in RUNS] + [shared_clients.play(SHARED).digest]
+    own = [play(*run).digest for run in RUNS] + [
+        each.play(SHARED).digest for each in (shared_clients, queue_run)
+    ]
     assert done.stdout == f"{own}\n"
     assert len(set(own)) == len(own)

@@ -11,7 +11,7 @@ import pytest
 
 from raftkv.consensus.log import Log
 from raftkv.sim.report import Report
-from tools.mutants import calls, history, refusals
+from tools.mutants import calls, history, queues, refusals
 from tools.mutants.mutant import Catch, Mutant, find_seed
 from tools.mutants.search import SEEDS_FILE, search, with_seeds
 from tools.mutants.seeds import SEEDS
@@ -21,7 +21,7 @@ WITHIN_SEEDS = 60
 # Several mutants may have the same scenario. One of them is enough to play it.
 SCENARIOS = {each.scenario: each.name for each in MUTANTS if each.scenario}
 
-SLOW_SCENARIOS = (*history.ALL, *calls.ALL, *refusals.ALL)
+SLOW_SCENARIOS = (*history.ALL, *calls.ALL, *queues.ALL, *refusals.ALL)
 QUICK = (
     "vote not persisted",
     "two votes in a term",

@@ -1,0 +1,234 @@
+"""Runs one seed in which real clients put and work on jobs, while nodes and workers fail and shards move.
+
+1. Jobs arrive during all kinds of faults.
+2. After the faults, all jobs must end.
+3. Pauses race with claims.
+4. One node hangs, and must not delay a job for long.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
+from functools import partial
+from random import Random
+from unittest.mock import patch
+
+from raftkv import AsyncClient
+from raftkv.client.recipes import life_cycle
+from raftkv.consensus.types import InvariantBroken
+from raftkv.sim.history.plan import HistoryPlan
+from raftkv.sim.report import Report, report
+from raftkv.sim.world.internals import discard_coroutines
+from raftkv.sim.world.sockets import Proxy, SocketFaults
+from tools.shared_client.queue_model import LONGEST_DELAY_S, QueueModel
+from tools.shared_client.queue_users import QUEUES, Producer, WorkerProcess
+from tools.shared_client.store import PREFIX, StoreRun
+
+PROBES = (
+    "job acknowledged",
+    "job dead",
+    "job cancelled",
+    "job overtakes an older one",
+    "job never reached its worker",
+    "acknowledgement of a lost job refused",
+    "queue paused and resumed",
+    "worker killed with a job",
+    "worker stopped with a job",
+    "job delivered while a node hangs",
+    "rolling restart completed",
+    "shard moved under shared clients",
+)
+
+_FAULTS = ("power_cut", "kill", "mass_power_cut", "transfer", "pause", "isolate", "snapshot")
+_SOCKET_FAULTS = SocketFaults(lost=0.02, late=0.03, delayed=0.15)
+
+# Jobs arrive in bursts, so that some wait for workers, and workers wait in between.
+_BURSTS, _BURST_S, _PUTS = 8, 1.5, 6
+
+# Each worker has these queues, and this concurrency. 0 means that it calls ``get``.
+_WORKERS = {
+    "w1": (("mail",), 1),
+    "w2": (("images",), 2),
+    "w3": (tuple(QUEUES), 2),
+    "w4": (tuple(QUEUES), 0),
+}
+_LONGEST_PAUSE_MS = 4_000.0
+
+# After the faults, all jobs end within this time. One that kills its workers takes a TTL for each attempt.
+_DRAINING_S = 90.0
+_POLL_S = 0.25
+
+# A put outlasts a node that hangs within this time.
+_PATIENCE_S = 30.0
+
+# So many pauses follow a put within this time, which is about that of a commit.
+_RACES, _RACE_S = 6, 0.01
+
+# After this time, all pauses have ended, and all workers wait.
+_SETTLING_S = 5.0
+
+
+def play(seed: int) -> Report:
+    """Runs one seed."""
+    return report(QueueRun(seed))
+
+
+class QueueRun(StoreRun):
+    prefixes = (PREFIX, "queues/")
+
+    def __init__(self, seed: int) -> None:
+        random = Random(f"queues of {seed}")
+        kinds = random.sample(_FAULTS, random.randint(0, 2)) + ["rolling_restart"] * (seed % 3 != 2)
+        plan = HistoryPlan(
+            duration_ms=(_BURSTS * _BURST_S + 4) * 1000,
+            archives=(0,),
+            snapshot_bytes=(0, 100_000),
+            faults=tuple((kind, 0.1) for kind in kinds),
+            joins=seed % 4 >= 2,
+        )
+        super().__init__(seed, plan)
+        self._queues = QueueModel(self.world)
+        self._workers: list[WorkerProcess] = []
+        self._observe(self._queues.note_changes)
+
+    def play(self) -> None:
+        # The workers must not handle the signals of the real process.
+        with patch.object(life_cycle, "stopping_on_sigterm", lambda *_: nullcontext()):
+            try:
+                super().play()
+            finally:
+                for worker in self._workers:
+                    worker.loop.kill()
+                discard_coroutines()
+
+    async def story(self) -> None:
+        if self.plan.joins:
+            await self.operators.join()
+        token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
+
+        # In one of five seeds, the workers have no WebSockets.
+        if self.seed % 5 == 4:
+            self.clusters.sockets.proxy = Proxy(_WORKERS, 60_000.0, "closes", passes_upgrade=False)
+        connect = partial(self._connect, token)
+        for name, (queues, concurrency) in _WORKERS.items():
+            worker = WorkerProcess(
+                name, connect, self._queues, self.clusters, queues=queues, concurrency=concurrency
+            )
+            worker.start()
+            self._workers.append(worker)
+        client = connect()
+        producer = Producer(client, self._queues, self.clusters)
+        await self._work_with_faults(producer)
+        self._heal()
+        await self._drain(client)
+        await self._race_with_pauses(producer)
+        await self._hang_a_node(producer, client)
+        await self._drain(client)
+        await self._until_served(partial(self._check_rest, client))
+        await client.close()
+
+    # -- the faults ----------------------------------------------------------------------------------------
+
+    async def _work_with_faults(self, producer: Producer) -> None:
+        random, start_task = self.world.random, self.clusters.start_task
+        self.clusters.sockets.faults = _SOCKET_FAULTS
+        mover = start_task(self._move_shards([f"{{{name}}}".encode() for name in QUEUES], _BURST_S))
+        tasks: list[asyncio.Task[None]] = []
+        pausing = None
+        for _ in range(_BURSTS):
+            steps = [*[producer.put] * _PUTS, producer.cancel, self._strike, self._disturb]
+            tasks += [start_task(_after(random.expovariate(1 / 0.1), step)) for step in steps]
+
+            # The model has only one operator who pauses queues.
+            if (pausing is None or pausing.done()) and random.random() < 0.5:
+                pause = partial(producer.pause, random.choice(tuple(QUEUES)), random.uniform(0, 1))
+                tasks.append(pausing := start_task(_after(random.expovariate(1 / 0.1), pause)))
+            await asyncio.sleep(_BURST_S)
+        mover.cancel()
+        await asyncio.wait(tasks)
+
+    async def _disturb(self) -> None:
+        """Kills, deploys or pauses a worker, or lets a node hang."""
+        random, draw = self.world.random, self.world.random.random()
+        worker, for_ms = random.choice(self._workers), random.uniform(0, _LONGEST_PAUSE_MS)
+        if draw < 0.15:
+            self.world.after(0.0, worker.kill)
+        elif draw < 0.4:
+            worker.deploy()
+        elif draw < 0.6:
+            worker.pause(for_ms)
+        elif draw < 0.8 and (servers := list(self._calls_at_nodes())):
+            server = random.choice(servers)
+            server.pause()
+            self.world.after(for_ms, server.resume)
+
+    # -- after the faults ----------------------------------------------------------------------------------
+
+    async def _drain(self, client: AsyncClient) -> None:
+        """Waits until all jobs have ended."""
+        model, began_s = self._queues, self._queues.now_s
+        for worker in self._workers:
+            worker.loop.resume()
+        while model.unfinished:
+            # A call that has failed may still pause a queue.
+            for name in sorted(model.paused):
+                await self._until_served(client.queue(name).resume)
+            model.check_running(began_s)
+            for job in model.unfinished:
+                job.require(model.now_s < began_s + _DRAINING_S, "never ends")
+            await asyncio.sleep(_POLL_S)
+
+    async def _race_with_pauses(self, producer: Producer) -> None:
+        """Pauses a queue just when its workers claim a new job. Random pauses would rarely do that."""
+        random = self.world.random
+        for name in random.choices(tuple(QUEUES), k=_RACES):
+            putting = asyncio.create_task(producer.put_now(name, _PATIENCE_S))
+            await _after(random.uniform(0, _RACE_S), partial(producer.pause, name, _RACE_S))
+            await putting
+            await asyncio.sleep(_POLL_S)
+
+    async def _hang_a_node(self, producer: Producer, client: AsyncClient) -> None:
+        """Puts a job while a node hangs, at which workers may wait. The other two nodes must deliver it."""
+        model, random = self._queues, self.world.random
+        await asyncio.sleep(_SETTLING_S)
+        name = random.choice(tuple(QUEUES))
+        group = self._group_of(f"{{{name}}}".encode())
+        if len(group.servers) == 1:
+            return
+        await self._until_served(client.queue(name).resume)
+        hanging = random.choice(list(group.servers.values()))
+        hanging.pause()
+        job = await producer.put_now(name, _PATIENCE_S)
+        put_s = model.now_s
+        while not any(each.has_arrived for each in job.deliveries):
+            job.require(model.now_s <= put_s + LONGEST_DELAY_S, f"is delayed by {hanging.name}, which hangs")
+            await asyncio.sleep(_POLL_S)
+        self.world.probes["job delivered while a node hangs"] += 1
+
+        # The node may now claim jobs for requests that the workers have given up.
+        hanging.resume()
+        await asyncio.wait([self.clusters.start_task(producer.put()) for _ in range(_PUTS)])
+
+        # A put that has timed out may still be applied.
+        await asyncio.sleep(_BURST_S)
+
+    async def _check_rest(self, client: AsyncClient) -> None:
+        """Checks that only the dead letters are left."""
+        for name in QUEUES:
+            dead = [job.id for job in self._queues.jobs.values() if (job.queue, job.end) == (name, "dead")]
+            prefix = f"queues/{{{name}}}/"
+            keys = {each.key.removeprefix(prefix) for each in (await client.page(prefix=prefix)).items}
+            if keys - {"paused"} != {f"{kind}/{each}" for kind in ("dead", "errors") for each in dead}:
+                raise InvariantBroken(
+                    f"the queue {name} has the keys {sorted(keys)}, and the dead jobs {dead}"
+                )
+            stats = await client.queue(name).stats()
+            if (stats.waiting, stats.delayed, stats.running, stats.dead) != (0, 0, 0, len(dead)):
+                raise InvariantBroken(f"the queue {name} has {stats}, and the dead jobs {dead}")
+
+
+async def _after(delay_s: float, step: Callable[[], Awaitable[None]]) -> None:
+    await asyncio.sleep(delay_s)
+    await step()
