@@ -34,7 +34,6 @@ IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input"
 SLEEPS = {
     "tests/support/waiting.py": "conditions are polled, with a deadline",
     "tests/support/virtual_time.py": "the time is virtual",
-    "tests/support/api/queues.py": "the time is virtual",
     "tests/support/cluster/buggy.py": "a planted fault makes a node's disk hang until the test ends it",
     "tests/support/cluster/load.py": "writes are sent at a given rate",
     "tests/system/programs/test_sandbox.py": "the sandbox must reject the call",
