@@ -49,6 +49,11 @@ def checked_scenario(**changes: Any) -> Callable[[Script], Scenario]:
     return lambda script: partial(play, script)
 
 
+def bootstrap_scenario(script: Script) -> Scenario:
+    """Decorate a script that starts the nodes itself, from empty disks. The simulator's checks are on."""
+    return lambda seed: report(_UnstartedCluster(seed, PLAN, script))
+
+
 class _UncheckedNode(CheckedNode):
     replica_class = NodeRuntime.replica_class
     _on_envelopes = NodeRuntime._on_envelopes
@@ -120,3 +125,8 @@ class ScriptedCluster(Simulation):
 class CheckedCluster(ScriptedCluster):
     node_class = CheckedNode
     is_checked = True
+
+
+class _UnstartedCluster(CheckedCluster):
+    def play(self) -> None:
+        self._script(self)

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from unittest.mock import patch
 
 from raftkv.consensus.messages import AppendEntries, Envelope
-from raftkv.consensus.types import Limits, NodeId, Remove, Timing
+from raftkv.consensus.types import AddLearner, Limits, NodeId, Remove, Timing
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
 from raftkv.sim.node.server import SimServer
-from tools.mutants.cluster import ScriptedCluster, checked_scenario, scenario
-from tools.mutants.damage import damage, expect_all_data, stop, take_snapshots, write
+from tools.mutants.cluster import ScriptedCluster, bootstrap_scenario, checked_scenario, scenario
+from tools.mutants.damage import damage, expect_all_data, expect_no_leader, stop, take_snapshots, write
 
 # After this time, all starts are registered, and the leader appends nothing by itself.
 SETTLE_MS = 2_000
@@ -19,6 +19,11 @@ SETTLE_MS = 2_000
 
 def _leader_first(cluster: ScriptedCluster) -> list[SimServer]:
     return sorted(cluster.nodes, key=lambda each: not each.leads)
+
+
+def _transfer_to(cluster: ScriptedCluster, target: SimServer) -> None:
+    cluster.leader.transfer(target.name, 1_000)
+    cluster.wait_until(lambda: target.leads, f"{target.name} doesn't take over")
 
 
 @checked_scenario()
@@ -62,6 +67,34 @@ def target_takes_over_late(cluster: ScriptedCluster) -> None:
     assert item.value == b"new", f"{leader.name} reads {item.value!r} after b'new' was acknowledged"
 
 
+@checked_scenario(timing=Timing(lease_ms=300.0))
+def voter_enters_a_later_term(cluster: ScriptedCluster) -> None:
+    """A failed transfer brings a voter to a term that the leader doesn't hear of. Its grant stays valid."""
+    leader, target, voter = _leader_first(cluster)
+    network, term = cluster.network, voter.durable.hard_state.current_term
+    cluster.wait(SETTLE_MS)
+    network.cut([*network.incoming(leader.name), (voter.name, target.name)])
+    leader.transfer(target.name, 1_000)
+    cluster.wait(2 * cluster.plan.timing.heartbeat_ms)
+    assert voter.durable.hard_state.current_term > term, f"{voter.name} is still in the leader's term"
+    assert leader.leads, f"{leader.name} has heard of the later term"
+    network.heal_all()
+    cluster.start()
+
+
+@checked_scenario()
+def deposed_leader_returns(cluster: ScriptedCluster) -> None:
+    """A leader that is cut off counts more time than its successor. If it leads again, that time is void."""
+    leader, *others = _leader_first(cluster)
+    cluster.wait(SETTLE_MS)
+    cluster.network.cut(cluster.network.links_of(leader.name))
+    cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
+    cluster.network.heal_all()
+    cluster.start()
+    _transfer_to(cluster, leader)
+    cluster.put(leader, b"new")
+
+
 @scenario(limits=Limits(max_apply_bytes=1))
 def stale_read_while_catching_up(cluster: ScriptedCluster) -> None:
     """A follower applies what it has missed, one entry per turn. Meanwhile, it must admit its data's age."""
@@ -100,6 +133,102 @@ def small_entry_behind_large_ones(cluster: ScriptedCluster) -> None:
     cluster.wait(500)
     assert network.refusals.total() == refused, "entries overtook earlier ones on a slow link"
     assert store.revision == revision + 3
+
+
+@checked_scenario(limits=Limits(max_urgent_bytes=1_000))
+def bulk_entry_behind_an_urgent_one(cluster: ScriptedCluster) -> None:
+    """A second entry no longer fits beside the heartbeats. In bulk, it would arrive before the first."""
+    leader, network = cluster.leader, cluster.network
+    cluster.wait(SETTLE_MS)
+    store, refused = leader.machine.store, network.refusals.total()
+    revision = store.revision
+    network.narrow(network.links, bytes_per_ms=10.0)
+    for size in (700, 350):
+        leader.put(b"k", bytes(size), 5_000)
+        cluster.wait(5)
+    cluster.wait(500)
+    assert network.refusals.total() == refused, "entries overtook earlier ones on a slow link"
+    assert store.revision == revision + 2
+
+
+@checked_scenario()
+def one_disk_is_full(cluster: ScriptedCluster) -> None:
+    """A majority has space, so even the node with the full disk must accept writes."""
+    full = cluster.follower
+    full.files.fill(1_000)
+    cluster.wait(SETTLE_MS)
+    cluster.put(full, b"new")
+
+
+@checked_scenario(spares=1)
+def membership_change_is_cut(cluster: ScriptedCluster) -> None:
+    """Only a deposed leader has a change of members. When its log is cut, it must undo the change."""
+    leader, *others = _leader_first(cluster)
+    node, spare = leader.consensus, cluster.plan.names[-1]
+    assert node is not None
+    cluster.wait(SETTLE_MS)
+    cluster.network.cut(cluster.network.links_of(leader.name))
+    leader.change_members(AddLearner(spare, f"{spare}:1", promote=False), force=False, timeout_ms=100)
+    cluster.wait_until(lambda: spare in node.membership.members, f"{leader.name} doesn't add {spare}")
+    cluster.wait_until(lambda: cluster.has_converged(others), f"no member replaces {leader.name}")
+    cluster.network.heal_all()
+    cluster.start()
+    assert spare not in cluster.checks.membership.members, "the change was committed"
+    assert node.membership == cluster.checks.membership, f"{leader.name} keeps a membership that was cut"
+
+
+@checked_scenario(spares=1)
+def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
+    """With Paxos, a vote tells a candidate that there are four voters now. Two votes are no longer enough."""
+    leader, _, lagging = _leader_first(cluster)
+    spare = cluster.servers[cluster.plan.names[-1]]
+    cluster.wait(SETTLE_MS)
+    stop(cluster, lagging)
+    spare.joins = True
+    spare.start()
+    leader.change_members(
+        AddLearner(spare.name, f"{spare.name}:1", promote=True), force=False, timeout_ms=5_000
+    )
+    cluster.wait_until(lambda: spare.name in cluster.checks.membership.voters, f"{spare.name} doesn't vote")
+    write(cluster, range(1))
+    stop(cluster, leader, spare)
+    lagging.start()
+    expect_no_leader(cluster)
+    expect_all_data(cluster, cluster.members(), 0)
+
+
+@checked_scenario(size=5, replaces_members=True, outage_ms=10.0, timeout_ms=5_000.0)
+def replaced_member_leads(cluster: ScriptedCluster) -> None:
+    """A member was down while another got a new data directory. It must accept that one as its leader."""
+    _, replaced, away, *_ = _leader_first(cluster)
+    operator = cluster.faults.operator
+    stop(cluster, replaced, away)
+    operator.replace(replaced)
+    cluster.wait_until(lambda: operator.replacing is None, f"{replaced.name} isn't replaced")
+    _transfer_to(cluster, replaced)
+    cluster.start()
+    assert replaced.leads, f"{away.name} has needed another leader"
+
+
+@bootstrap_scenario
+def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
+    """An initial member loses its disk while the first entries are on their way. It must not accept them."""
+    creator, emptied, other = cluster.nodes
+    network = cluster.network
+    link = network.links[creator.name, emptied.name]
+
+    def delay_first_entries() -> None:
+        network.clog(network.outgoing(creator.name), cluster.world.now_ms + 100)
+
+    with patch.object(cluster.faults.replacements, "on_log_created", delay_first_entries):
+        cluster.heal(cluster.nodes)
+        cluster.wait_until(lambda: link.clogged_until_ms > 0, "the cluster isn't created")
+    assert emptied.durable.is_blank, f"{emptied.name} has already joined"
+    emptied.kill()
+    emptied.replace_disk(None, is_foreign=True)
+    emptied.start()
+    cluster.wait_until(lambda: not emptied.is_up, f"{emptied.name} isn't rejected")
+    cluster.converge([creator, other])
 
 
 @checked_scenario()
