@@ -66,7 +66,10 @@ class Overlay:
             for key, row in self.written.items()
             if start <= key and (end is None or key < end) and self._store.row(key) is None
         ]
+
+        # Merging runs Python code for each row.
+        merged = merge(stored, sorted(created, reverse=reverse), reverse=reverse) if created else stored
         return (
             [(key, row) for key, old in page if (row := rows.get(key, old)) is not None]
-            for page in batched(merge(stored, sorted(created, reverse=reverse), reverse=reverse), SCAN_ROWS)
+            for page in batched(merged, SCAN_ROWS)
         )
