@@ -126,7 +126,7 @@ def queue() -> None:
     "--at",
     cls=CommandLineOption,
     callback=_time,
-    metavar="TIME",
+    metavar="MOMENT",
     help=f"Instead of --delay, when the job is due: {_TIME_FORMS}. A time in the past means now.",
 )
 @click.option(
