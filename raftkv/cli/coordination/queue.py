@@ -123,10 +123,10 @@ def queue() -> None:
     help="How long the job waits before a worker can get it.",
 )
 @click.option(
-    "--at",
+    "--due",
     cls=CommandLineOption,
     callback=_time,
-    metavar="MOMENT",
+    metavar="TIME",
     help=f"Instead of --delay, when the job is due: {_TIME_FORMS}. A time in the past means now.",
 )
 @click.option(
@@ -145,7 +145,7 @@ def put(
     value: bytes,
     job_id: str | None,
     delay: float,
-    at: datetime | None,
+    due: datetime | None,
     priority: int,
     fail_if_duplicate: bool,
     idempotency_key: str | None,
@@ -156,15 +156,15 @@ def put(
 
     If VALUE is "-", it is read from standard input.
     """
-    if delay and at is not None:
-        raise click.UsageError("Use --delay or --at, not both.")
+    if delay and due is not None:
+        raise click.UsageError("Use --delay or --due, not both.")
     if value == b"-":
         value = sys.stdin.buffer.read()
     job_id = client.queue(name).put(
         value,
         id=job_id,
         delay=delay,
-        at=at,
+        at=due,
         priority=priority,
         if_duplicate="raise" if fail_if_duplicate else "ignore",
         idempotency_key=idempotency_key,
