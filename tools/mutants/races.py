@@ -9,6 +9,7 @@ from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.consensus.types import AddLearner, Limits, NodeId, Remove, Timing
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
+from raftkv.kv.commands.operations import Put
 from raftkv.sim.node.server import SimServer
 from tools.mutants.cluster import ScriptedCluster, bootstrap_scenario, checked_scenario, scenario
 from tools.mutants.damage import damage, expect_all_data, expect_no_leader, stop, take_snapshots, write
@@ -93,6 +94,33 @@ def deposed_leader_returns(cluster: ScriptedCluster) -> None:
     cluster.start()
     _transfer_to(cluster, leader)
     cluster.put(leader, b"new")
+
+
+@checked_scenario()
+def read_during_an_earlier_round(cluster: ScriptedCluster) -> None:
+    """A write is acknowledged during a round of heartbeats. A later read must not get that round's index."""
+    leader, other, lagging = _leader_first(cluster)
+    network, replies = cluster.network, [(other.name, leader.name)]
+    cluster.put(leader, b"old")
+    cluster.wait(SETTLE_MS)
+    cut, began_ms = network.cut([(leader.name, lagging.name)]), cluster.world.now_ms
+
+    # The reply to the entry is sent before the round begins, and arrives long before the reply to the round.
+    network.clog(replies, began_ms + 150)
+    written = cluster.send(leader, lambda db, until: db.execute(Put(b"k", b"new"), deadline=until))
+    cluster.wait(140)
+    network.clog(replies, began_ms + 200)
+    earlier = cluster.send(leader, lambda db, until: db.get(b"k", deadline=until))
+    cluster.wait_until(written.done, "the write isn't acknowledged")
+    written.result()
+    read = cluster.send(lagging, lambda db, until: db.get(b"k", deadline=until))
+    cluster.wait(began_ms + 199 - cluster.world.now_ms)
+    assert not earlier.done(), "the round has ended too early to show anything"
+    network.heal(cut)
+    cluster.wait_until(read.done, "the read doesn't end")
+    item = read.result()
+    assert item is not None
+    assert item.value == b"new", f"{lagging.name} reads {item.value!r} after b'new' was acknowledged"
 
 
 @scenario(limits=Limits(max_apply_bytes=1))
