@@ -1,0 +1,78 @@
+"""Runs one seed in which a job is claimed for a busy worker, but no response reaches that worker in time.
+
+The runs of ``queue_run.py`` rarely get there: a retry fetches the delivery, or the lease ends soon anyway.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+
+from raftkv import AsyncQueue
+from raftkv.kv.store.history import Change
+from raftkv.sim.history.plan import HistoryPlan
+from raftkv.sim.report import Report, report
+from tools.shared_client.queue_model import LONGEST_DELAY_S, Job, QueueModel
+from tools.shared_client.queue_users import Producer
+from tools.shared_client.store import PREFIX, StoreRun
+from tools.shared_client.workload import UNAVAILABLE
+
+# The lease outlasts the call that fails, and all that follows it.
+_TIMEOUT_S, _TTL_S = 1.0, 6 * LONGEST_DELAY_S
+_PATIENCE_S = 30.0
+
+
+def lose_a_delivery(seed: int) -> Report:
+    """Runs one seed."""
+    return report(_LossRun(seed))
+
+
+class _LossRun(StoreRun):
+    prefixes = (PREFIX, "queues/")
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, HistoryPlan(archives=(0,)))
+        self._queues = QueueModel(self.world)
+        self._observe(self._queues.note_changes)
+
+    async def story(self) -> None:
+        model = self._queues
+        token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
+        async with self._connect(token, timeout=_TIMEOUT_S) as client:
+            producer = Producer(client, model, self.clusters)
+            queue = client.queue("mail", ttl=_TTL_S)
+
+            # This job runs until the end, so the worker keeps its lease.
+            long = await producer.put_now(queue.name, _PATIENCE_S)
+            running = await queue.get()
+            lost = await producer.put_now(queue.name, _PATIENCE_S)
+            await self._take_without_response(queue, lost)
+
+            asked_s = model.now_s
+            taken = await queue.get(wait=LONGEST_DELAY_S)
+            lost.require(taken, "stays with a worker that has never received it")
+            assert taken is not None
+            long.require(long.running is long.deliveries[0], "is released while its worker runs it")
+            lost.require(taken.attempt == 1, "has used up an attempt that never began")
+            for each in (taken, running):
+                job, delivery = model.note_arrival(each, asked_s)
+                delivery.is_finished = True
+                await each.ack()
+                job.require(job.end == "acknowledged", "isn't acknowledged, but its worker is told so")
+
+    async def _take_without_response(self, queue: AsyncQueue, job: Job) -> None:
+        """Cuts the worker off from the moment when ``job`` is claimed, until its call has failed."""
+        sockets, host = self.clusters.sockets, self._loop.name
+
+        def cut_at_claim(changes: list[Change]) -> None:
+            self._queues.note_changes(changes)
+            if job.running is not None:
+                sockets.cuts[host] += 1
+                self._observe(self._queues.note_changes)
+
+        self._observe(cut_at_claim)
+        taken = None
+        with suppress(*UNAVAILABLE):
+            taken = await queue.get(wait=0)
+        assert taken is None, "the delivery has arrived"
+        assert job.running is not None, "the job isn't claimed"
+        sockets.reconnect(host)
