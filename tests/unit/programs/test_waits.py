@@ -243,8 +243,8 @@ async def test_followers_go_on_through_proxies_and_restarts(sim: Sim, idle_s: fl
     await restart_one_by_one(sim)
     assert not done
     await change_everything(sim.client())
-    # A stream that was dropped is noticed by its missing heartbeats.
-    await within(SOON_S + (30 if manner == "drops" else 0), lambda: done == set(FOLLOWERS))
+    # A stream that was dropped is noticed by its missing heartbeats. It sends nothing, so it gets no reset.
+    await within(SOON_S + (30 if manner in ("drops", "resets") else 0), lambda: done == set(FOLLOWERS))
     await end_leases(sim.client())
 
 
