@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import socket
 import ssl
 import sys
@@ -14,6 +15,7 @@ import pytest
 from raftkv.client.http import urllib3_transport
 from raftkv.client.http.aiohttp_transport import AiohttpTransport
 from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.sockets import Connection
 from raftkv.client.http.transport import Absent, NoReply, NotSent, Stale
 from raftkv.client.requests import Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
@@ -352,3 +354,13 @@ def test_a_socket_stays_open_while_it_is_checked_for_reuse(monkeypatch: pytest.M
     with theirs:
         assert not ThreadRuntime().run(check())
     assert (was_open, ours.fileno()) == ([True], -1)
+
+
+def test_a_connection_that_nothing_refers_to_is_closed_without_a_warning() -> None:
+    own, other = socket.socketpair()
+    with other:
+        cycle: list[object] = [Connection(own)]
+        cycle.append(cycle)
+        del own, cycle
+        gc.collect()
+        assert other.recv(1) == b""
