@@ -273,6 +273,65 @@ async def test_what_was_dropped_is_fetched_again(
         assert contents(short) == contents(node)
 
 
+def free_the_disk_during(node: Archived, method: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Ends the lack of space while the thread runs this method of the file."""
+    original = getattr(node.file, method)
+
+    def freeing(*arguments: Any) -> Any:
+        node.archive.free_disk_bytes = NEVER
+        return original(*arguments)
+
+    monkeypatch.setattr(node.file, method, freeing)
+
+
+async def test_space_that_is_freed_while_changes_are_removed_is_room(
+    node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.run(*[Put(b"k", bytes(3000))] * 60)
+    short = member()
+    await short.archive.flush()
+    short.archive.free_disk_bytes = 0
+    free_the_disk_during(short, "thin", monkeypatch)
+    await short.archive.make_room()
+    assert list(warnings(short)) == ["n1/history_cut_short"]
+    task = fetching(short, node)
+    await advance(1000)
+    task.cancel()
+    assert warnings(short) == {}
+    assert contents(short) == contents(node)
+
+
+async def test_space_that_is_freed_while_a_gap_does_not_fit_is_room(
+    node: Archived, member: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.run(*[Put(b"k", bytes(3000))] * 60)
+    short = member()
+    await shortage(short, 0.6)
+    short.archive.free_disk_bytes = 1.8 * short.file.size_bytes
+    free_the_disk_during(short, "fill_gaps", monkeypatch)
+    task = fetching(short, node)
+    await advance(1000)
+    task.cancel()
+    assert warnings(short) == {}
+    assert contents(short) == contents(node)
+
+
+async def test_space_that_is_freed_while_the_backfill_gives_up_is_room(
+    node: Archived, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.run(*[Put(b"k", bytes(3000))] * 60)
+    new = Archived(tmp_path / "new", restored(node.machine))
+    await new.archive.flush()
+    new.archive.free_disk_bytes = 0
+    free_the_disk_during(new, "end_backfill", monkeypatch)
+    task = fetching(new, node)
+    await advance(1000)
+    task.cancel()
+    assert warnings(new) == {}
+    assert contents(new) == contents(node)
+    new.file.close()
+
+
 async def test_what_does_not_fit_is_not_fetched_again_and_again(node: Archived, member: Member) -> None:
     write_a_mix(node, random.Random(0))
     small, questions = member(max_bytes=150_000), []
