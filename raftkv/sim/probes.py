@@ -19,6 +19,7 @@ from raftkv.server.background import TASK_FAILED
 from raftkv.server.monitors.history import ARCHIVE_NAME
 from raftkv.sim.faults.swarm import (
     BOOTSTRAP_FAULT,
+    DAMAGED_SNAPSHOT,
     DISK_REPLACEMENTS,
     GRAY_FAULTS,
     LOST_LOG_ENDS,
@@ -85,6 +86,7 @@ PROBES = (
             *LOST_LOG_ENDS,
             BOOTSTRAP_FAULT,
             MEMBER_CHANGE,
+            DAMAGED_SNAPSHOT,
         )
     ),
     *("fault compact", "fault stale_leader", "fault strike_in_slice", "fault tight_disk"),

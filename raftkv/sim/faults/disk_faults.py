@@ -212,3 +212,20 @@ class DiskFaults:
             for server in self._injector.leaders():
                 self._flip(server, what=".snap")
         self._injector.heal(cut)
+
+    def send_damaged_snapshot(self) -> None:
+        """Makes a follower need the leader's newest snapshot, and damages that snapshot."""
+        leader = self._injector.pick_leader()
+        if not self._may_damage(leader):
+            raise NoEffect
+        follower = self._injector.choose(self._injector.others(leader))
+        cut = self._network.cut(self._network.links_of(follower.name))
+        self._world.note(f"cut {follower.name} until it needs a snapshot")
+
+        # The leader must notice the cut, because it keeps its log for followers that seem to be connected.
+        notice = partial(self._network.disconnect, leader.name, follower.name, [leader.name])
+        step_ms = self._plan.timing.election_timeout_max_ms / 2
+        self._injector.after(step_ms, notice)
+        self._injector.after(2 * step_ms, self._take_snapshots)
+        self._injector.after(3 * step_ms, partial(self._flip, leader, ".snap"))
+        self._injector.after(3 * step_ms, partial(self._injector.heal, cut))

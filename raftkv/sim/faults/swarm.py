@@ -27,6 +27,7 @@ DISK_REPLACEMENTS = ("lost_disk", "restore_old_disk")
 LOST_LOG_ENDS = ("shortened_segment", "missing_segment", "zeros_after_stop")
 BOOTSTRAP_FAULT = "fail_initial_member"
 MEMBER_CHANGE = "change_members"
+DAMAGED_SNAPSHOT = "send_damaged_snapshot"
 DISK_SHORTAGES = ("tight_disk", "disk_full", "slow_disk")
 
 # A run may end with a trial of one of these faults (``trials.py``).
@@ -71,6 +72,7 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = with_lost_log_ends(plan, Random(f"ends of logs of {seed}"))
     plan = with_features(plan, Random(f"machine of {seed}"))
     plan = with_disk_shortages(plan, Random(f"shortages of {seed}"))
+    plan = with_damaged_snapshots(plan, Random(f"snapshots of {seed}"))
     if consensus != "raft":
         plan = with_forks(plan, Random(f"forks of {seed}"))
     return with_little_memory(plan, Random(f"memory of {seed}"))
@@ -249,6 +251,17 @@ def with_disk_shortages(plan: Plan, random: Random) -> Plan:
     for kind in DISK_SHORTAGES:
         rates[kind] = _rate(random, plan.timing, 0.1, 0.4)
     return replace(plan, faults=tuple(rates.items()), value_bytes=2000)
+
+
+def with_damaged_snapshots(plan: Plan, random: Random) -> Plan:
+    """Makes leaders send damaged snapshots to their followers (``disk_faults.py``).
+
+    The other faults are omitted, because the leader must stay in office until it has read the snapshot.
+    """
+    if plan.spares or plan.replaces_members or plan.size < 3 or random.random() >= 0.025:
+        return plan
+    faults = ((DAMAGED_SNAPSHOT, _rate(random, plan.timing, 0.3, 0.6)),)
+    return replace(plan, faults=faults, snapshots=replace(plan.snapshots, margin=0))
 
 
 def with_bootstrap(plan: Plan, random: Random) -> Plan:

@@ -10,6 +10,7 @@ from click.testing import CliRunner
 
 from raftkv.cli import main
 from raftkv.sim import play
+from raftkv.sim.faults.swarm import DAMAGED_SNAPSHOT
 from raftkv.sim.probes import PROBES
 from raftkv.sim.run import Simulation
 from tests.support.scale import scaled, spread
@@ -46,6 +47,12 @@ def test_no_seed_with_confirmations_fails(consensus: str) -> None:
         assert report.failure is None, f"seed {seed}: {report.failure}\n{report.trace}"
         confirmed += report.probes["entry confirmed by all"]
     assert confirmed
+
+
+@pytest.mark.deep
+def test_a_leader_finds_damage_in_the_snapshot_that_it_sends() -> None:
+    seeds = (seed for seed in range(1000) if DAMAGED_SNAPSHOT in dict(Simulation(seed).plan.faults))
+    assert any(play(seed).probes["Snapshot is damaged: renamed it, taking a new one"] for seed in seeds)
 
 
 @pytest.mark.deep
