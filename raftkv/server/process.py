@@ -30,6 +30,11 @@ logger = get_logger(__name__)
 # it takes up to 5 ms per 10,000 objects.
 _GC_THRESHOLDS = (10_000, 1, 150)
 
+_COLLECT_EVERY_S = 60.0
+
+# The program itself has about half of these. Visiting the other half takes up to about 50 ms.
+_FEW_OBJECTS = 600_000
+
 # A second signal within this time is ignored, because `timeout` sends its signal twice: to its child and to
 # the process group.
 _REPEAT_S = 0.5
@@ -122,9 +127,27 @@ async def _run_node(
     gc.set_threshold(*_GC_THRESHOLDS)
     gc.enable()
     on_run(secrets)
-    with _timed_collections(process.histograms.gc_pause):
-        await process.run()
+    collecting = asyncio.create_task(keep_collecting(lambda: len(begin.machine.store)))
+    try:
+        with _timed_collections(process.histograms.gc_pause):
+            await process.run()
+    finally:
+        collecting.cancel()
     return process.must_rejoin
+
+
+async def keep_collecting(count_keys: Callable[[], int]) -> None:
+    """Collect all garbage once a minute, unless that could take long (decision 138). Runs until cancelled.
+
+    aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python counts objects,
+    not bytes, so a quiet node could keep thousands of such connections before its first full collection.
+    """
+    while True:
+        await asyncio.sleep(_COLLECT_EVERY_S)
+
+        # A key and its row are two objects that the collector doesn't visit.
+        if sys.getallocatedblocks() - 2 * count_keys() < _FEW_OBJECTS:
+            gc.collect()
 
 
 def _reload_on_sighup(secrets: Secrets) -> None:
