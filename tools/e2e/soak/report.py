@@ -5,6 +5,7 @@ from __future__ import annotations
 import shutil
 import textwrap
 from collections import Counter
+from itertools import accumulate
 from math import nan
 from pathlib import Path
 
@@ -68,13 +69,20 @@ def draw(recording: Recording, path: Path) -> None:
         axis.yaxis.get_major_locator().set_params(integer=True)
     top = axes[0].secondary_xaxis("top")
     names = [each.name for each in recording.events]
-    top.set_xticks([each.time_s / 60 for each in recording.events], names, rotation=90, fontsize=7)
+    top.set_xticks(_apart([each.time_s / 60 for each in recording.events]), names, rotation=90, fontsize=7)
+    top.tick_params(length=0)
     axes[-1].set_xlabel("minutes")
     axes[-1].set_xlim(left=0)
     axes[0].plot([], [], color="0.65", linewidth=0.5, label="restarted in each cycle")
     figure.legend(*axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=6, frameon=False)
     figure.savefig(path, dpi=100)
     plot.close(figure)
+
+
+def _apart(places: list[float]) -> list[float]:
+    """Move a label to the left where it would overlap the next one."""
+    gap = max(places, default=0) / 70
+    return list(accumulate(reversed(places), lambda later, place: min(place, later - gap)))[::-1]
 
 
 def write_page(recording: Recording, image: Path) -> None:
