@@ -24,6 +24,6 @@ def test_the_comparison_with_etcd_is_current() -> None:
     assert shown == [
         [measured("kill -9 | raftkv")[0], measured("kill -9 | etcd")[0]],
         measured("puts/s, 50 tasks (`AsyncClient`)"),
-        measured("gets/s, one at a time"),
+        measured("puts/s, one at a time"),
         measured("conditional updates/s, 64 at a time"),
     ]
