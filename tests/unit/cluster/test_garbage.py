@@ -1,0 +1,38 @@
+"""``raftkv serve`` collects all garbage regularly, for as long as its node runs."""
+
+from __future__ import annotations
+
+import sys
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from raftkv.server import process
+from tests.support.cluster.harness import running
+from tests.support.virtual_time import advance
+
+MINUTE_MS = 60_000
+
+
+async def test_a_node_collects_each_minute_and_its_keys_do_not_count_as_objects(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process has 100 objects too many, until the keys and their rows account for these."""
+    collector = Mock(callbacks=[])
+    monkeypatch.setattr(process, "gc", collector)
+    monkeypatch.setattr(sys, "getallocatedblocks", lambda: 600_100)
+    async with running(tmp_path, size=1) as cluster:
+        (node,) = cluster.nodes
+        collector.collect.reset_mock()
+        await advance(MINUTE_MS)
+        assert collector.collect.call_count == 0
+        for number in range(60):
+            assert (await cluster.put(node, f"key/{number}", "value")).status == 201
+        await advance(2 * MINUTE_MS)
+        assert collector.collect.call_count == 2
+
+        # A task that outlived its node would keep the node's store in memory.
+        await node.terminate()
+        await advance(MINUTE_MS)
+        assert collector.collect.call_count == 2
