@@ -142,11 +142,13 @@ async def keep_collecting(count_keys: Callable[[], int]) -> None:
     aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python counts objects,
     not bytes, so a quiet node could keep thousands of such connections before its first full collection.
     """
+    # A key and its row are two objects. The collector skips their dictionary, but only up to Python 3.13.
+    skipped_per_key = 0 if gc.is_tracked({b"key": b"row"}) else 2
     while True:
         await asyncio.sleep(_COLLECT_EVERY_S)
 
-        # A key and its row are two objects that the collector doesn't visit.
-        if sys.getallocatedblocks() - 2 * count_keys() < _FEW_OBJECTS:
+        # With another allocator, as under PYTHONMALLOC=malloc, Python reports no blocks at all.
+        if 0 < sys.getallocatedblocks() - skipped_per_key * count_keys() < _FEW_OBJECTS:
             gc.collect()
 
 

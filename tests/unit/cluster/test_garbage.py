@@ -19,7 +19,7 @@ async def test_a_node_collects_each_minute_and_its_keys_do_not_count_as_objects(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process has 100 objects too many, until the keys and their rows account for these."""
-    collector = Mock(callbacks=[])
+    collector = Mock(callbacks=[], is_tracked=lambda bucket: False)
     monkeypatch.setattr(process, "gc", collector)
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: 600_100)
     async with running(tmp_path, size=1) as cluster:

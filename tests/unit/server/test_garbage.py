@@ -27,14 +27,21 @@ def without_other_collections() -> Iterator[None]:
 
 
 @pytest.mark.parametrize(
-    ("objects", "keys", "is_freed"),
-    [(320_000, 0, True), (2_320_000, 1_000_000, True), (1_000_000, 0, False)],
-    ids=["idle", "many keys", "many watches"],
+    ("objects", "keys", "visits_rows", "is_freed"),
+    [
+        pytest.param(320_000, 0, False, True, id="idle"),
+        pytest.param(2_320_000, 1_000_000, False, True, id="many keys"),
+        pytest.param(1_000_000, 0, False, False, id="many watches"),
+        pytest.param(340_000, 10_000, True, True, id="few keys on Python 3.14"),
+        pytest.param(2_320_000, 1_000_000, True, False, id="many keys on Python 3.14"),
+        pytest.param(0, 0, False, False, id="unknown number of objects"),
+    ],
 )
 async def test_an_old_cycle_is_freed_within_a_minute_unless_that_could_take_long(
-    objects: int, keys: int, is_freed: bool, monkeypatch: pytest.MonkeyPatch
+    objects: int, keys: int, visits_rows: bool, is_freed: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(sys, "getallocatedblocks", lambda: objects)
+    monkeypatch.setattr(gc, "is_tracked", lambda bucket: visits_rows)
     collecting = asyncio.create_task(keep_collecting(lambda: keys))
     for _ in range(2):
         connection = Connection()
