@@ -14,18 +14,25 @@ from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S
 
 BEGINNING = """
-import asyncio, ctypes, os, queue, selectors, socket, sys, threading, time, traceback
+import os, warnings
+
+# No module learns of a fork, as if a program in C had made it. Only the interpreter renews its own locks,
+# because it may hang otherwise, which no library can prevent.
+os.register_at_fork = lambda **hooks: None
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
+
+import asyncio, queue, selectors, socket, sys, threading, time, traceback
 import raftkv
 
 URL = sys.argv[1]
 
-# Other threads must stay idle during such a fork.
+# Such a fork can't wait for other threads, so they must not be interrupted in the middle of their work.
 sys.setswitchinterval(1000)
 
 def start(work, keeps_id=False):
     '''Runs work in a copy of this process, without Python's fork hooks.'''
     process = os.getpid()
-    if child := ctypes.PyDLL(None).fork():
+    if child := os.fork():
         return child
     if keeps_id:
         os.getpid = lambda: process
