@@ -115,7 +115,9 @@ async def test_a_member_whose_log_has_filled_its_disk_recovers_when_keys_are_del
             async def is_full() -> bool:
                 return bool((await cluster.request("GET", small, "/readyz")).body["status"] == "disk full")
 
-            for number in range(40):
+            # The disk holds up to 33 values, and n3 applies 9 more from memory, which it can't acknowledge.
+            # With fewer than both together, it could keep up with the others, and confirm a write.
+            for number in range(60):
                 await cluster.until(partial(succeeds, "PUT", f"/v1/kv/k{number}", bytes(500_000)), "a write")
             await cluster.until(is_full, "the readiness names the full disk")
             small.kill()
