@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.client.recipes.base import prefix_of
 from tests.support.examples.programs import Site, needs
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 pytestmark = [pytest.mark.deep, needs("nginx")]
 
@@ -19,8 +19,9 @@ CLEANING = r"Cleaning up for (\S+)"
 
 
 async def test_uvicorn(site: Site) -> None:
-    # A worker that is silent for 5 s would be replaced, which can happen on a busy machine.
-    options = "--workers 2 --no-access-log --timeout-worker-healthcheck 3600"
+    # A worker that is silent for 5 s would be replaced, which can happen on a busy machine. But the limit
+    # must be below the test's own: uvicorn 0.58 also waits that long for a worker that dies during a check.
+    options = f"--workers 2 --no-access-log --timeout-worker-healthcheck {DEADLINE_S / 2:.0f}"
     uvicorn = site.start(f"uvicorn --port {site.app_port} {options} fastapi_app:app")
     await site.start_nginx()
     await uvicorn.logs(r"\[(\d+)\] INFO Settings", 2)
