@@ -22,6 +22,8 @@ from tools.nemesis.workloads import missing_coverage
 
 ROUND_S = 120.0
 MIN_ROUNDS = 2
+# On a busy machine, a short run can miss a required case by chance. It then gets up to this many more rounds.
+EXTRA_ROUNDS = 2
 # Settings of the rounds in turn, where options don't determine them.
 SIZES = (3, 5, 5, 3)
 USE_NAMESPACES = (False, True)
@@ -94,7 +96,10 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
     planner = Planner(options.seed, options.only or (list(Kind) if is_sharded else ONE_GROUP))
     total = Report(rounds=0)
     kept = []
-    for number in range(count):
+    for number in range(count + EXTRA_ROUNDS):
+        is_extra = number >= count
+        if is_extra and (total.violations or not missing_coverage(total.workloads, is_sharded=is_sharded)):
+            break
         directory = root / f"round-{number + 1}"
         directory.mkdir()
         settings = Settings(
@@ -113,7 +118,8 @@ def run_all(options: argparse.Namespace, root: Path, machine: Machine) -> int:
         )
         network = NamespaceNetwork if settings.use_namespaces else RelayNetwork
         windows = planner.round(settings.nodes, seconds / count, settings.capabilities | network.capabilities)
-        report = run_one(settings, windows, f"round {number + 1} of {count}")
+        title = f"round {number + 1}" + (", for cases that haven't happened" if is_extra else f" of {count}")
+        report = run_one(settings, windows, title)
         total.add(report)
         if report.violations or options.keep:
             kept.append(directory)
