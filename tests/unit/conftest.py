@@ -5,14 +5,23 @@ from __future__ import annotations
 import sys
 import threading
 from collections.abc import Callable, Generator, Iterator
-from functools import cache
+from functools import cache, partial
+from itertools import count
+from unittest.mock import patch
 
 import pytest
 
 # When urllib3 is imported, it binds a socket to detect IPv6. That must not be blamed on a test.
 import urllib3  # noqa: F401
 
+from raftkv.database import large_requests
+from raftkv.server.snapshots import backup
+from raftkv.server.snapshots.throttle import Throttle
+from raftkv.transport.tls import listener
 from tests.support.virtual_time import MemoryLoop
+
+# Long computations seem to work for this long between two looks at their clock.
+_STEP_S = 0.0001
 
 # These are Python's audit events (PEP 578), and what they mean.
 _FORBIDDEN = {
@@ -64,6 +73,21 @@ def pytest_runtest_setup() -> Generator[None]:
 
 
 pytest_runtest_call = pytest_runtest_teardown = pytest_runtest_setup
+
+
+@pytest.fixture(autouse=True)
+def _steady_processor() -> Iterator[None]:
+    """Make long computations pause after the same steps on every machine, however busy it is.
+
+    They measure their work with the real clock, and their pauses decide the order in which tasks run.
+    """
+    clock = count(0.0, _STEP_S).__next__
+    with (
+        patch.object(large_requests, "perf_counter", clock),
+        patch.object(listener, "perf_counter", clock),
+        patch.object(backup, "Throttle", partial(Throttle, clock=clock)),
+    ):
+        yield
 
 
 @cache

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Iterator
 
 import pytest
 
-from raftkv.database.large_requests import let_others_run
+from raftkv.database.large_requests import TimeSlice, let_others_run
 
 
 @pytest.mark.parametrize(("pass_s", "passes"), [(0.0, 6), (0.005, 1)])
@@ -25,3 +26,21 @@ async def test_others_get_several_passes_unless_the_node_is_busy(
     await let_others_run()
     handle.cancel()
     assert counted == passes
+
+
+async def test_a_long_computation_pauses_at_regular_steps() -> None:
+    """The clock of unit tests gives each step a tenth of a slice, however long it really takes."""
+    done: list[int] = []
+
+    def steps() -> Iterator[int]:
+        for number in range(35):
+            done.append(number)
+            yield number
+
+    computation, seen = asyncio.create_task(TimeSlice().collect(steps())), set()
+    while not computation.done():
+        await asyncio.sleep(0)
+        seen.add(len(done))
+    assert computation.result() == list(range(35))
+    # Rounding can add a step to a slice.
+    assert sorted(seen) == pytest.approx([10, 20, 30, 35], abs=3)
