@@ -332,15 +332,12 @@ def test_nothing_gets_in_by_chance(
     assert guarded.store.revision == before
 
 
-@pytest.fixture(scope="module")
-def guarded(module_loop: MemoryLoop) -> Iterator[RestNode]:
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(passwords, "matches", lambda password, hashed: False)
-        patch.setattr(passwords, "_MAX_FAILURES", 1_000_000)
-        node = RestNode(module_loop, root_token=ROOT_TOKEN)
-        node.store.put(b"k", b"v", None)
-        yield node
-        node.close()
+@pytest.fixture
+def guarded(secured: RestNode, monkeypatch: pytest.MonkeyPatch) -> RestNode:
+    """A node that rejects each password at once, however many are tried."""
+    monkeypatch.setattr(passwords, "matches", lambda password, hashed: False)
+    monkeypatch.setattr(passwords, "_MAX_FAILURES", 1_000_000)
+    return secured
 
 
 def test_credentials_can_become_optional_again(loop: MemoryLoop) -> None:
