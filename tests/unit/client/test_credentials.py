@@ -41,7 +41,8 @@ def test_a_replaced_file_is_read_again(monkeypatch: pytest.MonkeyPatch, tmp_path
     assert sent(credentials) == f"Bearer {TOKEN}"
     file.unlink()
     assert sent(credentials) == f"Bearer {TOKEN}", "it is being replaced"
-    file.write_text(OTHER)
+    # The size differs, because many kernels give writes within a few milliseconds the same time.
+    file.write_text(f"{OTHER}\n")
     assert sent(credentials) == f"Bearer {OTHER}"
 
 
