@@ -25,7 +25,6 @@ from raftkv.base.logs import redirected
 from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.server import process
-from raftkv.server.snapshots.throttle import Throttle
 from raftkv.sim.world.internals import running_loop
 from raftkv.sim.world.loop import VirtualLoop
 from tests.support.virtual_time import MemoryLoop, Server
@@ -154,8 +153,6 @@ def processes_in_memory(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> It
     started: list[MemoryProcess] = []
     monkeypatch.setattr("tests.support.cluster.harness.ForkedNode", partial(MemoryProcess, loop, started))
     monkeypatch.setattr(process, "gc", Mock(callbacks=[]))
-    # A throttled job rests for a multiple of its real time, which would make results depend on the machine.
-    monkeypatch.setattr(Throttle.__init__, "__defaults__", (loop.time,))
     # Otherwise, each second of virtual time would have thousands of writes.
     monkeypatch.setattr("tests.support.cluster.load._Writers.pause_s", 0.05)
     with redirected(_log):
