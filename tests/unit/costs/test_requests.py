@@ -15,6 +15,7 @@ from unittest.mock import patch
 import msgspec
 import pytest
 
+from raftkv.database import large_requests
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -30,6 +31,10 @@ MAX_READ_CALLS = 35_000  # of one callback: fewer than there are keys
 MAX_WRITE_CALLS = 50_000  # about six for each step of the work budget
 MAX_JSON_BYTES = 3 << 20  # more than one value, if all of it must be escaped
 
+# Long computations pause by this estimate of their time, so a costly step counts for more than a cheap one.
+S_PER_CALL = 0.2e-6
+S_PER_JSON_BYTE = 1e-9
+
 
 class Most:
     """The most ``calls`` that one callback of an event loop made, and ``json_bytes`` that it encoded."""
@@ -37,6 +42,7 @@ class Most:
     def __init__(self) -> None:
         self.calls = self.json_bytes = 0
         self._now = self._json_bytes = 0
+        self._worked_s = 0.0
         self._dumps = msgspec.json.encode
 
     @contextmanager
@@ -45,6 +51,7 @@ class Most:
         with (
             patch.object(msgspec.json, "encode", self._encode),
             patch.object(loop, "after_callback", self._end),
+            patch.object(large_requests, "perf_counter", lambda: self._worked_s),
         ):
             sys.setprofile(self._count)
             try:
@@ -59,10 +66,13 @@ class Most:
     def _encode(self, *arguments: Any, **options: Any) -> bytes:
         encoded = self._dumps(*arguments, **options)
         self._json_bytes += len(encoded)
+        self._worked_s += S_PER_JSON_BYTE * len(encoded)
         return encoded
 
     def _count(self, frame: Any, event: str, arg: Any) -> None:
-        self._now += event in ("call", "c_call")
+        if event in ("call", "c_call"):
+            self._now += 1
+            self._worked_s += S_PER_CALL
 
 
 @pytest.fixture
