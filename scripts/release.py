@@ -58,15 +58,17 @@ def release_commit(repository: Path, version: str) -> str:
     return commits[-1]
 
 
-def earlier_releases(repository: Path) -> list[str]:
-    """Return the releases from which one can upgrade to the checkout, oldest first. Raises ``ReleaseError``.
+def previous_release(repository: Path) -> str:
+    """Return the release from which one can upgrade to the checkout. Raises ``ReleaseError``.
 
     The last release is left out while the checkout has its code: comparing the two would show nothing.
     """
+    if not (repository / ".git").exists():
+        raise ReleaseError("a source archive lacks the code of earlier releases. Use a git clone")
     versions = released(repository)
     last = release_commit(repository, versions[-1])
     is_changed = git(repository, "diff", "--name-only", last, "--", PACKAGE)
-    return versions if is_changed else versions[:-1]
+    return versions[-1] if is_changed else versions[-2]
 
 
 def changes(repository: Path, version: str, day: str) -> dict[str, tuple[str, str]]:

@@ -13,12 +13,13 @@ permissions:
 jobs:
   ci:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 45
     steps:
       - uses: actions/checkout@v4
         with:
-          # The checks of compatibility build the commits of releases, and fail without them.
+          # The checks of compatibility build the commit of the last release, and are skipped without it.
           fetch-depth: 0
           persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
       # As root, the script can install the programs that tests need, and cut networks.
       - run: sudo env "PATH=$PATH" bash .ci/run

@@ -1,5 +1,5 @@
-# For a tag of scripts/release.py: run CI, then build and try the packages, and attach them to this run.
-# Nothing is published.
+# For a tag of scripts/release.py: run the gate and the full run. Then build and try the packages, and attach them
+# to this run. Nothing is published.
 name: Release
 
 on:
@@ -13,8 +13,11 @@ jobs:
   ci:
     uses: ./.github/workflows/ci.yml
 
+  full:
+    uses: ./.github/workflows/full.yml
+
   packages:
-    needs: ci
+    needs: [ci, full]
     runs-on: ubuntu-24.04
     timeout-minutes: 30
     steps:

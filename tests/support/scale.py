@@ -1,7 +1,7 @@
 """How many seeds and generated examples the tests try: one setting for all of them.
 
-``RAFTKV_TEST_SCALE`` multiplies the number that each test names: ``0.1`` for a quick look (``scripts/test
---quick``), ``0.25`` before a commit (``scripts/test``), ``1`` in CI and with ``--all``, ``50`` for a night.
+``RAFTKV_TEST_SCALE`` multiplies the number that each test names: ``0.25`` before a commit
+(``scripts/test``), ``1`` with ``--deep`` and ``--system``, or ``50`` for a long search.
 Up to 1, every run tries the same examples. Above, hypothesis draws new ones in every run, and prints how to
 reproduce a failure.
 """

@@ -85,3 +85,16 @@ def test_a_test_that_hangs_fails(tmp_path: Path, pytestconfig: pytest.Config) ->
     output = run_pytest(tmp_path, "system", HANGS, "--timeout", "1")
     assert "Timeout" in output
     assert "1 passed" not in output
+
+
+@pytest.mark.parametrize(
+    ("source", "summary"),
+    [
+        ("def test_it(): pytest.skip('nginx is missing')", "1 failed"),
+        ("@pytest.mark.skipif(True, reason='nginx is missing')\ndef test_it(): pass", "1 error"),
+        ("pytest.importorskip('missing_library')", "1 error"),
+        ("def test_it(): pytest.skip('Not applicable: it is for Python 4')", "1 skipped"),
+    ],
+)
+def test_the_full_run_fails_if_a_test_cannot_run(tmp_path: Path, source: str, summary: str) -> None:
+    assert summary in run_pytest(tmp_path, "system", f"import pytest\n{source}", "--no-skips")

@@ -19,15 +19,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from scripts.release import REPOSITORY, ReleaseError, release_commit
+from scripts.release import REPOSITORY, ReleaseError, previous_release, release_commit
 from tests.support.cluster.harness import Node
 from tools.bench.common.harness import Cluster, RunError, running_cluster
 from tools.bench.common.old_build import cached_build, run_step
 
 CLIENT_PROGRAM = Path(__file__).parent / "clients/python_program.py"
-
-# In this release, the client implements queues. Its nodes lack the routes that later clients need.
-CLIENT_QUEUES_RELEASE = "0.1.0"
 
 # With these options, a busy machine causes neither elections nor failed requests.
 PATIENT_OPTIONS = (
@@ -72,9 +69,10 @@ class Build:
         return cls(name, python, modules)
 
     @classmethod
-    def of_release(cls, version: str) -> Build:
+    def of_last_release(cls) -> Build:
         """Raises ``RunError`` if the history lacks the release."""
         try:
+            version = previous_release(REPOSITORY)
             return cls.of_revision(release_commit(REPOSITORY, version), version)
         except ReleaseError as error:
             raise RunError(str(error)) from None
@@ -89,9 +87,9 @@ class Build:
         assert reports, f"{node.name} hasn't reported which code it runs"
         self._check_package(node.name, Path(reports[-1]["package"]))
 
-    async def run_client(self, node: Node, *arguments: str) -> None:
+    async def run_client(self, node: Node) -> None:
         """Run the program with this build's client, which only uses ``node``."""
-        process = await self.start_program(CLIENT_PROGRAM, node.url, *arguments)
+        process = await self.start_program(CLIENT_PROGRAM, node.url)
         await process.communicate()
         assert process.returncode == 0, f"the client of {self.name} has failed on {node.name}, see above"
 

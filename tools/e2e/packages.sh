@@ -21,12 +21,12 @@ try() { "$work/$1/bin/python" -P -c "$2"; }
 # start_node NAME: check that the environment has all files of the package, and that a node works there.
 start_node() {
   try "$1" '
-import subprocess, urllib.request
+import urllib.request
 from pathlib import Path
 import raftkv
 from raftkv.testing import LocalCluster
 installed = Path(raftkv.__file__).parents[1]
-files = subprocess.check_output(["git", "ls-files", "raftkv"], text=True).splitlines()
+files = [path for path in Path("raftkv").rglob("[!.]*") if path.is_file() and path.suffix != ".pyc"]
 missing = [name for name in files if not (installed / name).exists()]
 assert not missing, f"the package lacks {missing}"
 with LocalCluster(1) as cluster, cluster.client() as client:

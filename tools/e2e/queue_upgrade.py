@@ -1,11 +1,10 @@
-"""Upgrade the nodes, the workers and the producers of a queue from 0.1.0, while jobs arrive.
+"""Upgrade the nodes, the workers and the producers of a queue from the last release, while jobs arrive.
 
-The cluster is secured, and all clients have the role that 0.1.0 asks for. One new worker starts too early,
-and must wait. Later, a new producer puts jobs with priorities, and the queue is paused, while an old worker
-still runs. That worker ignores both.
+The cluster is secured. Old and new workers and producers run together, on old, mixed and new nodes.
+Later, the queue is paused.
 
 No job may be lost, become a dead letter, or begin before it is due. Each job's acknowledgement increments a
-counter, which must end at 1. New workers must take no job during the pause.
+counter, which must end at 1. Workers must take no job during the pause.
 """
 
 from __future__ import annotations
@@ -29,15 +28,14 @@ from raftkv import AsyncClient, Permission, QueueStats
 from raftkv.client.http.credentials import TOKEN_VARIABLE
 from tests.support.cluster import access
 from tools.bench.common.harness import Cluster, finish, make_parser, run_main, say
-from tools.e2e.builds import CLIENT_QUEUES_RELEASE, Build, cluster_of
+from tools.e2e.builds import Build, cluster_of
 from tools.e2e.clients import queue_program
-from tools.e2e.clients.queue_program import COUNTERS, DEADLINE_S, DELAY_S, QUEUE
+from tools.e2e.clients.queue_program import COUNTERS, DEADLINE_S, DELAY_S, PRIORITIES, QUEUE
 
 PREFIX = f"queues/{{{QUEUE}}}/"
-PRIORITIES = (100, -100)
 JOBS_PER_STEP = 4
 
-# A client of 0.1.0 estimates the cluster's time. On a busy machine, it may be wrong by this much.
+# Delays follow the cluster's clock. After elections, it may differ from the machine's by this much.
 CLOCK_ERROR_S = 1.0
 
 
@@ -92,14 +90,10 @@ class QueueUpgrade:
         self._began_s = time.monotonic()
 
     async def run(self, old: Build, new: Build) -> None:
-        old_worker, second = [await self._start_worker(old) for _ in range(2)]
-        old_producer = await self._start_producer(old)
-        await self._until_working("start with the old build", old_worker, second)
-
-        new_worker = await self._start_worker(new)
-        await self._until("a new worker waits", lambda: "Upgrade the nodes" in new_worker.log.read_text())
-        await self._until_working("start a new worker too early", old_worker, second)
-        assert not new_worker.reports, "a new worker has got a job from old nodes"
+        old_worker, old_producer = await self._start_worker(old), await self._start_producer(old)
+        await self._until_working("start with the old build", old_worker)
+        new_worker, new_producer = await self._start_worker(new), await self._start_producer(new)
+        await self._until_each_kind("add a new worker and a new producer", new_worker)
 
         for node in self._cluster.nodes:
             await node.terminate()
@@ -108,45 +102,37 @@ class QueueUpgrade:
             await self._cluster.until_serving(node)
             new.check_node(node)
             await self._cluster.caught_up(node)
-            await self._until_working(f"upgrade {node.name}", old_worker, second)
+            await self._until_working(f"upgrade {node.name}", old_worker, new_worker)
 
-        await second.stop()
-        await self._until_working("run old and new workers together", old_worker, new_worker)
-        second = await self._start_worker(new)
-        new_producer = await self._start_producer(new, *PRIORITIES)
-        await self._until_working("add a producer with priorities", old_worker, new_worker, second)
-
-        await self._pause(old_worker, [new_worker, second])
+        await self._until_each_kind("run the old worker on new nodes", old_worker)
+        await self._pause(old_worker, new_worker)
+        await old_worker.stop()
         await old_producer.stop()
-        await self._until_each_kind("resume with only the new build", new_worker, second)
+        await self._until_each_kind("go on with only the new build", new_worker)
         await new_producer.stop()
         await self._until_stats(
             "all jobs end", lambda stats: not stats.waiting + stats.delayed + stats.running
         )
         await new_worker.stop()
-        await second.stop()
         await self._check_jobs()
 
-    async def _pause(self, old_worker: Program, new_workers: Sequence[Program]) -> None:
-        """During the pause, the old worker gets all jobs. Then it stops, and jobs gather."""
+    async def _pause(self, *workers: Program) -> None:
         await self._queue.pause()
         first = (await self._admin.put("pause", "has begun")).revision
-        await self._until_each_kind("pause, with an old worker", old_worker)
-        await old_worker.stop()
         await self._until_stats("jobs gather", lambda stats: stats.waiting >= JOBS_PER_STEP)
         last = (await self._admin.put("pause", "ends")).revision
         await self._queue.resume()
-        await self._until_working("resume", *new_workers)
-        taken = [each for worker in new_workers for each in worker.reports if first < each["revision"] < last]
-        assert not taken, f"new workers have taken jobs during the pause: {taken}"
+        await self._until_working("resume", *workers)
+        taken = [each for worker in workers for each in worker.reports if first < each["revision"] < last]
+        assert not taken, f"workers have taken jobs during the pause: {taken}"
 
     async def _start_worker(self, build: Build) -> Program:
         self._workers.append(await self._start(f"worker{len(self._workers)}", build, "work"))
         return self._workers[-1]
 
-    async def _start_producer(self, build: Build, *priorities: int) -> Program:
+    async def _start_producer(self, build: Build) -> Program:
         name = f"producer{len(self._producers)}"
-        self._producers.append(await self._start(name, build, "produce", *map(str, priorities)))
+        self._producers.append(await self._start(name, build, "produce"))
         return self._producers[-1]
 
     async def _start(self, name: str, build: Build, *arguments: str) -> Program:
@@ -180,7 +166,7 @@ class QueueUpgrade:
             jobs = self._jobs()
             ids = {each["id"] for worker in workers for each in worker.reports[earlier[worker] :]}
             kinds = {(jobs[each]["priority"], jobs[each]["delay_s"]) for each in ids & jobs.keys()}
-            return kinds == set(product((0, *PRIORITIES), (0, DELAY_S)))
+            return kinds == set(product(PRIORITIES, (0, DELAY_S)))
 
         await self._until(step, has_each_kind)
 
@@ -230,7 +216,7 @@ async def create_user(admin: AsyncClient) -> str:
 
 
 async def run(options: argparse.Namespace) -> None:
-    old, new = Build.of_release(CLIENT_QUEUES_RELEASE), Build.of_checkout()
+    old, new = Build.of_last_release(), Build.of_checkout()
     root_token = os.environ[access.TOKEN_VARIABLE] = secrets.token_hex(32)
     with tempfile.NamedTemporaryFile("w") as token_file:
         print(root_token, file=token_file, flush=True)
@@ -243,7 +229,7 @@ async def run(options: argparse.Namespace) -> None:
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e queue-upgrade", "Upgrade a queue's nodes, workers and producers from 0.1.0.")
+    parser = make_parser("e2e queue-upgrade", "Upgrade a queue's nodes, workers and producers.")
     asyncio.run(run(parser.parse_args(arguments)))
     return finish("queue-upgrade", [])
 

@@ -1,9 +1,20 @@
 #!/usr/bin/env bash
-# Try raftkv at both ends of what it supports, each in a new virtual environment: the oldest Python with the lowest
-# versions that pyproject.toml allows, and the newest Python with the locked ones. Both run the smoke test, the tests
-# of HTTP, and those of lazy annotations. The newest one also has Django 6, which tasks need.
-# Exits with 3 if one of these Pythons can't be installed.
+# Try raftkv at both ends of what it supports, in new virtual environments: ./scripts/e2e versions [PART...].
+# Without a PART, it runs all three.
+#
+#   oldest   the smoke test and the tests of HTTP, with the oldest Python and the lowest versions in pyproject.toml
+#   newest   the same with the newest Python and the locked versions, and the tests of lazy annotations
+#   django   the types and the tests of the app for Django, with the newest Python and Django 6, which tasks need
 . "$(dirname "$0")/../../scripts/venv.sh"
+
+[ "$#" -gt 0 ] || set -- oldest newest django
+for part in "$@"; do
+  case $part in
+    -h | --help) usage tools/e2e/versions.sh; exit ;;
+    oldest | newest | django) ;;
+    *) die "there is no part named $part. Choose oldest, newest or django" ;;
+  esac
+done
 ensure_venv dev
 
 readonly oldest_python=3.11 newest_python=3.15
@@ -16,35 +27,44 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 uv() { "$venv_bin/uv" --quiet "$@"; }
 
-# create VERSION: the environment $work/VERSION, with a Python of this machine, of conda-forge, or downloaded by uv.
+# create VERSION DIRECTORY: make an environment with a Python of this machine, of conda-forge, or downloaded by uv.
 create() {
-  uv venv --no-python-downloads --python "$1" "$work/$1" 2>/dev/null && return
-  local python=$1
+  uv venv --no-python-downloads --python "$1" "$2" 2>/dev/null && return
+  local base=$1
   if command -v micromamba >/dev/null; then
-    micromamba create --quiet --yes --prefix "$work/python$1" --channel conda-forge "python=$1" && python=$work/python$1/bin/python
+    micromamba create --quiet --yes --prefix "$2-base" --channel conda-forge "python=$1" && base=$2-base/bin/python
   fi
-  uv venv --python "$python" "$work/$1" || { say "Python $1 is not here, and could not be installed."; exit 3; }
+  uv venv --python "$base" "$2" || die "Python $1 is not here, and could not be installed"
 }
 
-# try VERSION OPTIONS...: install raftkv for this Python with these options of uv, and run the tests.
-try() {
-  local python=$work/$1/bin/python
-  create "$1"
+# install VERSION OPTIONS...: install raftkv and pytest with these options of uv. Afterwards, $python has them.
+install() {
+  create "$1" "$work/$part"
+  python=$work/$part/bin/python
   uv pip install --python "$python" --editable . --requirements pyproject.toml --extra etcd --extra cert "${@:2}"
   uv pip install --python "$python" --constraints requirements.lock hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
   echo "== $("$python" --version), aiohttp $("$python" -c 'import aiohttp; print(aiohttp.__version__)')"
-  RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 -m "not deep" tests/system/test_smoke.py "${http_tests[@]}" \
-    tests/unit/client/test_lazy_annotations.py ||
-    die "the tests failed with Python $1" # not pytest's exit code, which may be 3
 }
 
-# try_django VERSION: check the types of the app for Django and of its example, and run their tests.
+run_tests() { RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 -m "not deep" tests/system/test_smoke.py "$@"; }
+
+try_oldest() {
+  install "$oldest_python" --resolution lowest-direct
+  run_tests "${http_tests[@]}"
+}
+
+try_newest() {
+  install "$newest_python" --constraints requirements.lock
+  run_tests "${http_tests[@]}" tests/unit/client/test_lazy_annotations.py
+}
+
 try_django() {
-  local python=$work/$1/bin/python example=examples/django_project
+  local example=examples/django_project
+  install "$newest_python" --constraints requirements.lock
   uv pip install --python "$python" --constraints requirements.lock --requirements pyproject.toml --extra django \
     --extra pydantic mypy django-stubs==6.1.4 pytest-django==4.14.0
   # Without this module, the tests of tasks would be skipped.
-  "$python" -c 'import django.tasks; print("== Django", django.__version__)' || die "Python $1 has no Django 6"
+  "$python" -c 'import django.tasks; print("== Django", django.__version__)' || die "Python $newest_python has no Django 6"
   "$python" -m mypy --config-file= --strict --follow-imports silent --cache-dir "$work/mypy" raftkv/contrib/django "$example" ||
     die "the app for Django has wrong types"
   "$python" -m pytest -q -n 2 -p no:django tests/system/contrib/test_django{,_tasks}.py ||
@@ -54,7 +74,5 @@ try_django() {
   "$python" -m pytest -q -p no:cacheprovider -p no:asyncio "$example" || die "the tests of $example failed"
 }
 
-try "$oldest_python" --resolution lowest-direct
-try "$newest_python" --constraints requirements.lock
-try_django "$newest_python"
-echo "versions: ok, $SECONDS s"
+for part in "$@"; do "try_$part"; done
+echo "versions ($*): ok, $SECONDS s"

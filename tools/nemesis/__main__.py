@@ -237,6 +237,7 @@ def parse_arguments(arguments: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--directory", type=Path, help="where to put data; must be on a real disk (default: /var/tmp)"
     )
+    parser.add_argument("--no-skips", action="store_true", help="fail if a fault can't be injected here")
     parser.add_argument("--keep", action="store_true", help="keep the data of successful rounds, too")
     parser.add_argument("--json", type=Path, metavar="FILE", help="also write the report to FILE")
     parser.add_argument(
@@ -261,7 +262,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         machine = examine_machine(root, options.network)
         for line in machine.not_tested:
             say(f"NOT TESTED: {line}")
-        if options.network == "netns" and not machine.namespaces:
+        if (options.no_skips and machine.not_tested) or (
+            options.network == "netns" and not machine.namespaces
+        ):
             return 2
         return (self_test if options.self_test else run_all)(options, root, machine)
     except KeyboardInterrupt:

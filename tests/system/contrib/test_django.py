@@ -212,7 +212,7 @@ def test_only_the_check_for_deployments_asks_the_cluster() -> None:
         assert list(problems(deploy=True)) == ["raftkv.E004"]
 
 
-@pytest.mark.skipif(django.VERSION >= (6,), reason="Django 6 has tasks")
+@pytest.mark.skipif(django.VERSION >= (6,), reason="Not applicable: Django 6 has tasks")
 def test_tasks_say_that_they_need_django_6() -> None:
     with override_settings(TASKS={"default": {"BACKEND": BACKEND}}):
         assert "need Django 6" in problems()["raftkv.E003"]

@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-pytest.importorskip("django.tasks", reason="tasks need Django 6")
+pytest.importorskip("django.tasks", reason="Not applicable: tasks need Django 6")
 
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured

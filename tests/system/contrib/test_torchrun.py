@@ -22,7 +22,9 @@ from raftkv.kv.store.ring import shard_of
 from raftkv.testing import LocalCluster
 from tests.support.waiting import DEADLINE_S, block_until
 
-distributed = pytest.importorskip("torch.distributed", reason="./scripts/e2e torchrun installs PyTorch")
+distributed = pytest.importorskip(
+    "torch.distributed", reason="Not applicable: ./scripts/e2e torchrun installs PyTorch"
+)
 rendezvous = pytest.importorskip("torch.distributed.elastic.rendezvous")
 plugin = pytest.importorskip("raftkv.contrib.torchrun.rendezvous")
 

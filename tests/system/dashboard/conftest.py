@@ -1,4 +1,4 @@
-"""A page that must have no errors, and a check of its accessibility."""
+"""A page that must have no errors, a check of its accessibility, and a cluster to show."""
 
 from __future__ import annotations
 
@@ -6,10 +6,12 @@ import shutil
 import subprocess
 import tarfile
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 import pytest
 from playwright.sync_api import Browser, Page
 
+from raftkv.testing import LocalCluster
 from tests.support.dashboard.browser import CHROMIUM, chromium
 from tests.support.waiting import DEADLINE_S
 
@@ -33,6 +35,13 @@ def page(browser: Browser) -> Iterator[Page]:
         page.on("pageerror", lambda error: errors.append(error.stack))
         yield page
     assert not errors
+
+
+@pytest.fixture
+def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
+    steady = ["--election-timeout-min-ms=2000", "--election-timeout-max-ms=3000"]  # beside a busy browser
+    with LocalCluster(directory=tmp_path, options=steady) as started:
+        yield started
 
 
 @pytest.fixture(scope="session")

@@ -26,13 +26,6 @@ Check = Callable[[], None]
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    steady = ["--election-timeout-min-ms=2000", "--election-timeout-max-ms=3000"]  # beside a busy browser
-    with LocalCluster(directory=tmp_path, options=steady) as started:
-        yield started
-
-
-@pytest.fixture
 def single(tmp_path: Path) -> Iterator[LocalCluster]:
     """A cluster of one node, which doesn't have to wait for an election."""
     with LocalCluster(nodes=1, directory=tmp_path) as started:
@@ -117,17 +110,6 @@ def test_the_page_outlives_its_node(page: Page, cluster: LocalCluster, check_acc
     for node in cluster.nodes:
         node.start()
     see(page, "3 of 3 nodes up")
-
-
-def test_its_node_dies_before_the_page_has_asked_the_others(page: Page, cluster: LocalCluster) -> None:
-    with cluster.client(timeout=DEADLINE_S) as client:
-        client.put("key", "still there")
-    page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # so it polls only once
-    page.goto(f"{cluster.nodes[0].url}/ui#keys")
-    expect(page.get_by_role("link", name="key", exact=True)).to_be_visible()
-    cluster.nodes[0].kill()
-    click(page, "key")
-    see(page, "still there")
 
 
 def test_a_read_without_a_response_is_repeated(page: Page, cluster: LocalCluster) -> None:

@@ -14,8 +14,8 @@ from scripts.release import (
     REPOSITORY,
     VERSIONED,
     ReleaseError,
-    earlier_releases,
     git,
+    previous_release,
     release_commit,
     released,
 )
@@ -103,15 +103,15 @@ def test_a_release_is_upgraded_from_only_once_the_code_has_changed(repository: P
     git(repository, "commit", "--quiet", "--all", "--message", "Second")
     release(repository, "0.2.0", dry_run=False)
     git(repository, "tag", "--delete", "v0.1.0", "v0.2.0")
-    assert earlier_releases(repository) == ["0.1.0"]
+    assert previous_release(repository) == "0.1.0"
 
     log.write_text(log.read_text().replace("Leases", "Leases with a TTL"))
     git(repository, "commit", "--quiet", "--all", "--message", "Third")
-    assert earlier_releases(repository) == ["0.1.0"]
+    assert previous_release(repository) == "0.1.0"
 
     code = repository / VERSION
     code.write_text(f"{code.read_text()}\nLIMIT = 1\n")
-    assert earlier_releases(repository) == ["0.1.0", "0.2.0"]
+    assert previous_release(repository) == "0.2.0"
 
 
 def test_a_shallow_clone_takes_no_other_commit_for_the_release(repository: Path) -> None:
@@ -120,6 +120,13 @@ def test_a_shallow_clone_takes_no_other_commit_for_the_release(repository: Path)
     git(repository, "clone", "--quiet", "--depth=1", repository.as_uri(), "shallow")
     with pytest.raises(ReleaseError, match="git fetch --unshallow"):
         release_commit(repository / "shallow", "0.1.0")
+
+
+def test_a_source_archive_does_not_use_the_repository_around_it(repository: Path) -> None:
+    release(repository, "0.1.0", dry_run=False)
+    git(repository, "checkout-index", "--all", "--prefix=archive/")
+    with pytest.raises(ReleaseError, match="source archive"):
+        previous_release(repository / "archive")
 
 
 def test_nothing_changes_if_the_samples_fail(repository: Path) -> None:

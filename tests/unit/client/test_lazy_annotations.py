@@ -14,7 +14,9 @@ from raftkv.testing import simulate
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
-pytestmark = pytest.mark.skipif(sys.version_info < (3, 14), reason="annotations are lazy since Python 3.14")
+pytestmark = pytest.mark.skipif(
+    sys.version_info < (3, 14), reason="Not applicable: annotations are lazy since Python 3.14"
+)
 
 PROGRAM = """
 import functools

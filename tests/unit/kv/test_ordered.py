@@ -141,7 +141,7 @@ def test_buckets_put_together_are_in_order() -> None:
     assert [key for key, _ in rows.ascending(b"")] == [b"0000", b"001", *(b"%d" % n for n in range(11, 17))]
 
 
-@pytest.mark.skipif(sys.version_info >= (3, 14), reason="CPython 3.14 tracks every dict")
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="Not applicable: CPython 3.14 tracks every dict")
 def test_the_garbage_collector_looks_at_no_row() -> None:
     rng = random.Random(1)
     rows = OrderedRows()

@@ -137,7 +137,7 @@ def test_another_user_s_directory_is_refused(tmp_path: Path) -> None:
     assert f"{tmp_path / 'LOCK'}: permission denied for user {os.geteuid()}" in message
 
 
-@pytest.mark.skipif(os.geteuid() == 0, reason="root may do anything")
+@pytest.mark.skipif(os.geteuid() == 0, reason="Not applicable: root may do anything")
 def test_a_directory_without_permissions_is_refused(tmp_path: Path) -> None:
     (tmp_path / "data").mkdir(mode=0o500)
     assert "permission denied" in str(refusal(tmp_path / "data"))

@@ -1,8 +1,7 @@
 """A short program that checks the results of the Python clients: ``python python_program.py URL``.
 
-The client of every release runs it. So it may only import the standard library and the public API of 0.1.0.
+The client of the last release runs it, too. So it only uses the standard library and that release's API.
 Each run has keys of its own. It leaves a lease, a job and a dead letter, so that later snapshots have them.
-With ``--without-queues`` after the URL, it checks that the client refuses queues on these nodes.
 """
 
 from __future__ import annotations
@@ -13,7 +12,7 @@ import sys
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from raftkv import AsyncClient, AsyncJob, Client, ConditionFailed, Increment, Put, RaftkvError, Run, absent
+from raftkv import AsyncClient, AsyncJob, Client, ConditionFailed, Increment, Put, Run, absent
 
 # This only turns a hang into a failure. No timeout or TTL may run out on a busy machine.
 DEADLINE_S = 60.0
@@ -151,11 +150,6 @@ async def queue(client: AsyncClient, name: str) -> None:
         else:
             await job.ack(Increment(name))
 
-    async def is_waiting() -> bool:
-        """Only a worker of 0.1.0, whose queues can't be paused, leaves a key while it waits."""
-        keys = [item.key async for item in client.scan("queues/")]
-        return hasattr(jobs, "pause") or any(name in key and "/jobs/waiting/" in key for key in keys)
-
     async def is_done() -> bool:
         stats = await jobs.stats()
         return (stats.waiting, stats.delayed, stats.running, stats.dead) == (0, 0, 0, 1)
@@ -163,7 +157,6 @@ async def queue(client: AsyncClient, name: str) -> None:
     worker = AsyncClient(client.endpoints, timeout=DEADLINE_S, learn=False)
     async with worker, asyncio.TaskGroup() as tasks:
         tasks.create_task(worker.queue(name, ttl=DEADLINE_S, max_attempts=2, backoff=0.1).work(work))
-        await until(is_waiting)
         await jobs.put("1", id="first")
         await jobs.put_many({"second": "2", "bad": "3"})
         await until(is_done)
@@ -177,22 +170,10 @@ async def queue(client: AsyncClient, name: str) -> None:
     expect((await jobs.stats()).waiting, 1)
 
 
-async def refused_queue(client: AsyncClient, name: str) -> None:
-    jobs = client.queue(name)
-    calls: list[Callable[[], Awaitable[object]]] = [lambda: jobs.put("1"), lambda: jobs.get(0), jobs.stats]
-    for call in calls:
-        (error,) = await asyncio.gather(call(), return_exceptions=True)
-        assert isinstance(error, RaftkvError), error
-        expect((error.code, error.outcome), ("upgrade_unfinished", "not_applied"))
-        assert "Upgrade the nodes" in error.detail, error
-    expect([item async for item in client.scan("queues/")], [])
-
-
-async def main(url: str, *options: str) -> None:
-    queues = refused_queue if "--without-queues" in options else queue
+async def main(url: str) -> None:
     run_id = secrets.token_hex(4)
     async with AsyncClient(url, timeout=DEADLINE_S, learn=False) as client:
-        for part in (concurrent_calls, concurrent_threads, lease, lock, view, schedule, queues):
+        for part in (concurrent_calls, concurrent_threads, lease, lock, view, schedule, queue):
             async with asyncio.timeout(DEADLINE_S):
                 await part(client, f"{part.__name__}-{run_id}")
 

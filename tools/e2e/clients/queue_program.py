@@ -1,6 +1,6 @@
-"""A worker or a producer of a queue: ``python queue_program.py URLS work|produce [PRIORITY...]``.
+"""A worker or a producer of a queue: ``python queue_program.py URLS work|produce``.
 
-The client of every release runs it. So without priorities, it only uses the public API of 0.1.0. It runs
+The client of the last release runs it, too. So it only uses the public API of that release. It runs
 until SIGTERM, and prints a line of JSON for each job that it has put, or has begun.
 """
 
@@ -12,15 +12,14 @@ import secrets
 import signal
 import sys
 import time
-from collections.abc import Sequence
 from itertools import cycle, product
-from typing import Any
 
 from raftkv import Client, Increment, Job
 
 QUEUE = "mail"
 COUNTERS = "sent/{mail}/"
 DELAY_S = 3.0
+PRIORITIES = (0, 100, -100)
 
 # This only turns a hang into a failure. No timeout or TTL may run out on a busy machine.
 DEADLINE_S = 60.0
@@ -46,31 +45,30 @@ def send(job: Job) -> None:
         job.ack(Increment(COUNTERS + job.id))
 
 
-def produce(client: Client, priorities: Sequence[int]) -> None:
+def produce(client: Client) -> None:
     """Puts two jobs at a time, with and without a delay for each priority. One of them fails once."""
     queue, signals = client.queue(QUEUE), list[int]()
     signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
-    for priority, delay_s in cycle(product(priorities, (0, DELAY_S))):
+    for priority, delay_s in cycle(product(PRIORITIES, (0, DELAY_S))):
         time.sleep(_PAUSE_S)
         while not signals and queue.stats().waiting >= _MOST_WAITING:
             time.sleep(_PAUSE_S)
         if signals:
             return
         jobs = {secrets.token_hex(8): json.dumps({"fails": fails}) for fails in (False, True)}
-        options: dict[str, Any] = {"priority": priority} if priority else {}
         due_s = time.time() + delay_s
-        queue.put_many(jobs, delay=delay_s, **options)
+        queue.put_many(jobs, delay=delay_s, priority=priority)
         for job_id in jobs:
             report(id=job_id, priority=priority, delay_s=delay_s, due_s=due_s)
 
 
-def main(urls: str, role: str, *priorities: str) -> None:
+def main(urls: str, role: str) -> None:
     logging.basicConfig()
     with Client(urls, timeout=DEADLINE_S) as client:
         if role == "work":
             client.queue(QUEUE, ttl=DEADLINE_S).work(send)
         else:
-            produce(client, [0, *map(int, priorities)])
+            produce(client)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""The course of a run: the start on 0.1.0, the upgrade, the cycles of ordinary events, and the end."""
+"""The course of a run: the start on the last release, the upgrade, the cycles of events, and the end."""
 
 from __future__ import annotations
 
@@ -30,7 +30,6 @@ from tools.e2e.soak.shop import BACKUP, DEPLOYED, LASTING, Shop
 from tools.e2e.soak.site import Site
 from tools.e2e.web_servers import CALLS, metric
 
-FIRST_RELEASE = "0.1.0"
 CYCLES = 5
 
 # The shop adds more than this to the log.
@@ -81,7 +80,7 @@ class Soak:
 
     def __init__(self, directory: Path, samples: Path, periods: Periods, stack: AsyncExitStack) -> None:
         """The records are added to the file ``samples``. ``stack`` stops all processes at its end."""
-        self._old, self._new = Build.of_release(FIRST_RELEASE), Build.of_checkout()
+        self._old, self._new = Build.of_last_release(), Build.of_checkout()
         self._samples = samples
         self._periods = periods
         self._site = site = Site(directory, periods.node_options, stack)
@@ -311,7 +310,7 @@ class Soak:
             "revisions": revision,
             "restored keys": len(stored),
         }
-        details = environment(f"from raftkv {FIRST_RELEASE} to {__version__}")
+        details = environment(f"from raftkv {self._old.name} to {__version__}")
         append(self._samples, Ending(details, [self._site.lasting.name, *LASTING, BACKUP], figures))
 
     async def _check_restore(self, stored: dict[str, dict[str, Any]]) -> None:

@@ -1,0 +1,29 @@
+# All checks are in .ci/full, so that they also run on any other machine.
+name: Full run
+
+on:
+  schedule:
+    - cron: "17 2 * * *"
+  workflow_dispatch:
+  workflow_call:
+
+permissions:
+  contents: read
+
+jobs:
+  full:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 45
+    strategy:
+      fail-fast: false
+      matrix:
+        part: [models, contract, processes, faults, clients, packaging]
+    steps:
+      - uses: actions/checkout@v4
+        with:
+          # The checks of compatibility build the commit of the last release, and fail without it.
+          fetch-depth: 0
+          persist-credentials: false
+      - uses: mamba-org/setup-micromamba@v2
+      # As root, the script can install the programs that tests need, cut networks, and mount disks.
+      - run: sudo env "PATH=$PATH" bash .ci/full ${{ matrix.part }}

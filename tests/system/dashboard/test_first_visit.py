@@ -1,0 +1,20 @@
+"""The one test in a browser that isn't ``deep``. It downloads nothing, so the gate can run it."""
+
+from __future__ import annotations
+
+from playwright.sync_api import Page, expect
+
+from raftkv.testing import LocalCluster
+from tests.support.dashboard.browser import click, see
+from tests.support.waiting import DEADLINE_S
+
+
+def test_its_node_dies_before_the_page_has_asked_the_others(page: Page, cluster: LocalCluster) -> None:
+    with cluster.client(timeout=DEADLINE_S) as client:
+        client.put("key", "still there")
+    page.add_init_script("Object.defineProperty(document, 'hidden', {value: true})")  # so it polls only once
+    page.goto(f"{cluster.nodes[0].url}/ui#keys")
+    expect(page.get_by_role("link", name="key", exact=True)).to_be_visible()
+    cluster.nodes[0].kill()
+    click(page, "key")
+    see(page, "still there")

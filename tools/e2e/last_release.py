@@ -1,0 +1,14 @@
+"""Print the last release and its commit. If the checkout lacks that commit, say why, and exit with 1."""
+
+from __future__ import annotations
+
+import sys
+
+from scripts.release import REPOSITORY, ReleaseError, previous_release, release_commit
+
+if __name__ == "__main__":
+    try:
+        version = previous_release(REPOSITORY)
+        print(version, release_commit(REPOSITORY, version))
+    except ReleaseError as error:
+        sys.exit(str(error))
