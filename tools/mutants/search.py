@@ -21,13 +21,26 @@ from tools.mutants.table import MUTANTS
 
 SEEDS_FILE = Path(seeds_module.__file__)
 
+# In many scenarios, the seed chooses the algorithm: Raft, Paxos, or a mix of both.
+_SCENARIO_SEEDS = (0, 1, 2)
+
+# Several mutants may share a scenario. Only the last one plays it with all of those seeds.
+_LAST_MUTANT = {each.scenario: each for each in MUTANTS}
+
 
 def search(mutant: Mutant, max_seeds: int) -> Catch:
-    """Find a seed that fails without the safeguard, and check that it passes with it."""
+    """Find a seed that fails without the safeguard, and check that it passes with it.
+
+    A scenario must pass with each algorithm. The result has the report of a run that fails this check.
+    """
     catch = find_seed(mutant, max_seeds, SEEDS.get(mutant.name, 0))
-    if catch.report is None:
-        return catch
-    return replace(catch, fails_anyway=mutant.play(catch.report.seed).failure is not None)
+    seeds = set() if catch.report is None else {catch.report.seed}
+    if mutant.scenario is not None and _LAST_MUTANT.get(mutant.scenario, mutant) is mutant:
+        seeds.update(_SCENARIO_SEEDS)
+    for report in map(mutant.play, sorted(seeds)):
+        if report.failure is not None:
+            return replace(catch, report=report, fails_anyway=True)
+    return catch
 
 
 def with_seeds(source: str, seeds: Mapping[str, int], catches: Iterable[Catch]) -> str:
@@ -52,7 +65,7 @@ def _describe(catch: Catch) -> str:
         return "NOT DETECTED"
     failure = f"seed {catch.report.seed}: {catch.report.failure}"[:140]
     if catch.fails_anyway:
-        return f"ALSO FAILS WITH THE SAFEGUARD: {failure}"
+        return f"FAILS WITH THE SAFEGUARD: {failure}"
     return failure if catch.is_notice else f"ERROR IN THE MUTANT ITSELF: {failure}"
 
 
