@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 
 import click
-import pytest
 from click.testing import CliRunner
 
 from raftkv.cli import main
@@ -14,18 +13,20 @@ from tests.support.cli.contexts import ALL
 WHOLE = re.compile(r"https?://[^\s\],)]+|(?<![\w-])--[a-z][a-z-]+")
 
 
-@pytest.mark.parametrize("width", [78, 80])  # click uses 78 by default
-@pytest.mark.parametrize("context", ALL, ids=lambda context: context.command_path)
-def test_no_url_and_no_option_is_broken_across_lines(context: click.Context, width: int) -> None:
-    context.terminal_width = width
-    shown = _help(context)
-    context.terminal_width = context.max_content_width = 10_000
-    assert sorted(WHOLE.findall(shown)) == sorted(WHOLE.findall(_help(context)))
+def test_no_url_and_no_option_is_broken_across_lines() -> None:
+    for context in ALL:
+        unbroken = _urls_and_options(context, 10_000)
+
+        # By default, click uses 78 columns.
+        for width in (78, 80):
+            assert _urls_and_options(context, width) == unbroken, f"{context.command_path}, {width} columns"
 
 
-def _help(context: click.Context) -> str:
-    """Without the list of subcommands, which shortens their descriptions."""
-    return re.split("\n(?:Commands|Common commands):\n", context.get_help())[0]
+def _urls_and_options(context: click.Context, width: int) -> list[str]:
+    """Find them in the help, but not in its list of subcommands, which shortens their descriptions."""
+    context.terminal_width = context.max_content_width = width
+    shown = re.split("\n(?:Commands|Common commands):\n", context.get_help())[0]
+    return sorted(WHOLE.findall(shown))
 
 
 def test_the_commands_are_listed_under_headings_with_the_common_ones_first() -> None:
