@@ -2,7 +2,10 @@
 lost.
 
 Requests that are interrupted may fail, and their writes may exist or not. kill -9 doesn't lose data that the
-kernel has received, so this tests recovery, but not fsync. Tests with injected fsync errors do that.
+kernel has received, so this tests recovery, but not fsync.
+
+With ``--power-cut``, each node has a file system of its own, which loses its unsynced data in every crash.
+A control comes first: nodes that don't sync must lose writes, or the cuts would prove nothing.
 """
 
 from __future__ import annotations
@@ -10,45 +13,150 @@ from __future__ import annotations
 import argparse
 import asyncio
 import random
+import shutil
+import signal
+import sys
 import time
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
+from dataclasses import dataclass, field
 
-from raftkv.launcher import kill_all
+from raftkv.launcher import PROGRAM
+from tests.support.cluster.harness import Node
 from tests.support.cluster.load import Load, Writes
-from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
+from tools.bench.common.harness import (
+    Cluster,
+    RunError,
+    finish,
+    make_directory,
+    make_parser,
+    run_main,
+    running_cluster,
+    say,
+)
+from tools.e2e.loop_disks import FILE_SYSTEMS, LoopDisk, loop_disk
 
 PREFIX = "crash/"
+WITHOUT_SYNCS = (sys.executable, "-m", "tools.e2e.without_syncs")
+# With small files, crashes also interrupt new segments, snapshots and compaction.
+SMALL_FILES = ("--segment-bytes", "64KiB", "--snapshot-bytes", "128KiB")
+
+
+@dataclass(slots=True)
+class Trial:
+    """A cluster, and the outcomes of all writes to it. It only has ``disks`` if its power is to be cut."""
+
+    cluster: Cluster
+    disks: Sequence[LoopDisk]
+    writers: int
+    rng: random.Random
+    writes: Writes = field(default_factory=Writes)
+
+    async def crash_under_load(self, number: int) -> int:
+        """Write the keys of round ``number`` until all nodes crash. Return how many were acknowledged."""
+        nodes = self.cluster.nodes
+        async with Load(nodes, f"{PREFIX}{number:03}/", writes=self.writes, writers=self.writers) as load:
+            await load.until_acknowledged(10 * self.writers)
+            await asyncio.sleep(self.rng.uniform(0.1, 0.8))
+            # The signals come first, so that no node can react to its failed disk.
+            for node in self.rng.sample(nodes, len(nodes)):
+                node.signal(signal.SIGKILL)
+            for disk in self.disks:
+                disk.cut_power()
+            for node in nodes:
+                node.wait()
+        for disk in self.disks:
+            disk.restore_power()
+        return len(load.acks)
+
+    async def restart(self) -> float:
+        """Start all nodes. Return the milliseconds until all of them agree on a leader."""
+        started = time.perf_counter()
+        for node in self.cluster.nodes:
+            node.start()
+        await self.cluster.leader(among=self.cluster.nodes)
+        return (time.perf_counter() - started) * 1e3
+
+    async def violations(self, node: Node) -> list[str]:
+        """Check that ``node`` has the writes of all rounds, and history back to the first revision."""
+        found = self.writes.violations(await self.cluster.items(node, PREFIX))
+        first = next(iter(self.writes.acknowledged))
+        reply = await self.cluster.request("GET", node, "/v1/diff", params={"key": first, "from": 1})
+        if reply.status != 200:
+            found.append(f"the history can't be read: {reply.status} {reply.body}")
+        return found
+
+
+@asynccontextmanager
+async def running_trial(
+    options: argparse.Namespace, program: tuple[str, ...], node_options: Sequence[str] = ()
+) -> AsyncIterator[Trial]:
+    """Start a cluster of ``program``. If its data is kept, so are the images of its disks."""
+    root = make_directory(options.directory)
+    mounts, disks = ExitStack(), list[LoopDisk]()
+
+    def prepare(nodes: Sequence[Node]) -> None:
+        for node in nodes:
+            node.program = program
+            if options.power_cut:
+                disks.append(mounts.enter_context(loop_disk(root / node.name, options.power_cut)))
+                node.data_dir = disks[-1].path / "data"
+
+    try:
+        with mounts:
+            async with running_cluster(root, prepare=prepare, options=node_options) as cluster:
+                yield Trial(cluster, disks, options.writers, random.Random(options.seed))
+    finally:
+        # The logs are only left if the cluster's data is kept.
+        if not any(root.glob("*/*.log")):
+            shutil.rmtree(root)
+        elif disks:
+            say(f"The images of the disks are in {root}")
+
+
+async def run_control(options: argparse.Namespace) -> None:
+    """Raise ``RunError`` unless a power cut loses acknowledged writes of nodes that don't sync."""
+    async with running_trial(options, WITHOUT_SYNCS) as trial:
+        cluster = trial.cluster
+        # The cluster itself must survive, so that it can tell which writes are missing.
+        await cluster.until(lambda: all(map(Node.starts_registered, cluster.nodes)), "all nodes have joined")
+        for disk in trial.disks:
+            disk.sync()
+        acknowledged = await trial.crash_under_load(0)
+        await trial.restart()
+        stored = await cluster.items(cluster.nodes[0], PREFIX)
+    lost = trial.writes.acknowledged.keys() - stored.keys()
+    say(f"control    nodes without syncs lost {len(lost)} of {acknowledged} acknowledged writes")
+    if not lost:
+        raise RunError(
+            f"The control lost no writes, so a cut of {options.power_cut} doesn't discard unsynced data here."
+            " Nothing was tested. Try another kernel or file system"
+        )
 
 
 async def run(options: argparse.Namespace) -> int:
-    rng, writes = random.Random(options.seed), Writes()
+    if options.power_cut:
+        await run_control(options)
     violations: list[str] = []
-    async with running_cluster(options.directory) as cluster:
+    async with running_trial(options, PROGRAM, SMALL_FILES) as trial:
+        cluster, writes = trial.cluster, trial.writes
         for number in range(1, options.rounds + 1):
-            prefix = f"{PREFIX}{number:03}/"
-            async with Load(cluster.nodes, prefix, writes=writes, writers=options.writers) as load:
-                await load.until_acknowledged(10 * options.writers)
-                await asyncio.sleep(rng.uniform(0.1, 0.8))
-                kill_all(rng.sample(cluster.nodes, len(cluster.nodes)))
-            started = time.perf_counter()
-            for node in cluster.nodes:
-                node.start()
-            await cluster.leader()
-            restart_ms = (time.perf_counter() - started) * 1e3
-            # Check the writes of all rounds, through another node each time.
+            acknowledged = await trial.crash_under_load(number)
+            restart_ms = await trial.restart()
+            # Check through another node each time.
             node = cluster.nodes[number % len(cluster.nodes)]
-            found = writes.violations(await cluster.items(node, PREFIX))
+            found = await trial.violations(node)
             violations += [f"round {number}, {node.name}: {each}" for each in found]
             say(
-                f"round {number:3}  acknowledged {len(load.acks):6}  new leader after {restart_ms:6.0f} ms"
+                f"round {number:3}  acknowledged {acknowledged:6}  new leader after {restart_ms:6.0f} ms"
                 f"  {'; '.join(found) or 'all acknowledged writes found'}"
             )
         for node in cluster.nodes:
-            found = writes.violations(await cluster.items(node, PREFIX))
-            violations += [f"at the end, {node.name}: {each}" for each in found]
+            violations += [f"at the end, {node.name}: {each}" for each in await trial.violations(node)]
         cluster.keep_data = bool(violations)
+    faults = f"power cuts on {options.power_cut}" if options.power_cut else "crashes"
     say(
-        f"\n{options.rounds} crashes, {len(writes.acknowledged)} acknowledged writes,"
+        f"\n{options.rounds} {faults}, {len(writes.acknowledged)} acknowledged writes,"
         f" {len(writes.failures)} failed"
     )
     return finish("crash-all", violations, [cluster.directory] if violations else [])
@@ -61,6 +169,11 @@ def main(arguments: Sequence[str] | None) -> int:
     parser.add_argument("--rounds", type=int, default=20, help="number of crashes")
     parser.add_argument("--writers", type=int, default=12, help="connections that write")
     parser.add_argument("--seed", type=int, help="of the times and the order of the kills")
+    parser.add_argument(
+        "--power-cut",
+        choices=FILE_SYSTEMS,
+        help="put each node on this file system, and discard unsynced data in each crash; needs root",
+    )
     options = parser.parse_args(arguments)
     if options.rounds < 1:
         parser.error("--rounds must be at least 1")

@@ -1,0 +1,15 @@
+"""Run a node that doesn't sync its log and snapshots: ``python -m tools.e2e.without_syncs serve ...``.
+
+It survives kill -9, but loses writes in a power cut. That makes it the control of ``crash-all --power-cut``.
+"""
+
+from __future__ import annotations
+
+import os
+from unittest import mock
+
+from raftkv.cli import main
+
+if __name__ == "__main__":
+    with mock.patch.multiple(os, fsync=lambda _: None, fdatasync=lambda _: None):
+        main()
