@@ -89,5 +89,6 @@ async def test_nodes_of_the_old_cluster_are_rejected(
 
         await cluster.until(refused, "the old n3 is rejected by the new cluster")
         assert (await cluster.get(one, "key")).raw == b"old"
+        await cluster.until_serving(three)
         status = await cluster.running_status(three)
         assert status["leader"] is None

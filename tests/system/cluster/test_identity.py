@@ -71,6 +71,7 @@ async def test_a_node_with_an_erased_disk_is_rejected_and_replaced(
         n2.start()
         n3.start()
         assert await n2.exit_code() == 65
+        await cluster.until_serving(n3)
         assert (await cluster.get(n3, "after", "?timeout=1s")).status == 503
         n1.start()
         await cluster.leader()

@@ -71,6 +71,7 @@ async def test_a_second_restore_of_a_backup_uses_no_revision_or_lease_again(tmp_
                 node.data_dir = tmp_path / f"{node.name}-{attempt}"
             for node in cluster.nodes:
                 node.start()
+            await cluster.leader()
             async with AsyncClient([node.url for node in cluster.nodes], timeout=DEADLINE_S) as client:
                 seen.append((await client.put("k", str(attempt))).revision)
                 leases.append((await client.grant(60)).lease)

@@ -63,9 +63,9 @@ def test_prometheus_follows_a_service_of_a_secured_cluster(tmp_path: Path, stack
     node.tls = (files.certificate, files.key, files.ca)
     node.start()
     stack.callback(node.kill)
-    block_until(node.starts_registered, "the node's start")
 
     client = stack.enter_context(Client(node.url, token=ROOT_TOKEN, ca=files.ca, timeout=DEADLINE_S))
+    client.ready()
     client.roles.set("discovery", [Permission(("read",), key="web")])
     client.users.set("prometheus", roles=["discovery"])
     (tmp_path / "prometheus.token").write_text(f"{client.tokens.create('prometheus').token}\n")
