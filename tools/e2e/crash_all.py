@@ -74,6 +74,9 @@ class Trial:
         started = time.perf_counter()
         for node in self.cluster.nodes:
             node.start()
+        for node in self.cluster.nodes:
+            await self.cluster.until_serving(node)
+            assert node.alive, f"{node.name} did not start after the crash:\n{node.log_tail(3)}"
         await self.cluster.leader(among=self.cluster.nodes)
         return (time.perf_counter() - started) * 1e3
 
