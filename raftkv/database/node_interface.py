@@ -91,14 +91,6 @@ class OpenNode(Protocol):
         """
         ...
 
-    def require(self, feature: str, deadline: float) -> Awaitable[None]:
-        """Return once all members support ``feature``, one of ``kv.commands.features.FEATURES``: usually at
-        once.
-
-        Raises ``UpgradeUnfinished`` (``not_applied``).
-        """
-        ...
-
     def staleness_ms(self) -> float | None:
         """Returns how long ago this node last heard that it has applied everything committed, in ms.
 
@@ -180,9 +172,10 @@ class NodeInterface(OpenNode, Protocol):
     def propose(self, command: bytes, deadline: float) -> Awaitable[Any]:
         """Replicate an encoded command. Returns the state machine's result, once applied *on this node*.
 
-        Raises ``TooLarge`` at once if the command couldn't be replicated, what ``rejections.rejection``
-        returns if the state machine rejects it, and otherwise a ``RaftkvError`` whose ``outcome`` says
-        whether the command may have been applied.
+        Raises ``TooLarge`` at once if the command couldn't be replicated, and ``UpgradeUnfinished`` if not
+        all members support it. Later, it raises what ``rejections.rejection`` returns if the state machine
+        rejects the command, and otherwise a ``RaftkvError`` whose ``outcome`` says whether the command may
+        have been applied.
         """
         ...
 

@@ -8,7 +8,9 @@ from functools import cache
 from typing import Any, NamedTuple
 
 from msgspec import Struct
-from msgspec.structs import asdict, fields
+from msgspec.structs import asdict, astuple, fields
+
+from raftkv.kv.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
 
 
 class Span(NamedTuple):
@@ -39,6 +41,31 @@ class CommandStruct(Struct, array_like=True, forbid_unknown_fields=True, frozen=
     NB: the types of fields and their ``Meta`` limits are checked when a struct is decoded, not when it is
     created.
     """
+
+    def __init_subclass__(cls) -> None:
+        level = COMMAND_LEVELS.get(cls.__name__)
+        if level is None or level > FEATURE_LEVEL:
+            raise TypeError(
+                f"{cls.__name__} needs a feature level, because earlier releases don't know it. In "
+                "raftkv/kv/commands/features.py, set FEATURE_LEVEL to one more than the last release has, "
+                f'and add "{cls.__name__}" with that number to COMMAND_LEVELS'
+            )
+
+    @property
+    def feature_level(self) -> int:
+        """The feature level that introduced this class. What it contains may need a higher one."""
+        return COMMAND_LEVELS[type(self).__name__]
+
+    def walk(self) -> Iterator[CommandStruct]:
+        """Yields this struct, and all structs that it contains at any depth."""
+        values: list[object] = [self]
+        while values:
+            value = values.pop()
+            if isinstance(value, CommandStruct):
+                yield value
+                values += astuple(value)
+            elif isinstance(value, (list, tuple)):
+                values += value
 
     @property
     def op(self) -> str:

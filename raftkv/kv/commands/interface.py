@@ -48,6 +48,10 @@ class StateMachine(Protocol):
     chunk in ``finish``.
     """
 
+    def check_supported(self, command: bytes) -> None:
+        """Raises ``UpgradeUnfinished`` unless all members are known to understand ``command``."""
+        ...
+
     def encode_batch(self, batch: BatchId, commands: Sequence[bytes]) -> bytes:
         """Encode a batch of this machine's commands for the log."""
         ...

@@ -1,8 +1,8 @@
 """The operations on keys. Each is a command by itself, and can be a part of a transaction or batch.
 
 Each operation has ``spans``, the keys that it reads and writes, and a ``cost``: the steps that it takes
-whatever the store holds (``cost.py``). To add one, define it here and list it in ``Operation``. Then mypy
-names each place that must handle it.
+whatever the store holds (``cost.py``). To add one, define it here, list it in ``Operation``, and give it a
+level in ``features.py``. Then mypy names each place that must handle it.
 """
 
 from __future__ import annotations

@@ -12,9 +12,9 @@ from raftkv import __version__
 from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import ReleaseReport
-from raftkv.errors import RaftkvError, UpgradeUnfinished
+from raftkv.errors import RaftkvError
 from raftkv.kv.commands.commands import Level, Tick, Trim, encode
-from raftkv.kv.commands.features import FEATURE_LEVEL, FEATURES, OLDEST_LEVEL
+from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
@@ -47,16 +47,11 @@ class Housekeeping:
         # The history up to this revision is trimmed, so that a snapshot fits on a member's full disk.
         self.trim_revision = 0
 
-        # Each time the level is raised, this event is set and replaced by a new event.
-        self._level_raised = asyncio.Event()
-
     def after_turn(self) -> None:
-        """Wake the requests that wait for a feature, if the turn has raised the feature level."""
+        """Log the feature level, if the turn has raised it."""
         if self._machine.level != self._level:
             self._level = self._machine.level
             logger.info("Enabled the features that all members support", feature_level=self._level)
-            self._level_raised.set()
-            self._level_raised = asyncio.Event()
 
     def note_disk_space(self, *, is_short: bool) -> None:
         """Decide whether to drop the history, which is done if no majority of the members has disk space for
@@ -71,24 +66,6 @@ class Housekeeping:
         since_s, voters = self._short_since_s, self._node.membership.voters
         is_away = any(not view.connected for view in self._core.network.views() if view.node in voters)
         self._drops_history = since_s is not None and (not is_away or now_s - since_s >= _RESTART_S)
-
-    async def require(self, feature: str, deadline: float) -> None:
-        """Wait until all members support ``feature``, which they usually do already. Raises
-        ``UpgradeUnfinished``.
-        """
-        if self._machine.level >= FEATURES[feature]:
-            # Returning at once is the usual case, and avoids the cost of a timeout.
-            return
-        try:
-            async with asyncio.timeout_at(deadline):
-                while self._machine.level < FEATURES[feature]:
-                    await self._level_raised.wait()
-        except TimeoutError:
-            raise UpgradeUnfinished(
-                f"{feature} is not available yet: not all members are known to support it. Start the members "
-                "that are down, and upgrade the old ones",
-                retry_after_ms=1000,
-            ) from None
 
     async def run(self, interval_s: float) -> None:
         """Propose the commands that are due every ``interval_s``, until cancelled."""

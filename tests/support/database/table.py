@@ -74,9 +74,6 @@ class Table:
             raise self.failure
         self.catch_up()
 
-    async def require(self, feature: str, deadline: float) -> None:
-        pass
-
     # -- what the tests ask ----------------------------------------------------------------------------------
 
     def acquire(self, *, wait_ms: float = 1e6, lock: LockId = JOB, **fields: Any) -> asyncio.Task[LockEntry]:

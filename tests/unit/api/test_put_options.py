@@ -7,6 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from raftkv.kv.commands.commands import decode
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
@@ -71,7 +72,7 @@ def test_a_key_that_cannot_be_one(node: RestNode, client: Connection, token: str
 def test_without_one_the_plain_command_is_proposed(node: RestNode, client: Connection) -> None:
     client.request("PUT", "/v1/kv/a", body=b"1")
     client.request("DELETE", "/v1/kv/a")
-    assert node.service.machine.level == 1, "nobody had to understand more"
+    assert [decode(command).op for command in node.service.commands] == ["put", "delete"]
 
 
 def test_a_put_with_a_time_to_live_has_a_lease_of_its_own(node: RestNode, client: Connection) -> None:

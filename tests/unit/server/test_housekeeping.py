@@ -17,9 +17,9 @@ from raftkv.server.environment import Intervals
 from raftkv.server.monitors.housekeeping import Housekeeping
 from tests.support.database.table import Table
 from tests.support.kv.encoded import encode_compact, encode_put, encode_tick
+from tests.support.kv.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import advance
 
-NEXT_LEVEL = FEATURE_LEVEL + 1
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)
 
 
@@ -37,27 +37,22 @@ def housekeeping(table: Table, *peers: PeerView, leads: bool = True) -> Housekee
     return Housekeeping(core)
 
 
-@pytest.fixture
-def next_release(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.server.monitors.housekeeping.FEATURE_LEVEL", NEXT_LEVEL)
-
-
-@pytest.mark.usefixtures("next_release")
 @pytest.mark.parametrize(("level", "raised"), [(NEXT_LEVEL, True), (FEATURE_LEVEL, False), (None, False)])
 async def test_the_level_rises_when_all_members_understand_it(level: int | None, raised: bool) -> None:
     table = Table()
     status = None if level is None else {"supported_level": level}
     peer = PeerView(NodeId("n2"), "a:1", True, None, status, 1.0)
-    command = housekeeping(table, peer)._next_command()
+    with next_release():
+        command = housekeeping(table, peer)._next_command()
     assert command == (Level(NEXT_LEVEL) if raised else None)
 
 
-@pytest.mark.usefixtures("next_release")
 async def test_leases_expire_during_an_upgrade() -> None:
     table = Table()
     table.grant(1000)
     await advance(1001)
-    assert housekeeping(table)._next_command() == Tick()
+    with next_release():
+        assert housekeeping(table)._next_command() == Tick()
 
 
 async def test_a_restored_history_is_dated_before_the_first_write() -> None:

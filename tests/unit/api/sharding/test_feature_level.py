@@ -1,0 +1,23 @@
+"""Each group has its own feature level."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+
+from raftkv.kv.commands.operations import Increment
+from tests.support.api.groups import KEY, Groups
+from tests.support.kv.next_release import NEXT_LEVEL, next_release
+from tests.support.virtual_time import MemoryLoop
+
+
+@pytest.mark.parametrize(("path", "field"), [("/v1/txn", "then"), ("/v1/batch", "ops")])
+def test_a_forwarded_operation_needs_the_level_of_its_owner(loop: MemoryLoop, path: str, field: str) -> None:
+    body = {field: [{"increment": {"key": KEY}}]}
+    with next_release(Increment), closing(Groups(loop)) as groups:
+        assert groups.ask(groups.home, "POST", path, body).status == 200
+        groups.move("g2")
+        groups.other.service.machine.level = NEXT_LEVEL - 1
+        assert b"upgrade_unfinished" in groups.ask(groups.home, "POST", path, body).body
+        assert groups.ask(groups.home, "GET", f"/v1/kv/{KEY}").body == b"1"

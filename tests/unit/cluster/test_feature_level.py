@@ -1,0 +1,50 @@
+"""During an upgrade, no route proposes a new operation. ``increment`` plays that part here."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from raftkv.kv.commands.operations import Increment
+from raftkv.server.monitors.housekeeping import own_report
+from tests.support.cluster.harness import running
+from tests.support.kv.next_release import NEXT_LEVEL, next_release
+
+NEW = [{"increment": {"key": "count"}}]
+
+
+async def test_every_route_refuses_a_new_operation_until_all_members_support_it(tmp_path: Path) -> None:
+    async with running(tmp_path) as cluster:
+        leader = await cluster.leader()
+        await cluster.request("POST", leader, "/v1/queues/q/jobs", json={"value": "v"})
+        job = (await cluster.request("POST", leader, "/v1/queues/q/take", json={"ttl": "1h"})).body["job"]
+        requests: list[tuple[str, dict[str, Any]]] = [
+            ("/v1/txn", {"json": {"then": NEW}}),
+            ("/v1/txn", {"json": {"then": [{"txn": {"then": NEW}}]}, "headers": {"Idempotency-Key": "a"}}),
+            ("/v1/batch", {"json": {"ops": NEW}}),
+            ("/v1/calls", {"json": {"calls": [{"txn": {"then": NEW}}]}}),
+            ("/v1/queues/q/jobs", {"json": {"value": "v", "then": NEW}}),
+            ("/v1/queues/q/ack", {"json": {"receipt": job["receipt"], "then": NEW}}),
+        ]
+
+        async def has_new_level() -> bool:
+            return bool((await cluster.running_status(leader))["level"] == NEXT_LEVEL)
+
+        old_report = own_report()
+        with next_release(Increment):
+            with patch("raftkv.server.service.own_report", return_value=old_report):
+                for node in cluster.nodes:
+                    for path, options in requests:
+                        reply = await cluster.request("POST", node, path, **options)
+                        assert b"upgrade_unfinished" in reply.raw, (path, reply)
+                        assert b"not_applied" in reply.raw, (path, reply)
+                    assert (await cluster.put(node, "old", "v")).status in (200, 201)
+                assert (await cluster.get(leader, "count")).status == 404
+
+            await cluster.until(has_new_level, "the feature level rises")
+            for path, options in requests:
+                await cluster.request("POST", leader, path, **options)
+            assert (await cluster.get(leader, "count")).raw == b"%d" % len(requests)
+            for node in cluster.nodes:
+                await cluster.caught_up(node)
