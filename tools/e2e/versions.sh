@@ -46,7 +46,7 @@ install() {
   echo "== $("$python" --version), aiohttp $("$python" -c 'import aiohttp; print(aiohttp.__version__)')"
 }
 
-run_tests() { RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 -m "not deep" tests/system/test_smoke.py "$@"; }
+run_tests() { RAFTKV_TEST_SCALE=0.1 "$python" -m pytest -q -n 3 --no-skips -m "not deep" tests/system/test_smoke.py "$@"; }
 
 try_oldest() {
   install "$oldest_python" --resolution lowest-direct
