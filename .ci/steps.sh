@@ -49,7 +49,8 @@ provide() {
   case $1 in
     root) why="it needs root"; is_root ;;
     docker) why="it needs a running Docker engine, and docker compose"; provide_docker ;;
-    last-release) why=$("$venv_bin/python" -m tools.e2e.last_release 2>&1) ;;
+    # Only exit code 3 means that the release is missing. A crash is no reason to skip the step.
+    last-release) why=$("$venv_bin/python" -m tools.e2e.last_release 2>&1) || [ "$?" -ne 3 ] ;;
     newest-python) from_conda "$newest_python" "python=${newest_python#python}" ;;
     actionlint | shellcheck | traefik) from_conda "$1" "$1" ;;
     helm) from_conda helm kubernetes-helm ;;

@@ -1,4 +1,4 @@
-"""Print the last release and its commit. If the checkout lacks that commit, say why, and exit with 1."""
+"""Print the last release and its commit. If the checkout lacks that commit, say why, and exit with 3."""
 
 from __future__ import annotations
 
@@ -11,4 +11,5 @@ if __name__ == "__main__":
         version = previous_release(REPOSITORY)
         print(version, release_commit(REPOSITORY, version))
     except ReleaseError as error:
-        sys.exit(str(error))
+        print(error, file=sys.stderr)
+        sys.exit(3)
