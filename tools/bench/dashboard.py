@@ -111,7 +111,7 @@ def save(page: Page, name: str, after_s: float = 1, *, is_whole: bool = True) ->
 
 
 def photograph_history(browser: Browser, cluster: LocalCluster) -> None:
-    """Takes the picture of the README."""
+    """Takes the picture of the documentation's first page."""
     with cluster.client() as client:
         client.put("shop/currency", "EUR")
         client.put("shop/database", "host=db1.internal pool=20")

@@ -1,0 +1,94 @@
+"""Record the README's animation: the dashboard of three real nodes, whose leader is killed and restarted.
+
+It plays in real time. Captions replace the dashboard's header and summary. A client writes before each frame.
+"""
+
+from __future__ import annotations
+
+import argparse
+import io
+import time
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+from PIL import Image
+from playwright.sync_api import Page
+
+from raftkv import Client
+from raftkv.testing import LocalCluster
+from tests.support.dashboard.browser import CHROMIUM, chromium, see
+from tests.support.pages import DOCS
+from tools.bench.common.harness import RunError, run_main, say
+
+TARGET = DOCS / "images" / "failover.gif"
+FRAME_S, SCENE_S = 0.4, 5
+HEALTHY, DEGRADED = "1 more node may fail", "No more nodes may fail"
+
+# These rules hide the parts whose size varies, and make room for the caption.
+STYLE = """
+#health, header > *, section > h2, section > p, tr > :nth-child(n + 8) { display: none !important }
+header::before { content: attr(title); font-size: 22px; font-weight: bold }
+table { table-layout: fixed }
+* { transition: none !important }
+"""
+
+
+@dataclass(frozen=True)
+class Frame:
+    png: bytes
+    duration_ms: int
+
+
+def record_scene(page: Page, client: Client, caption: str, until: str) -> Iterator[Frame]:
+    """Record for ``SCENE_S``, and check that the dashboard's summary then contains ``until``."""
+    page.locator("header").evaluate("(header, text) => header.title = text", caption)
+    end_s = time.monotonic() + SCENE_S
+    while (start_s := time.monotonic()) < end_s:
+        client.put("hello", "world")
+        png = page.screenshot()
+        time.sleep(max(0, start_s + FRAME_S - time.monotonic()))
+        yield Frame(png, round((time.monotonic() - start_s) * 1000))
+    if until not in str(page.text_content("#health")):
+        raise RunError(f"The dashboard didn't say {until!r} within {SCENE_S} s. Record on a quieter machine.")
+
+
+def record(page: Page, cluster: LocalCluster) -> Iterator[Frame]:
+    leader = cluster.leader()
+    follower = next(node for node in cluster.nodes if node.name != leader.name)
+    page.goto(f"{follower.url}/ui")
+    see(page, HEALTHY)
+    page.add_style_tag(content=STYLE)
+    with cluster.client() as client:
+        yield from record_scene(page, client, f"1. {leader.name} is the leader. A client writes.", HEALTHY)
+        leader.kill()
+        caption = f"2. kill -9 {leader.name}: the others elect a leader, and writes continue."
+        yield from record_scene(page, client, caption, DEGRADED)
+        leader.start()
+        yield from record_scene(page, client, f"3. {leader.name} restarts, and catches up.", HEALTHY)
+
+
+def save(frames: Sequence[Frame]) -> None:
+    """Write the GIF. Its frames share one palette, so that each stores only the pixels that change."""
+    images = [Image.open(io.BytesIO(frame.png)).convert("RGB") for frame in frames]
+
+    # The middle scene has all colors, including those of a failure.
+    palette = images[len(images) // 2].quantize(128, Image.Quantize.MAXCOVERAGE)
+    first, *others = (image.quantize(palette=palette, dither=Image.Dither.NONE) for image in images)
+    durations_ms = [frame.duration_ms for frame in frames]
+    first.save(TARGET, save_all=True, append_images=others, duration=durations_ms, loop=0, optimize=True)
+    say(f"Wrote {TARGET}: {sum(durations_ms) / 1000:.0f} s, {TARGET.stat().st_size // 1024} KiB")
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    argparse.ArgumentParser(prog="bench animation", description=__doc__).parse_args(arguments)
+    if CHROMIUM is None:
+        raise RunError("Chromium is not installed. Debian: apt install chromium")
+    with chromium() as browser, LocalCluster() as cluster:
+        page = browser.new_page(viewport={"width": 1000, "height": 690}, bypass_csp=True)
+        frames = list(record(page, cluster))
+    save(frames)
+    return 0
+
+
+if __name__ == "__main__":
+    run_main(main)
