@@ -70,7 +70,7 @@ try_django() {
   "$python" -m pytest -q -n 2 -p no:django tests/system/contrib/test_django{,_tasks}.py ||
     die "the tests failed with Django 6"
   "$python" -m pytest -q -p no:django tests/system/docs/test_front_page.py -k django ||
-    die "the README's example for Django failed"
+    die "the Django guide's first steps failed"
   "$python" -m pytest -q -p no:cacheprovider -p no:asyncio "$example" || die "the tests of $example failed"
 }
 

@@ -1,4 +1,7 @@
-"""Paste the examples of the README into a shell, with other ports. ``e2e docker`` runs those for Docker."""
+"""Paste the README, and the steps of the guides that continue it, into one shell, with other ports.
+
+``e2e docker`` runs the README's commands for Docker.
+"""
 
 from __future__ import annotations
 
@@ -19,7 +22,9 @@ from tests.support.pages import ROOT, blocks, read, section
 from tests.support.waiting import DEADLINE_S, block_until
 
 README = read("README.md")
-SYNC_AND_DJANGO = "Sync settings, and run a Django task"
+QUICK_START, WITH_DOCKER = blocks(section(README, "Quick start"), "sh")
+ACTIVATE = ". .venv/bin/activate\n"
+DJANGO = section(read("docs/guide/django.md"), "Try the example project")
 pytestmark = pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed")
 
 
@@ -46,37 +51,34 @@ class Checkout:
         self.environment |= {
             "PYTHONPATH": str(ROOT),
             "PYTHONUNBUFFERED": "1",
-            "PATH": f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}",
+            "PATH": os.pathsep.join(each for each in os.get_exec_path() if not Path(each, "raftkv").exists()),
             "RAFTKV_ENDPOINTS": ",".join(f"http://127.0.0.1:{port}" for port in ports[:3]),
         }
 
-    def start(self, *command: str) -> subprocess.Popen[str]:
-        process = subprocess.Popen(
-            command,
-            cwd=self.directory,
-            env=self.environment,
-            stdin=subprocess.DEVNULL,
-            stdout=subprocess.PIPE,
-            text=True,
-            process_group=0,
-        )
-        self.groups.append(process.pid)
-        return process
+    def start(self, *commands: str) -> subprocess.Popen[bytes]:
+        """Start a shell that runs blocks of commands, and exits if one of them fails."""
+        script = re.sub(r"\b8[01]0[123]\b", lambda found: self.ports[found[0]], "".join(commands))
+        with (self.directory / "shell.log").open("w") as log:
+            shell = subprocess.Popen(
+                ["bash", "-ec", script],
+                cwd=self.directory,
+                env=self.environment,
+                stdin=subprocess.DEVNULL,
+                stdout=log,
+                stderr=log,
+                process_group=0,
+            )
+        self.groups.append(shell.pid)
+        return shell
 
-    def paste(self, heading: str, number: int = 0, *, with_stderr: bool = False) -> str:
-        """Run a block of shell commands, all of which must succeed, and return their output."""
-        block = blocks(section(README, heading), "sh")[number]
-        block = re.sub(r"\b8[01]0[123]\b", lambda found: self.ports[found[0]], block)
+    def output(self) -> str:
+        return (self.directory / "shell.log").read_text()
 
-        # The packages are installed already.
-        block = re.sub(r".* -m venv .*\n", "", block)
-
-        # A job in the background would keep the pipe open.
-        block = block.replace(" &\n", " >/dev/null &\n")
-        shell = self.start("bash", "-ec", f"exec 2>&1\n{block}" if with_stderr else block)
-        output, _ = shell.communicate(timeout=DEADLINE_S)
-        assert shell.returncode == 0, (output, (self.directory / "cluster.log").read_text())
-        return output
+    def paste(self, *commands: str) -> str:
+        """Run blocks of commands, all of which must succeed, and return their output."""
+        status = self.start(*commands).wait(DEADLINE_S)
+        assert status == 0, (self.output(), (self.directory / "cluster.log").read_text())
+        return self.output()
 
 
 @contextmanager
@@ -94,35 +96,43 @@ def checkout_in(directory: Path) -> Iterator[Checkout]:
         block_until(lambda: log.read_text().count("stopped; ") == log.read_text().count("Dashboard: "))
 
 
-def test_the_examples_work_one_after_the_other(tmp_path: Path) -> None:
+def test_the_commands_work_in_order_in_one_shell(tmp_path: Path) -> None:
+    (program,) = blocks(README, "python")
+    (tmp_path / "hello.py").write_text(program.replace("Client()", f"Client(timeout={DEADLINE_S})"))
+    steps = re.findall(r"```sh\n(.*?)```|`(python \S+)`", README, re.DOTALL)
+    script = "".join(block or f"{inline}\n" for block, inline in steps if block != WITH_DOCKER)
+
+    # The playground is the last command. It replaces the shell, so that the test can interrupt it.
+    assert script.endswith("raftkv playground\n")
+    playground = f"exec raftkv playground --no-open --port {free_ports(10)[0]}"
     with checkout_in(tmp_path) as checkout:
-        output = checkout.paste("Quick start")
-        assert re.search(r'^world\n.*"leader": ?"n1".*^still here\n\Z', output, re.DOTALL | re.MULTILINE)
+        shell = checkout.start(script.replace("raftkv playground", playground))
+        block_until(lambda: shell.poll() is not None or "Ctrl-C stops them" in checkout.output())
+        shell.send_signal(signal.SIGINT)
+        assert shell.wait(DEADLINE_S) == 0, checkout.output()
         block_until(lambda: not (tmp_path / "data/cluster/n1.pid").exists())
 
-        assert re.search(r"^3 .* deleted ", checkout.paste("Undo a mistake"), re.MULTILINE)
-        assert checkout.paste("Undo a mistake", 1).endswith("still here")
-
-        assert "config/price_cents" in checkout.paste(SYNC_AND_DJANGO)
-
-        text = section(README, "Use it from Python")
-        (program,), (expected,) = blocks(text, "python"), blocks(text, "text")
-        program = program.replace("Client()", f"Client(timeout={DEADLINE_S})")
-        with checkout.start(sys.executable, "-c", program) as worker:
-            assert worker.stdout is not None
-            printed = [worker.stdout.readline() for _ in expected.splitlines()]
-            worker.send_signal(signal.SIGINT)
-        assert ("".join(printed), worker.returncode) == (expected, 0)
-
-        assert checkout.paste("Restore a backup").endswith("still here")
+    failover = r'^world\n.*"leader": ?"n1".*^still here\n'
+    undo = r".*^3 [^\n]* deleted .*^still here"
+    rest = r"hello from Python\n.*The playground is at"
+    assert re.search(failover + undo + rest, checkout.output(), re.DOTALL | re.MULTILINE), checkout.output()
     assert not list(tmp_path.glob("data/*/*.pid"))
+
+
+def test_a_second_cluster_starts_from_a_backup(tmp_path: Path) -> None:
+    page = read("docs/operations/backups.md")
+    steps = blocks(section(page, "Back up") + section(page, "Try a restore"), "sh")
+    with checkout_in(tmp_path) as checkout:
+        checkout.paste(QUICK_START)
+        assert "hello" in checkout.paste(ACTIVATE, *steps)
 
 
 def test_the_django_task_uses_the_synced_settings(tmp_path: Path) -> None:
     """``e2e versions`` runs this with a Python that has Django 6."""
     pytest.importorskip("django.tasks")
-    (promised,) = re.findall(r"logs `(.*?)`", section(README, SYNC_AND_DJANGO))
+    (promised,) = re.findall(r"logs `(.*?)`", DJANGO)
+
+    # The packages are installed already.
+    _install, *steps = blocks(DJANGO, "sh")
     with checkout_in(tmp_path) as checkout:
-        checkout.paste("Quick start")
-        checkout.paste(SYNC_AND_DJANGO)
-        assert promised in checkout.paste(SYNC_AND_DJANGO, 1, with_stderr=True)
+        assert promised in checkout.paste(QUICK_START, ACTIVATE, *steps)

@@ -23,6 +23,7 @@ def test_the_comparison_with_etcd_is_current() -> None:
     shown = [list(row) for row in re.findall(rf"^\|[^|]+\| {FIGURE}[^|]*\| {FIGURE}", table, re.M)]
     assert shown == [
         [measured("kill -9 | raftkv")[0], measured("kill -9 | etcd")[0]],
+        [measured("silent partition | raftkv")[0], measured("silent partition | etcd")[0]],
         measured("puts/s, 50 tasks (`AsyncClient`)"),
         measured("puts/s, one at a time"),
         measured("conditional updates/s, 64 at a time"),
