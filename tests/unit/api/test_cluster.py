@@ -8,9 +8,11 @@ from raftkv.consensus.types import NodeId
 from raftkv.errors import NoQuorum, ShuttingDown
 from raftkv.replica.interfaces import PeerView
 from raftkv.replica.waiting import too_far_behind
+from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import FOLLOWER_STATUS
+from tests.support.virtual_time import MemoryLoop
 
 
 def peer(node: str, *, connected: bool, commit_index: int | None) -> PeerView:
@@ -47,6 +49,24 @@ def test_cluster(node: RestNode, client: Connection) -> None:
     node.service.peer_views[0] = peer("n1", connected=False, commit_index=20)
     alone = client.request("GET", "/v1/cluster").json
     assert (alone["connected"], alone["failures_tolerated"], alone["has_quorum"]) == (1, 0, False)
+
+
+def test_only_verified_users_learn_which_members_are_unreachable(loop: MemoryLoop) -> None:
+    node = RestNode(loop, root_token=ROOT_TOKEN)
+    root = [("Authorization", f"Bearer {ROOT_TOKEN}")]
+    unverified = create_accounts(node).headers["reader"]
+    service = node.service
+    service.peer_views = [peer(name, connected=name == "n2", commit_index=1) for name in ("n2", "n3", "n4")]
+    service.leader, service.staleness, service.barrier_error = None, None, NoQuorum("no quorum")
+    with Connection(node) as client:
+        details = [
+            client.request(method, "/v1/kv/k", headers).json["detail"]
+            for method, headers in (("GET", root), ("DELETE", unverified))
+        ]
+    node.close()
+    assert details[0] == "no quorum. n1 can't reach n3, n4"
+    assert details[1].startswith("no quorum")
+    assert "n3" not in details[1]
 
 
 def test_liveness_asks_nobody(node: RestNode, client: Connection) -> None:
