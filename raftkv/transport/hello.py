@@ -138,8 +138,13 @@ def check_hello(
         # The sender has probably ended since. If it is still running, its next hello shows that.
         return Rejection(CloseCode.STOPPING, f"a later start of {sender} has overtaken this hello")
     if reason := _wrong_data(hello, known, before):
-        return Rejection(CloseCode.WRONG_DATA, f"{me} rejects {sender}: {reason}")
+        return Rejection(CloseCode.WRONG_DATA, wrong_data_prefix(me, sender) + reason)
     return None
+
+
+def wrong_data_prefix(node: NodeId, peer: NodeId) -> str:
+    """Return how the reason begins if ``node`` rejects the data directory of ``peer``."""
+    return f"{node} rejects {peer}: "
 
 
 def _wrong_data(hello: Hello, known: KnownPeer, before: KnownPeer) -> str:

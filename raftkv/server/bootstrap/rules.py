@@ -88,7 +88,7 @@ class BootstrapRejected:
     cluster_id: str
     reason: str
 
-    # The URL of the member that answered.
+    # The URL of the member that answered, as other nodes reach it.
     client_url: str
 
     # Whether the initial member's id belongs to a member that has joined.
@@ -261,18 +261,21 @@ def advice(rejected: BootstrapRejected, initial_member: InitialMember, former_id
             f"at {url} . Stop all nodes of that cluster, then start this node again. Nothing was changed"
         )
     text = f"Cluster {rejected.cluster_id} exists already, and {rejected.reason}. "
+
+    # Without --cluster, a node that listens on all interfaces doesn't know its own address.
+    join = f"--join {url} instead of --cluster, set --advertise-peer {address}"
     if rejected.is_member:
         new = f"{node}-{initial_member.directory[:4]}"
         text += (
             f"If {node} has run before, start it with its former --data-dir. "
             f"If the data of {node} is lost, replace the member: start this node with --id {new} and "
-            f"--join {url} instead of --cluster, and run: "
-            f"raftkv member replace {node} {new} {address} --endpoints {url} . "
-            f"If it must keep its id, add --join {url} and run the commands that it logs"
+            f"{join}, and run: raftkv member replace {node} {new} {address} --endpoints {url} . "
+            f"If it must keep its id, keep --cluster, and add --join {url} --add-self . "
+            "Both ways need a quorum of the others. If that is lost for good, see raftkv recover --help"
         )
     else:
         text += (
-            f"To let it join, start this node with --join {url} instead of --cluster, and run: "
+            f"To let it join, start this node with {join}, and run: "
             f"raftkv member add {node} {address} --endpoints {url}"
         )
     return f"{text} . To create a new cluster instead, stop that one and use empty data directories"

@@ -101,6 +101,24 @@ async def test_a_successor_at_a_new_address_needs_a_quorum_and_the_former_member
         assert (await cluster.running_status(successor))["peer_address"] == successor.peer_address
 
 
+async def test_the_survivor_advises_a_recovery_only_if_a_majority_has_lost_its_data(tmp_path: Path) -> None:
+    advice = "Too many members have lost their data"
+    async with running(tmp_path, size=3) as cluster:
+        n1, n2, n3 = cluster.nodes
+        assert (await cluster.put(n1, "key", "value")).status == 201
+        n3.kill()
+        start_empty(n2, n1)
+        await asyncio.sleep(ENOUGH_S)
+        assert not n1.events(advice)
+        start_empty(n3, n1)
+        await asyncio.sleep(ENOUGH_S)
+        (line,) = n1.events(advice)
+        assert line["run"].startswith(f"raftkv recover --data-dir {n1.data_dir} ")
+        for node in cluster.nodes:
+            assert (await cluster.get(node, "key")).status == 503
+        assert b"no quorum. n1 can't reach n2, n3" in (await cluster.put(n1, "key", "other")).raw
+
+
 async def test_no_change_is_forced(tmp_path: Path) -> None:
     async with running(tmp_path, size=3) as cluster:
         n1, _, n3 = cluster.nodes

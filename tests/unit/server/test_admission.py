@@ -65,12 +65,13 @@ def test_a_listed_directory_is_let_in_until_it_has_started() -> None:
             InitialMember(NodeId("n2"), "d9zz9", "b:2", (NodeId("n2"),), "", 2),
             [
                 "--id n2-d9zz and --join http://n1",
+                "--advertise-peer b:2",
                 "raftkv member replace n2 n2-d9zz b:2 --endpoints http://n1",
             ],
         ),
         (
             InitialMember(NodeId("n7"), "d7", "g:7", (NodeId("n7"),), "", 2),
-            ["--join http://n1", "raftkv member add n7 g:7 --endpoints http://n1"],
+            ["--join http://n1", "--advertise-peer g:7", "raftkv member add n7 g:7 --endpoints http://n1"],
         ),
     ],
 )

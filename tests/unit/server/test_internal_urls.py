@@ -10,6 +10,8 @@ import aiohttp
 
 from raftkv import Node
 from raftkv.config import Address
+from raftkv.consensus.types import NodeId
+from raftkv.server.bootstrap.rules import InitialMember, encode_answer
 from tests.support.server.embedded import configs
 from tests.support.waiting import until
 
@@ -37,6 +39,11 @@ async def test_each_client_learns_urls_that_it_can_use(tmp_path: Path) -> None:
             assert cluster["leader_url"] in urls
             status = await (await session.get("/v1/status", headers={"Host": host})).json()
             assert status["url"] == urls[0]
+
+        # A node that is rejected runs in another container, so it is told to join at the internal URL.
+        stranger = InitialMember(NodeId("n4"), "d4", "n4:9000", (NodeId("n4"),), "", 1)
+        answer = node._started._on_question(encode_answer(stranger))
+        assert internal[0].encode() in (answer or b"")
 
         # A peer reports its internal URL after its hello, and clients must notice when that has arrived.
         service = node._started.service
