@@ -19,11 +19,21 @@ x-node: &node
   security_opt: ["no-new-privileges:true"]
   tmpfs: [/tmp]
 
+# docker-compose.yml explains these settings.
+x-environment: &environment
+  RAFTKV_ADD_SELF: "true"
+  RAFTKV_LOG_FORMAT: console
+  RAFTKV_DISCOVER: "true"
+
 x-group-1: &group-1
+  <<: *environment
   RAFTKV_CLUSTER: n1=g1-n1:9000,n2=g1-n2:9000,n3=g1-n3:9000
+  RAFTKV_JOIN: http://g1-n1:8000,http://g1-n2:8000,http://g1-n3:8000
 
 x-group-2: &group-2
+  <<: *environment
   RAFTKV_CLUSTER: n1=g2-n1:9000,n2=g2-n2:9000,n3=g2-n3:9000
+  RAFTKV_JOIN: http://g2-n1:8000,http://g2-n2:8000,http://g2-n3:8000
 
 services:
   g1-n1:

@@ -4,6 +4,7 @@
 #   curl -X PUT --data-binary hello http://127.0.0.1:8001/v1/kv/greeting
 #   curl http://127.0.0.1:8003/v1/kv/greeting
 #   docker compose kill n1          # it stays down until: docker compose start n1
+#   docker compose logs -f          # shows the elections
 #   docker compose down             # keeps the data; add -v to delete it
 
 x-node: &node
@@ -21,6 +22,13 @@ x-node: &node
 
 x-environment: &environment
   RAFTKV_CLUSTER: n1=n1:9000,n2=n2:9000,n3=n3:9000
+  # A node whose volume was removed joins again by itself, if the others have a quorum.
+  RAFTKV_JOIN: http://n1:8000,http://n2:8000,http://n3:8000
+  RAFTKV_ADD_SELF: "true"
+  # For a log collector, set this to json.
+  RAFTKV_LOG_FORMAT: console
+  # In a container, raftkv status shows all members.
+  RAFTKV_DISCOVER: "true"
 
 services:
   n1:

@@ -1,0 +1,204 @@
+"""Follow docs/operations/docker.md in containers: remove one volume, remove two and recover, and grow to five
+nodes. A sharded store also loses a volume. ``docker.sh`` tests the first start and a failover.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import os
+import re
+import shlex
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+from raftkv import Client, NoQuorum, RaftkvError
+from raftkv.launcher import free_ports
+from tools.bench.common.harness import finish, run_main, say
+
+ROOT = Path(__file__).parents[2]
+PROJECT = f"raftkv-compose-{os.getpid()}"
+IMAGE = f"raftkv:{PROJECT}"
+DEADLINE_S = 120
+KEYS = [f"key{number}" for number in range(8)]
+
+# These are the published ports in the Compose files and on the page.
+PORTS = (8001, 8002, 8003, 8004, 8005, 8011, 8012, 8013)
+
+
+def docker(*arguments: str) -> str:
+    """Run Docker, and return its stdout. The command must succeed."""
+    done = subprocess.run(["docker", *arguments], capture_output=True, text=True, timeout=900, check=False)
+    assert done.returncode == 0, f"docker {shlex.join(arguments)} failed:\n{done.stdout}{done.stderr}"
+    return done.stdout
+
+
+def until(condition: Callable[[], object], what: str) -> None:
+    deadline_s = time.monotonic() + DEADLINE_S
+    while time.monotonic() < deadline_s:
+        with suppress(RaftkvError):
+            if condition():
+                return
+        time.sleep(0.5)
+    raise AssertionError(f"timed out: {what}")
+
+
+def blocks(heading: str) -> list[str]:
+    """Return the code blocks in a section of the page."""
+    page = (ROOT / "docs/operations/docker.md").read_text(encoding="utf-8")
+    section = page.partition(f"## {heading}\n")[2].partition("\n## ")[0]
+    return re.findall(r"```\w+\n(.*?)```", section.replace("\\\n  ", ""), re.DOTALL)
+
+
+class Project:
+    """A Compose file that runs with free ports and its own image. ``text`` may be edited."""
+
+    def __init__(self, text: str, directory: Path) -> None:
+        self.text = text
+        self._file = directory / "docker-compose.yml"
+        self._ports = dict(zip(PORTS, free_ports(len(PORTS)), strict=True))
+
+    def compose(self, *arguments: str) -> str:
+        text = re.sub("|".join(map(str, PORTS)), lambda port: str(self._ports[int(port[0])]), self.text)
+        self._file.write_text(text.replace("raftkv:local", IMAGE).replace("build: .", ""), encoding="utf-8")
+        return docker("compose", "--file", str(self._file), "--project-name", PROJECT, *arguments)
+
+    def client(self, port: int) -> Client:
+        return Client(f"http://127.0.0.1:{self._ports[port]}", learn=False)
+
+    def follow(self, commands: str) -> None:
+        """Run commands of the page."""
+        for line in commands.replace("raftkv_", f"{PROJECT}_").splitlines():
+            _, command, *arguments = shlex.split(line)
+            if command == "compose":
+                self.compose(*arguments)
+            else:
+                docker(command, *arguments)
+
+    def remove_volumes(self, *services: str) -> None:
+        self.compose("rm", "--stop", "--force", *services)
+        docker("volume", "rm", *(f"{PROJECT}_{service}" for service in services))
+        self.compose("up", "-d", *services)
+
+    def logged(self, service: str, text: str) -> str:
+        """Wait until ``service`` has logged ``text``, and return its log."""
+        until(lambda: text in self.compose("logs", service), f"{service} logs {text!r}")
+        return self.compose("logs", service)
+
+    def write_keys(self) -> None:
+        with self.client(8001) as client:
+            for key in KEYS:
+                client.put(key, key, timeout=DEADLINE_S)
+
+    def expect_voters(self, port: int, count: int) -> None:
+        """Wait until the node at ``port`` is one of ``count`` healthy voters. It must serve all keys."""
+        with self.client(port) as client:
+
+            def are_voters() -> bool:
+                members = client.members().members
+                return [each.healthy and each.role in ("leader", "voter") for each in members] == [
+                    True
+                ] * count
+
+            until(are_voters, f"the node at {port} has {count} voters")
+            for key in KEYS:
+                found = client.get(key, timeout=DEADLINE_S)
+                assert found is not None, f"{key} is lost"
+
+
+@contextmanager
+def running(name: str) -> Iterator[Project]:
+    with tempfile.TemporaryDirectory() as directory:
+        project = Project((ROOT / name).read_text(encoding="utf-8"), Path(directory))
+        try:
+            project.compose("up", "-d")
+            yield project
+        except Exception:
+            say(project.compose("logs", "--tail=40"))
+            raise
+        finally:
+            project.compose("down", "--volumes", "--timeout=0")
+
+
+def lose_one_volume(project: Project) -> None:
+    project.follow(*blocks("Lose one volume"))
+    project.logged("n3", "] Caught up with the leader")
+    project.expect_voters(8003, 3)
+    say("n3 has lost its volume, and has come back by itself")
+
+
+def lose_two_volumes(project: Project) -> None:
+    project.remove_volumes("n2", "n3")
+    advice = project.logged("n1", "Too many members have lost their data")
+    for service in ("n2", "n3"):
+        project.logged(service, "their logs say how to recover")
+    for port in (8001, 8002, 8003):
+        with project.client(port) as client, suppress(NoQuorum):
+            client.get(KEYS[0], timeout=3)
+            raise AssertionError(f"the node at {port} serves reads without a quorum")
+
+    commands, setting = blocks("Lose two volumes")
+    assert f"run='raftkv {commands.partition('--rm n1 ')[2].strip()}'" in advice
+    assert f"start n1 with --data-dir {setting.split()[1]} " in advice
+    project.follow(commands)
+    project.text = project.text.replace("RAFTKV_ID: n1\n", f"RAFTKV_ID: n1\n{setting}")
+    project.compose("up", "-d")
+    project.expect_voters(8002, 3)
+    say("n2 and n3 have lost their volumes, and the advice of n1 has recovered the data")
+
+
+def grow_to_five(project: Project) -> None:
+    settings, end = blocks("Grow to five nodes")
+    for line in settings.splitlines():
+        project.text = re.sub(f"{line.partition(':')[0]}:.*", line, project.text)
+    project.text = project.text.rpartition("volumes:")[0] + end
+    project.compose("up", "-d")
+    project.expect_voters(8005, 5)
+    project.expect_voters(8002, 5)
+    shown = json.loads(
+        project.compose("exec", "-T", "n2", "raftkv", "status", "--output=json", "--timeout=30s")
+    )
+    assert sorted(each["node"] for each in shown) == ["n1", "n2", "n3", "n4", "n5"], shown
+    project.compose("kill", "n1", "n2")
+    with project.client(8004) as client:
+        client.put("five", "nodes", timeout=DEADLINE_S)
+    say("Five nodes tolerate two failures, and raftkv status in a container shows them all")
+
+
+def lose_a_volume_of_a_group(project: Project) -> None:
+    def has_joined() -> bool:
+        container = project.compose("ps", "--all", "--quiet", "join").strip()
+        return docker("inspect", "--format={{.State.Status}} {{.State.ExitCode}}", container) == "exited 0\n"
+
+    until(has_joined, "the second group joins")
+    project.write_keys()
+    project.remove_volumes("g2-n1")
+    project.expect_voters(8011, 3)
+    say("A node of a sharded store has lost its volume, and has come back by itself")
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    argparse.ArgumentParser("e2e compose", description=__doc__).parse_args(arguments)
+    docker("build", "--tag", IMAGE, str(ROOT))
+    try:
+        has_bytecode = "import argparse, os; assert os.path.exists(argparse.__spec__.cached), 'no bytecode'"
+        docker("run", "--rm", "--entrypoint=python", IMAGE, "-c", has_bytecode)
+        with running("docker-compose.yml") as project:
+            project.write_keys()
+            project.expect_voters(8003, 3)
+            lose_one_volume(project)
+            lose_two_volumes(project)
+            grow_to_five(project)
+        with running("docker-compose.sharded.yml") as project:
+            lose_a_volume_of_a_group(project)
+    finally:
+        docker("rmi", "--no-prune", IMAGE)
+    return finish("compose", [], [])
+
+
+if __name__ == "__main__":
+    run_main(main)
