@@ -148,6 +148,9 @@ timeout "$build_deadline_s" bash -e <(quick_start) >"$work/up" 2>&1 && [ "$(tail
   { cat "$work/up"; fail "the README's quick start failed"; }
 expect_no_error "the README's quick start"
 say "the README's quick start works"
+
+# Docker's first health check comes 15 s after this start. The next two tests run meanwhile.
+docker start "$(container n1)" >/dev/null
 sharded up --build --no-start >"$work/up" 2>&1 || { cat "$work/up"; fail "the sharded store's containers weren't created"; }
 expect_no_error "the first up of the sharded store"
 say "the sharded store's containers are created without an error"
@@ -156,7 +159,20 @@ if command -v docker-compose >/dev/null 2>&1; then
     docker-compose --file "$file" config --quiet || fail "docker-compose rejects $file"
   done
 fi
-docker start "$(container n1)" >/dev/null
+
+single() { docker exec "$project-single" raftkv "$@"; }
+single_is_ready() { single health --ready >/dev/null 2>&1; }
+start_single() {
+  docker run -d --name "$project-single" -v "$project-single:/data" "$image" >/dev/null
+  wait_until "$start_deadline_s" "the single node is ready" single_is_ready
+}
+start_single
+single put smoke/single kept >/dev/null
+docker rm --force "$project-single" >/dev/null
+start_single
+[ "$(single get smoke/single)" = kept ] || fail "the single node has lost its data"
+say "docker run starts a single node, which keeps its data in a new container"
+
 for node in $nodes; do
   wait_until "$start_deadline_s" "$node has a leader" agrees_on_leader "$node"
   wait_until "$start_deadline_s" "$node is healthy" is_healthy "$node"
@@ -222,19 +238,6 @@ expect n2 smoke/container after
 docker start "$(container n1)" >/dev/null
 wait_until "$start_deadline_s" "n1 has a leader" agrees_on_leader n1
 say "a client in a container has survived the loss of its first node"
-
-single() { docker exec "$project-single" raftkv "$@"; }
-single_is_ready() { single health --ready >/dev/null 2>&1; }
-start_single() {
-  docker run -d --name "$project-single" -v "$project-single:/data" "$image" >/dev/null
-  wait_until "$start_deadline_s" "the single node is ready" single_is_ready
-}
-start_single
-single put smoke/single kept >/dev/null
-docker rm --force "$project-single" >/dev/null
-start_single
-[ "$(single get smoke/single)" = kept ] || fail "the single node has lost its data"
-say "docker run starts a single node, which keeps its data in a new container"
 
 # Where the engine runs in a virtual machine, its processes can't be killed from here.
 if kill -9 "$(docker inspect -f '{{.State.Pid}}' "$(container "$survivor")")" 2>/dev/null; then
