@@ -1,4 +1,4 @@
-"""Tells an archive's thread that hangs from one that has much to do (decision 116).
+"""Tells an archive's thread that hangs from one that has much to do (decision 67).
 
 The thread is *quiet* while it has work, and makes no progress.
 """

@@ -1,4 +1,4 @@
-"""Packs all ``Raftkv-`` headers of a response into one, for clients that ask for it (decision 97).
+"""Packs all ``Raftkv-`` headers of a response into one, for clients that ask for it (decision 1).
 
 ``Raftkv-Revision: 7`` and ``Raftkv-Node: n1`` become ``Raftkv-Packed: revision=7 node=n1``. None of the
 values has a space: they are numbers, ids and names.

@@ -22,7 +22,7 @@ class Mode(Enum):
 class Pace:
     """Limits how often a follower is sent one kind of message. If the last majority was reached without the
     follower, it gets a message at most every ``Timing.pace_ms``, because one message for several requests
-    costs less (decision 46). An idle follower gets one even less often (decision 129).
+    costs less. An idle follower gets one even less often (decision 129).
 
     Pacing only delays messages, as any network may, so safety doesn't depend on it.
     """

@@ -1,5 +1,5 @@
 """``node.database``: the front end for a program that embeds a node. Like the others, it takes clients' keys,
-so no key reaches a reserved row (decision 70).
+so no key reaches a reserved row (decision 10).
 """
 
 from __future__ import annotations

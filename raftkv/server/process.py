@@ -137,7 +137,7 @@ async def _run_node(
 
 
 async def keep_collecting(count_keys: Callable[[], int]) -> None:
-    """Collect all garbage once a minute, unless that could take long (decision 138). Runs until cancelled.
+    """Collect all garbage once a minute, unless that could take long (decision 65). Runs until cancelled.
 
     aiohttp leaves a closed WebSocket in a reference cycle, together with its buffers. Python counts objects,
     not bytes, so a quiet node could keep thousands of such connections before its first full collection.

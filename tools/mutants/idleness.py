@@ -26,7 +26,7 @@ from tools.mutants.mutant import Mutant
 
 _TIMING = Timing(pace_ms=5.0, idle_after_ms=300.0)
 
-# A follower that isn't idle is at most this far behind (decision 46).
+# A follower that isn't idle is at most this far behind (decision 129).
 _PROMPT_MS = 10.0
 
 # Within this time, a follower would become idle again.

@@ -1,7 +1,7 @@
 """``GET /v1/activity``: the busiest users, clients and prefixes, and the slow requests, of all nodes.
 
 The node that is asked asks all others, with the user's credentials. So one reachable node is enough for the
-command line and the dashboard, also behind a load balancer (decision 135).
+command line and the dashboard, also behind a load balancer (decision 119).
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ async def import_part(request: Request) -> Response:
 def _check_keys(part: ImportChanges, most_bytes: int) -> None:
     """Raise ``TooLarge`` if a key is too long.
 
-    Such a key could be neither written nor used as the cursor of a page (decision 73).
+    Such a key could be neither written nor used as the cursor of a page (decision 71).
     """
     for _, key, _ in part.changes:
         if key >= FIRST_KEY and (size_bytes := len(client_key(key))) > most_bytes:

@@ -1,4 +1,4 @@
-"""Who may make a request, and how many. All APIs of the client port share these rules (decision 113).
+"""Who may make a request, and how many. All APIs of the client port share these rules (decision 1).
 
 Whatever carries a request, it takes these steps:
 

@@ -5,7 +5,7 @@ Large reads also reserve their memory (``allowance.py``). Together they get thre
 so their unread responses leave room for other requests.
 
 Streams of etcd's API may stay paused for any time. So the messages that they keep get a quarter of the
-budget, and so does the unread data of their connections (decision 106).
+budget, and so does the unread data of their connections (decision 71).
 """
 
 from __future__ import annotations

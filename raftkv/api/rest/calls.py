@@ -1,4 +1,4 @@
-"""``POST /v1/calls``: independent calls that share a request (decision 94).
+"""``POST /v1/calls``: independent calls that share a request.
 
 Rules:
 

@@ -1,7 +1,7 @@
 """Conditional requests (RFC 9110 section 13): a key's entity tag is its ``mod_revision`` in quotes.
 
 A proxy that compresses a response makes its tag weak (``W/"42"``), or adds the coding (``"42-gzip"``). Such a
-tag still names the revision, so it matches, even in ``If-Match`` (decision 137).
+tag still names the revision, so it matches, even in ``If-Match`` (decision 1).
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Rolls back a Terraform state as a whole: its key ``state``, and the parts that it names (decision 87).
+"""Rolls back a Terraform state as a whole: its key ``state``, and the parts that it names (decision 82).
 
 Like Terraform's own write, a rollback stores the parts first, and then switches to them in one transaction.
 Each transaction requires that the state is neither locked nor changed. Any step may be repeated.

@@ -2,7 +2,7 @@
 ``asyncio.run`` calls, one after the other.
 
 asyncio cancels a task once, so its ``finally`` blocks can still send requests. anyio, and so Starlette and
-FastAPI, cancel it again at each ``await``. So each release runs in a task of its own (decision 125).
+FastAPI, cancel it again at each ``await``. So each release runs in a task of its own (decision 88).
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 On Linux and macOS, ``time.monotonic`` stands still during a suspend, and so do all timers. So whatever
 decides that something is still held or fresh measures from an ``Instant``. The date isn't used, because it
-can be set (decision 125).
+can be set (decision 88).
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Linearizable ``Range`` calls that arrive in one pass of the event loop share a barrier and a task.
 
-Estimated from a profile, a task and a barrier for each call would take a fifth of its time (decision 99).
+Estimated from a profile, a task and a barrier for each call would take a fifth of its time (decision 71).
 
 Rules:
 

@@ -6,7 +6,7 @@ In a sharded store, a result moves along with its shard. So a *mark* follows the
 - One byte: the result's shard.
 - A bit for each shard: the result belongs to a batch. A batch is applied shard by shard, always with the key
   and the fingerprint of the whole batch, because any shard may move before a retry. The bits say where it was
-  applied. The result is then ``[revision, [results of each of these shards ...] | nil]`` (decision 51).
+  applied. The result is then ``[revision, [results of each of these shards ...] | nil]`` (decision 38).
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """The rule for every bounded table that users share: a user gets more only while it has less than is free.
 
 So one user fills at most half of a table, the next one half of the rest, and a user that has little finds
-room. Nothing has to be configured, and nothing is evicted (decision 50).
+room. Nothing has to be configured, and nothing is evicted (decision 36).
 """
 
 from __future__ import annotations

@@ -17,7 +17,7 @@ bytes  field
 ..     value                 the rest
 =====  ====================  =======================================================
 
-Rows have two key spaces (decision 70). Those before ``FIRST_KEY`` are *reserved* for accounts, locks,
+Rows have two key spaces (decision 10). Those before ``FIRST_KEY`` are *reserved* for accounts, locks,
 elections, services and shards. Clients' keys fill all the rest. The APIs translate with ``stored_key`` and
 ``client_key``, and everything below them uses stored keys.
 """

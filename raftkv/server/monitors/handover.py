@@ -1,4 +1,4 @@
-"""Keeps a member in the cluster while it has history that the others lack (decision 87).
+"""Keeps a member in the cluster while it has history that the others lack (decision 82).
 
 Each node reports how far its archive reaches back. The leader asks ``obstacle`` before it removes a member.
 """

@@ -4,7 +4,7 @@
   also while that member is down.
 - Without ``--quota-bytes``, the quota is the store's part of that memory.
 - The log can only be removed from memory after a snapshot. If it fills its part before the snapshot is
-  finished, it is *full*, and the node reports that (decision 115).
+  finished, it is *full*, and the node reports that (decision 65).
 - Writes that add data wait while the log of the leader is full, or no majority has room. A member that is
   catching up has none. They also wait on a node whose own log is full. Other writes continue, such as deletes
   and renewals of leases.

@@ -1,7 +1,7 @@
 """An accepted TLS connection: a transport for the protocol above it, and a protocol for the socket below.
 
 It replaces the event loop's own TLS layer, under which a server can't keep its promises to clients: data that
-a client hasn't read is partly invisible, and closing waits for the client. See decision 34.
+a client hasn't read is partly invisible, and closing waits for the client. See decision 36.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Keys that begin with NUL behave as in etcd, also those with the names of reserved rows (decision 70)."""
+"""Keys that begin with NUL behave as in etcd, also those with the names of reserved rows (decision 10)."""
 
 from __future__ import annotations
 

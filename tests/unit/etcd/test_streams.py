@@ -1,4 +1,4 @@
-"""Calls and streams that etcd keeps stay open, because many clients never resume them (decision 106)."""
+"""Calls and streams that etcd keeps stay open, because many clients never resume them (decision 71)."""
 
 from __future__ import annotations
 

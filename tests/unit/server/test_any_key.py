@@ -1,4 +1,4 @@
-"""Every key works, and none reaches a reserved row (decision 70). On real nodes that require credentials."""
+"""Every key works, and none reaches a reserved row (decision 10). On real nodes that require credentials."""
 
 from __future__ import annotations
 

@@ -1,0 +1,48 @@
+"""The decision records, pages and rules that comments and pages cite exist."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from pathlib import Path
+
+from tests.support.pages import DOCS, ROOT, read
+
+FOLDERS = (".ci", "deploy", "docs", "examples", "findings", "raftkv", "scripts", "tests", "tools")
+SUFFIXES = {".js", ".md", ".py", ".sh", ".toml", ".txt", ".yaml", ".yml"}
+RECORDS = {int(path.name.partition("-")[0]) for path in DOCS.glob("decisions/[0-9]*.md")}
+
+
+def texts() -> Iterator[Path]:
+    """The project's code, scripts and pages, except for this file."""
+    below = (path for folder in FOLDERS for path in (ROOT / folder).rglob("*"))
+    for path in (*ROOT.iterdir(), *below):
+        is_text = path.suffix in SUFFIXES or path.parent.name in (".ci", "scripts")
+        if is_text and path.is_file() and "node_modules" not in path.parts and not path.samefile(__file__):
+            yield path
+
+
+def dead_citations(text: str) -> Iterator[str]:
+    """The citations of records and of pages for contributors that lead nowhere."""
+    for number in re.findall(r"[Dd]ecision[\s#]+(\d+)", text):
+        if int(number) not in RECORDS:
+            yield f"decision {number}"
+    for page in re.findall(r"docs/(?:decisions|internals)/[\w.-]+\.md", text):
+        if not (ROOT / page).is_file():
+            yield page
+
+
+def test_cited_records_and_pages_exist() -> None:
+    assert [f"{path}: {each}" for path in texts() for each in dead_citations(path.read_text("utf-8"))] == []
+
+
+def test_dead_citations_are_found() -> None:
+    text = "# See decision 1, docs/internals/wal.md, docs/internals/lost.md and decision\n# 9999."
+    assert list(dead_citations(text)) == ["decision 9999", "docs/internals/lost.md"]
+
+
+def test_the_rules_that_consensus_cites_are_listed() -> None:
+    code = "".join(path.read_text("utf-8") for path in (ROOT / "raftkv/consensus").glob("*.py"))
+    cited = set(re.findall(r"\b[CELMRS]\d{1,2}\b", code))
+    assert cited
+    assert cited <= set(re.findall(r"^\| `(\w+)`", read("docs/internals/conformance.md"), re.MULTILINE))
