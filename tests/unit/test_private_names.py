@@ -64,8 +64,8 @@ def inherited(node: ast.ClassDef, imported: dict[str, str]) -> set[str]:
     for base in node.bases:
         first, dot, rest = ast.unparse(base).partition("[")[0].partition(".")
 
-        # PyTorch and Django 6 aren't installed for development.
-        if first in imported and not imported[first].startswith(("torch.", "django.tasks.")):
+        # Django 6 isn't installed for development.
+        if first in imported and not imported[first].startswith("django.tasks."):
             found = pkgutil.resolve_name(imported[first] + dot + rest)
             for each in getattr(found, "__mro__", ()):
                 names |= names_of(each)

@@ -19,15 +19,9 @@ def test_the_locked_versions_are_those_that_raftkv_supports() -> None:
     wanted = chain(project["dependencies"], *project["optional-dependencies"].values(), *groups.values())
     for requirement in map(Requirement, wanted):
         versions = re.findall(rf"^{requirement.name}==(\S+)", LOCK, re.MULTILINE)
-        assert versions or requirement.name in ("raftkv", "torch"), (
-            f"{requirement} isn't locked: run ./scripts/lock"
-        )
+        assert versions or requirement.name == "raftkv", f"{requirement} isn't locked: run ./scripts/lock"
         for version in versions:
             assert version in requirement.specifier, f"{requirement.name} {version}: run ./scripts/lock"
-
-
-def test_pytorch_and_cuda_are_left_out() -> None:
-    assert not re.findall(r"^(?:torch|triton|nvidia|cuda)\S*", LOCK, re.MULTILINE)
 
 
 def test_it_works_with_any_mirror() -> None:
