@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import asyncio
 import json
-import re
 import shutil
 import socket
 import struct
@@ -30,14 +29,6 @@ from tools.bench.common.harness import (
 from tools.e2e.programs import Program, Programs
 
 DEADLINE_S = 120
-TOFU_FILE = """
-terraform {
-  backend "http" {}
-}
-variable "text" {}
-resource "terraform_data" "trial" { input = var.text }
-output "text" { value = terraform_data.trial.output }
-"""
 
 
 async def kill_leader(cluster: Cluster) -> None:
@@ -105,33 +96,7 @@ async def traefik(cluster: Cluster, programs: Programs) -> str:
     return "loads a route, and sees its change"
 
 
-async def tofu(cluster: Cluster, programs: Programs) -> str:
-    leader = await cluster.leader()
-    url = f"{cluster.others(leader)[0].url}/v1/terraform/trial"
-    programs.write("main.tf", TOFU_FILE)
-    settings = ("address", "lock_address", "unlock_address")
-    programs.run("tofu", "init", *(f"-backend-config={setting}={url}" for setting in settings))
-    apply = ("tofu", "apply", "-no-color", "-auto-approve")
-    programs.run(*apply, "-var=text=before")
-    # It holds the lock while it waits for approval.
-    holder = programs.start("tofu", "tofu", "apply", "-var=text=never")
-    await until(lambda: "Enter a value" in holder.output(), "tofu asks for approval")
-    holder.kill()
-    leader.kill()
-    await cluster.leader()
-    refusal = programs.run(*apply, "-var=text=after", exit_code=1)
-    lock = re.search(r"ID=([\w-]+)", refusal)
-    assert lock, refusal
-    programs.run("tofu", "force-unlock", "-force", lock[1])
-    output = programs.run("tofu", "output", "-no-color")
-    assert 'text = "before"' in output, f"The state is lost: {output}"
-    programs.run(*apply, "-var=text=after")
-    output = programs.run("tofu", "output", "-no-color")
-    assert 'text = "after"' in output, f"The state wasn't replaced: {output}"
-    return "applies, is refused while the state is locked, and unlocks it by force"
-
-
-TRIALS = {"coredns": coredns, "traefik": traefik, "tofu": tofu}
+TRIALS = {"coredns": coredns, "traefik": traefik}
 
 
 async def run(options: argparse.Namespace) -> int:
@@ -151,7 +116,7 @@ async def run(options: argparse.Namespace) -> int:
 
 
 def main(arguments: Sequence[str] | None) -> int:
-    parser = make_parser("e2e etcd-programs", "Try CoreDNS, Traefik and OpenTofu with raftkv.")
+    parser = make_parser("e2e etcd-programs", "Try CoreDNS and Traefik with raftkv.")
     parser.add_argument("--only", choices=TRIALS, help="try only this program")
     return asyncio.run(run(parser.parse_args(arguments)))
 

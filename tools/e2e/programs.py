@@ -56,7 +56,7 @@ class Programs(ExitStack):
         self.callback(program.kill)
         return program
 
-    def run(self, *command: str, exit_code: int = 0, **variables: str) -> str:
+    def run(self, *command: str, **variables: str) -> str:
         """Wait until it exits, and return its output. ``variables``: added to the environment."""
         try:
             done = subprocess.run(
@@ -72,7 +72,7 @@ class Programs(ExitStack):
         except (OSError, subprocess.TimeoutExpired) as error:
             raise RunError(str(error)) from None
         output = done.stdout + done.stderr
-        assert done.returncode == exit_code, f"{' '.join(command)}: exit code {done.returncode}\n{output}"
+        assert done.returncode == 0, f"{' '.join(command)}: exit code {done.returncode}\n{output}"
         return output
 
     def write(self, name: str, text: str) -> None:

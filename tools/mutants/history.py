@@ -12,7 +12,6 @@ from raftkv.archive import range_gaps, sqlite
 from raftkv.archive.archive import Archive
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.guard import Flush, Guard
-from raftkv.database import terraform
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import pinned
 from raftkv.database.history.moments import Moment, Pin
@@ -112,16 +111,6 @@ ALL = (
         "the archive's indexes have no checksums",
         ((sqlite, "require_checksums", _checksums_ignored),),
         scenario=scenarios.bit_flipped_in_an_index,
-    ),
-    Mutant(
-        "a state of Terraform is rolled back in part",
-        ((terraform, "state_keys", _nothing),),
-        scenario=scenarios.state_rolled_back,
-    ),
-    Mutant(
-        "a state of Terraform is purged in part",
-        ((terraform, "state_keys", _nothing),),
-        scenario=scenarios.state_purged,
     ),
     Mutant(
         "jobs push out the history of settings",

@@ -22,8 +22,6 @@ import { historyPanel } from "./history.js";
 import { cluster, may } from "./model.js";
 import { difference, formatted, jsonError, valueBlock } from "./values.js";
 
-const TERRAFORM = /^terraform\/\{.*\}\/(lock$|state$|parts\/)/s;
-
 // These are the unsaved edits, by user and key. They outlast the view, for example when a token expires.
 const drafts = new Map();
 
@@ -169,9 +167,9 @@ export function keyPanel(place, key, onChanged) {
     area.focus();
   }
 
-  /** A key with a lease or of a lock can't be reverted. A Terraform state needs a rollback instead. */
+  /** A key with a lease or of a lock can't be reverted. */
   function revertOf(seen, old) {
-    const isHeld = seen.lease || old.lease || TERRAFORM.test(key);
+    const isHeld = seen.lease || old.lease;
     if (isHeld || old.mod_revision === seen.mod_revision || !may("write", key)) return null;
     return async () => {
       const question = `Revert ${readable(key)} to revision ${old.mod_revision}?`;

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
-from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import Page, expect
@@ -87,19 +86,6 @@ def test_a_deleted_key_comes_back(page: Page, ada: Client, check_access: Callabl
     see(page, "The history has none here.")
 
 
-@pytest.mark.usefixtures("ada")
-def test_no_single_key_of_terraform_is_reverted(page: Page) -> None:
-    see(page, "Show deleted keys")
-    url, headers = page.url.partition("/ui")[0], {"Authorization": f"Bearer {TOKEN}"}
-    for name, buttons in {"state": 0, "parts/a": 0, "lock": 0, "notes": 1}.items():
-        key = quote(f"terraform/{{app}}/{name}")
-        for age in ("old", "new"):
-            assert page.request.put(f"{url}/v1/kv/{key}", data=f"{age} {name}", headers=headers).ok
-        page.goto(f"{url}/ui#keys?key={key}")
-        expect(page.get_by_role("article").locator("ins")).to_have_text([f"+ new {name}", f"+ old {name}"])
-        expect(page.get_by_role("button", name="Revert to revision")).to_have_count(buttons)
-
-
 def preview(page: Page, moment: object) -> None:
     page.get_by_label("Return to").fill(str(moment))
     click(page, "Preview")
@@ -112,19 +98,6 @@ def roll_back(page: Page) -> None:
 
 def values_of(client: Client) -> dict[str, str]:
     return {item.key: item.text for item in client.scan("app/")}
-
-
-@pytest.mark.usefixtures("ada")
-def test_the_preview_for_a_terraform_state_says_to_discard_saved_plans(page: Page) -> None:
-    see(page, "Show deleted keys")
-    url = page.url.partition("/ui")[0]
-    with Client(url, token=TOKEN, timeout=DEADLINE_S) as root:
-        good = root.put("terraform/{app}/state", '{"serial": 1}').revision
-        root.put("terraform/{app}/state", '{"serial": 2}')
-    page.goto(f"{url}/ui#keys?prefix=terraform/")
-    expect(page.get_by_role("link", name="{app}/")).to_be_visible()
-    preview(page, good)
-    see(page, "Discard all saved plans")
 
 
 def test_a_prefix_is_rolled_back_and_that_is_undone(

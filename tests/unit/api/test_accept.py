@@ -109,9 +109,7 @@ def test_what_is_kept_is_told_apart(client: Connection) -> None:
         assert reply.headers["cache-control"] == "no-cache", "a proxy would give an old value without asking"
 
 
-@pytest.mark.parametrize(
-    "target", ["/v1/kv/missing", "/v1/terraform/missing", "/v1/leases/9", "/v1/kv?limit=x", "/unknown"]
-)
+@pytest.mark.parametrize("target", ["/v1/kv/missing", "/v1/leases/9", "/v1/kv?limit=x", "/unknown"])
 def test_no_proxy_keeps_an_error(client: Connection, target: str) -> None:
     for method in ("GET", "HEAD", "PATCH"):
         reply = client.request(method, target)

@@ -155,7 +155,7 @@ def test_a_token_is_a_password_of_its_user(secured: RestNode, client: Connection
     token = accounts.headers["everywhere"][0][1].removeprefix("Bearer ")
     own = basic("everywhere", token)
     assert [get(client, own), get(client, basic("root", ROOT_TOKEN))] == [200, 200]
-    assert client.request("LOCK", "/v1/terraform/prod", own, b'{"ID": "1"}').status == 200
+    assert client.request("PUT", "/v1/kv/new", own, b"v").status == 201
     assert client.request("GET", "/v1/users", own).status == 403
     assert [get(client, basic("admin", token)), get(client, basic("admin", ROOT_TOKEN))] == [401, 401]
     secured.run(stored(secured).delete_token(token.partition("~")[2].rpartition("~")[0], deadline=inf))

@@ -221,14 +221,6 @@ def test_only_the_group_of_a_key_needs_its_revision_and_a_quorum(groups: Groups,
     assert groups.ask(groups.home, "HEAD", f"{path}min_revision={groups.other.store.revision}").status == 200
 
 
-def test_only_the_group_of_a_terraform_state_needs_a_quorum(groups: Groups) -> None:
-    groups.move("g2")
-    groups.home.service.barrier_error = DOWN
-    state = b"x" * (3 << 20)
-    assert groups.ask(groups.home, "POST", f"/v1/terraform/{KEY}", state).status == 200
-    assert groups.ask(groups.home, "GET", f"/v1/terraform/{KEY}").body == state
-
-
 @pytest.mark.parametrize("path", OF_ALL_SHARDS)
 def test_each_group_reads_its_part_with_the_options_of_the_list(groups: Groups, path: str) -> None:
     groups.move("g2")
