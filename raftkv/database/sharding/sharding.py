@@ -71,8 +71,6 @@ class Forwarded(NamedTuple):
     is_repeatable: bool = False
     # This is when the request's ``wait`` ends. The time after that is its ``timeout``.
     wait_until: float | None = None
-    # Each step may take the whole ``timeout``.
-    steps: int = 1
 
     def wait_s(self, now_s: float) -> float:
         """Returns what is left of the request's ``wait``."""

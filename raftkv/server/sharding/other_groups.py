@@ -210,7 +210,7 @@ class HttpGroups:
             times += f"&wait={_duration(wait_s)}"
         path = f"{request.path}{'&' if '?' in request.path else '?'}{times}"
         sent = request._replace(path=path)
-        head_s = max(0.0, left_s) + max(0.0, left_s - wait_s) * (request.steps - 1) + _DEADLINE_GRACE_S
+        head_s = max(0.0, left_s) + _DEADLINE_GRACE_S
         watching = None
         try:
             async with asyncio.timeout(None) as given_up:

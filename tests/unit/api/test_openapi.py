@@ -23,9 +23,7 @@ from tests.support.api.error_codes import STATUS
 from tests.support.api.node import LIMITS
 
 PATHS: dict[str, dict[str, Any]] = DOCUMENT["paths"]
-OPERATIONS = [
-    (method.removeprefix("x-").upper(), path) for path, methods in PATHS.items() for method in methods
-]
+OPERATIONS = [(method.upper(), path) for path, methods in PATHS.items() for method in methods]
 UNROUTED = {"method_not_allowed"}  # what is answered where there is no operation
 TAKES = re.compile(r"unknown query parameter 'nonsense'; this request takes (.*)")
 
@@ -89,9 +87,7 @@ def test_two_parameters_must_not_have_the_same_name_in_the_document() -> None:
 def test_no_other_method_is_answered(client: Connection, path: str) -> None:
     reply = client.request("PATCH", filled(path))
     assert reply.status == 405
-    assert set(reply.headers["allow"].split(", ")) == {
-        method.removeprefix("x-").upper() for method in PATHS[path]
-    }
+    assert set(reply.headers["allow"].split(", ")) == {method.upper() for method in PATHS[path]}
 
 
 @pytest.mark.parametrize(("method", "path"), OPERATIONS)

@@ -121,6 +121,16 @@ async def test_a_skipped_purge_counts_although_no_member_remembers_its_key(
     task.cancel()
 
 
+async def test_a_purge_of_an_earlier_release_erases_its_prefix(node: Archived) -> None:
+    before = node.run(Put(b"key/1", SECRET), Put(b"other", b"1"))
+    node.run(Put(b"key/1", b"new"), Put(b"other", b"2"))
+    await node.archive.flush()
+    node.run(Purge(b"key", b"key/"))
+    await node.archive.flush()
+    assert SECRET not in node.file.path.read_bytes()
+    assert await node.values(before, b"other") == {b"other": b"1"}
+
+
 async def test_a_snapshot_without_a_new_purge_erases_nothing(
     node: Archived, member: Callable[..., Archived]
 ) -> None:
