@@ -15,6 +15,6 @@ def patient_nodes() -> Iterator[None]:
     deadline as their timeout. Elections may still happen at any time.
     """
     with pytest.MonkeyPatch.context() as patch:
-        for option in ("REQUEST_TIMEOUT_MS", "MAX_REQUEST_TIMEOUT_MS"):
-            patch.setenv(f"RAFTKV_{option}", str(round(1000 * DEADLINE_S)))
+        for option in ("REQUEST_TIMEOUT", "MAX_REQUEST_TIMEOUT"):
+            patch.setenv(f"RAFTKV_{option}", f"{DEADLINE_S:g}s")
         yield

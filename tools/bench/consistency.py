@@ -158,7 +158,7 @@ async def run(options: argparse.Namespace) -> int:
     require_tools(wrk="wrk")
     load = await wait_for_low_load(options.max_load, options.patience)
     say(f"Load average: {load:.1f}")
-    lease = ("--lease-ms", str(options.lease_ms))
+    lease = ("--leader-lease", f"{options.lease_ms}ms")
     async with running_cluster(options.directory, options=lease) as cluster:
         leader = await cluster.leader()
         follower = cluster.others(leader)[0]
@@ -185,7 +185,7 @@ def main(arguments: Sequence[str] | None) -> int:
         "--only", nargs="+", choices=sorted({level.name for level in LEVELS}), help="only these levels"
     )
     parser.add_argument("--own-writes", type=int, default=1000, help="writes to read back")
-    parser.add_argument("--lease-ms", type=int, default=200, help="option of the nodes")
+    parser.add_argument("--lease-ms", type=int, default=200, help="--leader-lease of the nodes")
     parser.add_argument("--keys", type=int, default=1000, help="number of keys")
     parser.add_argument("--value-bytes", type=int, default=64, help="size of a value")
     parser.add_argument("--max-load", type=float, default=2.5, help="wait for a load average below this")

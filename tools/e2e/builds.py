@@ -28,8 +28,8 @@ CLIENT_PROGRAM = Path(__file__).parent / "clients/python_program.py"
 
 # With these options, a busy machine causes neither elections nor failed requests.
 PATIENT_OPTIONS = (
-    *("--election-timeout-min-ms", "2000", "--election-timeout-max-ms", "3000"),
-    *("--request-timeout-ms", "30000", "--drain-ms", "30000"),
+    *("--election-timeout-min", "2s", "--election-timeout-max", "3s"),
+    *("--request-timeout", "30s", "--drain-timeout", "30s"),
 )
 
 _IMPORTED = "Imported raftkv"

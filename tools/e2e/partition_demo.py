@@ -38,7 +38,7 @@ async def partition(directory: Path) -> tuple[Replies, Replies, Replies]:
     before the partition, of the old leader once its data is older than ``MAX_STALENESS``, and of the
     majority.
     """
-    options = ("--lease-ms", str(LEASE_MS))
+    options = ("--leader-lease", f"{LEASE_MS}ms")
     async with running_with_relays(directory, options=options) as (cluster, network):
         leader = await cluster.leader()
         others = cluster.others(leader)

@@ -28,7 +28,7 @@ EXTRA_ROUNDS = 2
 SIZES = (3, 5, 5, 3)
 USE_NAMESPACES = (False, True)
 SECURE = (False, True)
-LEASES_MS = (200, 0, 200)  # option --lease-ms of the nodes
+LEASES_MS = (200, 0, 200)  # option --leader-lease of the nodes
 # Planted bugs, and the faults under which each must be found.
 SELF_TEST = {
     "reads-without-readindex": (Kind.ISOLATE, Kind.PAUSE),

@@ -213,7 +213,7 @@ async def _store(settings: Settings) -> AsyncIterator[tuple[Groups, Certificates
     hosts = make_hosts(directory, size * (settings.groups + 1 if settings.groups > 1 else 1))
     slots = [hosts[first : first + size] for first in range(0, len(hosts), size)]
     module = ("raftkv",) if settings.bug is None else ("tools.nemesis.planted", settings.bug)
-    options = (*OPTIONS, "--lease-ms", str(settings.lease_ms))
+    options = (*OPTIONS, "--leader-lease", f"{settings.lease_ms}ms")
     async with AsyncExitStack() as stack:
         # Two, because one host is usually unused, and members move from host to host.
         can_mount = Capability.MOUNT in settings.capabilities

@@ -70,7 +70,7 @@ def test_the_printed_commands_work_as_pasted(tmp_path: Path, option: str) -> Non
         return subprocess.check_output(line, shell=True, cwd=tmp_path, env=patient, text=True)
 
     options = ("--nodes", "1", *option.split())
-    with running(tmp_path, *options, RAFTKV_REQUEST_TIMEOUT_MS="60000") as local:
+    with running(tmp_path, *options, RAFTKV_REQUEST_TIMEOUT="60s") as local:
         told = local.introduction()
         put, get = re.findall(r"^  (curl .*)", told, re.MULTILINE)
         paste(f"{put} -sS -f")

@@ -21,7 +21,7 @@ from tests.support.cli.run_commands import run_at
 from tests.support.waiting import DEADLINE_S, block_until
 
 KEYS = ["a/b", ".", "..", "a/../b", "//", "ke y", "100%", "é", "\udcff\udcfe", "?x=1", "#", "%2F"]
-PATIENT = ("--request-timeout-ms", "60000")
+PATIENT = ("--request-timeout", "60s")
 
 
 @pytest.fixture(scope="module")

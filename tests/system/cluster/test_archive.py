@@ -9,7 +9,7 @@ from raftkv import AsyncClient, Put
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.waiting import DEADLINE_S
 
-OPTIONS = ("--history-ms", "1", "--snapshot-margin-bytes", "0", "--max-kept-log-bytes", "1")
+OPTIONS = ("--history-retention", "1ms", "--snapshot-margin-bytes", "0", "--max-kept-log-bytes", "1")
 LARGE = "x" * 300_000  # fills a block of the history in memory
 
 

@@ -49,7 +49,7 @@ def options(node: Node, **changed: str) -> list[str]:
         ({"cluster": "n1=127.0.0.1:9001,n1=127.0.0.1:9002"}, CONFIG, "twice"),
         ({"listen": "8001"}, CONFIG, "--listen"),
         ({"advertise": "here"}, CONFIG, "--advertise"),
-        ({"heartbeat_ms": "nan"}, CONFIG, "heartbeat"),
+        ({"heartbeat": "0"}, CONFIG, "heartbeat"),
     ],
     ids=lambda value: ",".join(f"{k}={v}" for k, v in value.items()) if isinstance(value, dict) else None,
 )

@@ -16,7 +16,7 @@ from tests.support.cluster.harness import Cluster, Node, Reply, running
 MIB = 1 << 20
 LIMITED = ("sh", "-c", f'ulimit -d {300 << 10} && exec "$@"', "sh")
 # The test passes with elections, too, but they would waste much of its time on a busy machine.
-LONG_ELECTION_TIMEOUT = ("--election-timeout-min-ms", "5000", "--election-timeout-max-ms", "6000")
+LONG_ELECTION_TIMEOUT = ("--election-timeout-min", "5s", "--election-timeout-max", "6s")
 
 
 def start_with(node: Node, memory_mib: int) -> None:

@@ -33,7 +33,7 @@ async def test_clusters_of_other_sizes(tmp_path: Path, size: int) -> None:
 
 @pytest.mark.parametrize("again", [signal.SIGTERM, pytest.param(signal.SIGINT, marks=pytest.mark.deep)])
 async def test_a_second_signal_stops_immediately(tmp_path: Path, again: signal.Signals) -> None:
-    async with running(tmp_path, options=["--drain-ms", "600000"]) as cluster:
+    async with running(tmp_path, options=["--drain-timeout", "600s"]) as cluster:
         leader = await cluster.leader()
         for node in cluster.others(leader):
             node.kill()

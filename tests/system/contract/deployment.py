@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import IO, Any, TypeVar
 
 from raftkv.cli.admin.certificates import TrialCa
+from raftkv.cli.node.serve import serve
 from raftkv.launcher import HOST, NodeProcess, free_ports, kill_all
 from tests.support.cluster.forked import ForkedNode, forked_command
 from tests.support.metrics import metric_in
@@ -59,8 +60,9 @@ class Node(NodeProcess):
         return Endpoint(self.url, self.program_port)
 
     def _spawn(self, wrapper: Sequence[str], output: int | IO[bytes]) -> None:
+        flags = {each.name: each.opts[0] for each in serve.params}
         options = [
-            f"--{name.replace('_', '-')}" + ("" if value is True else f"={value}")
+            flags[name] + ("" if value is True else f"={value}") + ("ms" if name.endswith("_ms") else "")
             for name, value in self.settings.items()
         ]
         main = None

@@ -39,7 +39,7 @@ def page(browser: Browser) -> Iterator[Page]:
 
 @pytest.fixture
 def cluster(tmp_path: Path) -> Iterator[LocalCluster]:
-    steady = ["--election-timeout-min-ms=2000", "--election-timeout-max-ms=3000"]  # beside a busy browser
+    steady = ["--election-timeout-min=2s", "--election-timeout-max=3s"]  # beside a busy browser
     with LocalCluster(directory=tmp_path, options=steady) as started:
         yield started
 

@@ -442,7 +442,7 @@ def test_signing_in(page: Page, tmp_path: Path, check_access: Check) -> None:
 
 
 def test_the_page_warns_of_the_same_as_raftkv_status(page: Page, tmp_path: Path, check_access: Check) -> None:
-    options = ["--quota-bytes=10000", "--slow-fsync-ms=600000"]
+    options = ["--quota-bytes=10000", "--slow-fsync=600s"]
     with LocalCluster(nodes=1, directory=tmp_path, options=options) as cluster:
         url = cluster.nodes[0].url
         page.goto(f"{url}/ui")

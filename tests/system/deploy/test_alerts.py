@@ -38,7 +38,7 @@ NO_QUORUM = {"RaftkvNoQuorum": 1}
 ETCD_KEY = {"key": "aw=="}
 
 # With these timeouts, a busy machine causes no series of elections.
-CALM = ("--election-timeout-min-ms", "1000", "--election-timeout-max-ms", "1500")
+CALM = ("--election-timeout-min", "1s", "--election-timeout-max", "1500ms")
 
 
 @pytest.fixture(autouse=True)
@@ -306,7 +306,7 @@ async def test_a_healthy_group_hides_no_outage_of_another(tmp_path: Path, jobs: 
 
 @pytest.mark.parametrize("path", ["/v1/txn", "/v3/kv/range"])
 async def test_errors_for_lack_of_a_quorum(tmp_path: Path, path: str) -> None:
-    options = ["--request-timeout-ms", "100"]
+    options = ["--request-timeout", "100ms"]
     async with running(tmp_path, 2, options=options) as cluster:
         lost, node = cluster.nodes
         prometheus = Prometheus({node: "raftkv"}, credentials())
@@ -359,7 +359,7 @@ async def test_bugs_raise_warnings_but_mistakes_of_clients_do_not(tmp_path: Path
 
 
 async def test_a_leader_stays_while_all_disks_hang(tmp_path: Path) -> None:
-    async with running_with_bugs(tmp_path, 2, [*CALM, "--disk-timeout-ms", "600000"]) as cluster:
+    async with running_with_bugs(tmp_path, 2, [*CALM, "--disk-timeout", "600s"]) as cluster:
         leader = await cluster.leader()
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), credentials())
         (tmp_path / "disk-hangs").touch()
@@ -535,7 +535,7 @@ async def test_a_repair_that_waits_for_the_other_nodes(tmp_path: Path) -> None:
 
 async def test_a_damaged_file_that_is_not_replaced(tmp_path: Path) -> None:
     switch = tmp_path / "snapshots-hang"
-    options = ["--scrub-interval", "100ms", "--disk-timeout-ms", "600000"]
+    options = ["--scrub-interval", "100ms", "--disk-timeout", "600s"]
     async with running_with_bugs(tmp_path, 1, options) as cluster:
         (node,) = cluster.nodes
         prometheus = Prometheus({node: "raftkv"}, credentials())

@@ -46,7 +46,7 @@ class Checkout:
         script.chmod(0o755)
 
         # The examples rely on default timeouts, which a busy machine could exceed.
-        timeouts = ("TIMEOUT", "REQUEST_TIMEOUT_MS", "MAX_REQUEST_TIMEOUT_MS")
+        timeouts = ("TIMEOUT", "REQUEST_TIMEOUT", "MAX_REQUEST_TIMEOUT")
         self.environment = os.environ | {f"RAFTKV_{name}": f"{DEADLINE_S:g}s" for name in timeouts}
         self.environment |= {
             "PYTHONPATH": str(ROOT),

@@ -17,7 +17,7 @@ from tests.support.pages import blocks, read
 from tests.support.waiting import DEADLINE_S
 
 # The examples rely on default timeouts, which a busy machine could exceed.
-PATIENT = [f"--{name}-timeout-ms={DEADLINE_S}s" for name in ("request", "max-request")]
+PATIENT = [f"--{name}-timeout={DEADLINE_S}s" for name in ("request", "max-request")]
 pytestmark = [
     pytest.mark.skipif(shutil.which("curl") is None, reason="curl isn't installed"),
 ]

@@ -166,7 +166,7 @@ def test_an_exit_skips_to_the_last_lines(monkeypatch: pytest.MonkeyPatch) -> Non
 
 
 async def test_slow_fsyncs_are_summed_up(tmp_path: Path) -> None:
-    async with running(tmp_path, size=1, options=["--slow-fsync-ms", "0.000001"]) as cluster:
+    async with running(tmp_path, size=1, options=["--slow-fsync", "0.000001ms"]) as cluster:
         (node,) = cluster.nodes
         for number in range(30):
             await cluster.put(node, "key", str(number))

@@ -47,8 +47,6 @@ def test_the_defaults_are_those_of_config(served: list[Config]) -> None:
 @pytest.mark.parametrize(
     ("option", "field", "value"),
     [
-        ("--drain-ms 2s", "drain_ms", 2000),
-        ("--drain-ms 2000", "drain_ms", 2000),
         ("--drain-timeout 2", "drain_ms", 2000),
         ("--archive-retention 30d", "archive_ms", 30 * 86_400_000),
         ("--scrub-interval 2m", "scrub_interval_s", 120),
@@ -69,19 +67,27 @@ def test_the_type_and_the_name_of_a_field_say_how_it_is_parsed(
     assert [getattr(config, field) for config in served] == [value]
 
 
-@pytest.mark.parametrize("names", [("heartbeat", "heartbeat_ms"), ("heartbeat_ms", "heartbeat")])
-def test_both_names_of_a_duration_follow_the_usual_precedence(
-    served: list[Config], tmp_path: Path, names: tuple[str, str]
-) -> None:
-    one, other = names
+def test_a_duration_follows_the_usual_precedence(served: list[Config], tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
-    file.write_text(f'{one} = "10ms"\nquota-bytes = "1GiB"\nmemory_bytes = 2097152\n')
-    arguments, variables = (*CLUSTER, "--config", str(file)), {f"RAFTKV_{other.upper()}": "20ms"}
+    file.write_text('heartbeat = "10ms"\nquota-bytes = "1GiB"\nmemory_bytes = 2097152\n')
+    arguments, variables = (*CLUSTER, "--config", str(file)), {"RAFTKV_HEARTBEAT": "20ms"}
     run(*arguments)
     run(*arguments, **variables)
-    run(*arguments, f"--{one.replace('_', '-')}", "30ms", **variables)
+    run(*arguments, "--heartbeat", "30ms", **variables)
     assert [config.heartbeat_ms for config in served] == [10, 20, 30]
     assert (served[0].quota_bytes, served[0].memory_bytes) == (1 << 30, 2 << 20)
+
+
+def test_a_removed_name_is_rejected(served: list[Config], tmp_path: Path) -> None:
+    line, file = ["serve", "--data-dir", "unused"], tmp_path / "raftkv.toml"
+    result = CliRunner().invoke(main, line, env={"RAFTKV_ARCHIVE_MS": "30d", "RAFTKV_LEASE_MS": "0"})
+    assert result.exit_code == 78
+    assert "RAFTKV_ARCHIVE_MS was removed: rename it to RAFTKV_ARCHIVE_RETENTION." in result.stderr
+    assert "RAFTKV_LEASE_MS was removed: rename it to RAFTKV_LEADER_LEASE." in result.stderr
+    file.write_text('archive-ms = "30d"')
+    for option in ("--archive-ms=30d", f"--config={file}"):
+        assert CliRunner().invoke(main, [*line, option]).exit_code == 2
+    assert not served
 
 
 def test_an_error_names_the_option_and_not_the_field() -> None:
@@ -94,7 +100,7 @@ def test_an_error_names_the_option_and_not_the_field() -> None:
     [
         ("--request-timeout 2m", "--request-timeout must not be above --max-request-timeout"),
         ("--segment-bytes 1KiB", "--segment-bytes must be at least 4 KiB"),
-        ("--drain-ms soon", "use milliseconds, or a number with one unit, such as 500ms or 30s"),
+        ("--drain-timeout soon", "a number with one unit, such as 500ms, 30s, 90m, 2h or 7d"),
     ],
 )
 def test_an_error_has_the_names_and_units_of_the_options(option: str, ending: str) -> None:

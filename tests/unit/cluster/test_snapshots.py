@@ -128,7 +128,7 @@ async def test_sending_two_snapshots_does_not_delay_heartbeats(
             loop.call_later(0.15, blocked.resume)
         return chunks_of(reader)
 
-    timeout = ("--election-timeout-min-ms", "100", "--election-timeout-max-ms", "110")
+    timeout = ("--election-timeout-min", "100ms", "--election-timeout-max", "110ms")
     async with running(tmp_path, size=5, options=(*SLOWLY, *timeout)) as cluster:
         writes = Writes()
         away = await followers_without_entries(cluster, writes, away=2)

@@ -49,7 +49,7 @@ async def test_sigterm_does_not_wait_for_a_stalled_client(tmp_path: Path) -> Non
 
 async def test_a_stopping_node_finishes_its_requests(tmp_path: Path) -> None:
     """It refuses new connections, and sends ``Connection: close``. Here, a write waits for a majority."""
-    async with running(tmp_path, options=["--drain-ms", "20000"]) as cluster:
+    async with running(tmp_path, options=["--drain-timeout", "20s"]) as cluster:
         leader = await cluster.leader()
         others = cluster.others(leader)
         for node in others:
@@ -81,7 +81,7 @@ async def test_a_stopping_node_finishes_its_requests(tmp_path: Path) -> None:
 
 async def test_leadership_is_transferred_before_requests_finish(tmp_path: Path) -> None:
     """The node is still waiting for the rest of a request."""
-    async with running(tmp_path, options=["--drain-ms", "600000"]) as cluster:
+    async with running(tmp_path, options=["--drain-timeout", "600s"]) as cluster:
         leader = await cluster.leader()
         _, writer = await asyncio.open_connection("127.0.0.1", leader.port)
         writer.write(b"PUT /v1/kv/slow HTTP/1.1\r\nHost: x\r\nContent-Length: 1000\r\n\r\nhalf of it")
