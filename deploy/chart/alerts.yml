@@ -8,7 +8,7 @@ groups:
           group by (job, cluster_id) (
             (
               # No target that has been in this cluster has a leader. A restore gives the same targets a new id.
-              last_over_time(raftkv_node_info{cluster_id!=""}[1d]) and on (job, instance) up
+              last_over_time(raftkv_node_info[1d]) and on (job, instance) up
               unless on (cluster_id) (last_over_time(raftkv_node_info[1d]) and on (job, instance) raftkv_has_leader == 1)
             ) or on (cluster_id) (
               # A sharded store has this group, but none of its nodes reports a leader.
@@ -16,14 +16,11 @@ groups:
               unless on (cluster_id) (raftkv_node_info and on (job, instance) raftkv_has_leader == 1)
             )
           )
-          # A node of raftkv 0.1.0 doesn't name its cluster, so it may belong to any of them.
-          unless on () (raftkv_node_info{cluster_id=""} and on (job, instance) raftkv_has_leader == 1)
           # A whole job needs a leader, too, even if its nodes have never responded or are no longer discovered.
           or on (job) (
             group by (job) (
               last_over_time(up{job="raftkv"}[1d])
               or raftkv_has_leader
-              or (last_over_time(raftkv_node_info{cluster_id=""}[1d]) and on (job, instance) up)
             )
             unless on (job) raftkv_has_leader == 1
           )

@@ -6,8 +6,8 @@ requests mean the same, but only the second one arrives through any proxy::
     DELETE /v1/kv//config/db
     DELETE /v1/named/kv/-?name=/config/db
 
-Each ``-`` stands for the next ``name``. A node of 0.1.0 doesn't know such a path, and neither does any node
-if a proxy has dropped the query. So the request never reaches another key. Paths here are percent-encoded.
+Each ``-`` stands for the next ``name``. If a proxy has dropped the query, a node rejects the path. So the
+request never reaches another key. Paths here are percent-encoded.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _STABLE_SEGMENT = re.compile(_SEGMENT)
 is_stable = re.compile(rf"(?:/{_SEGMENT})+(?:\?|\Z)|(?!{API})").match
 
 
-def segments_of(path: str) -> list[str]:
+def _segments_of(path: str) -> list[str]:
     """Split a path that begins with ``API`` into what follows that. A key is one segment."""
     if path.startswith(_KEYS):
         return ["kv", path.removeprefix(_KEYS)]
@@ -41,7 +41,7 @@ def named_target(target: str) -> str:
     """Return the named form of ``target``, which is a path that isn't stable, and perhaps a query."""
     path, _, query = target.partition("?")
     segments, parameters = [], []
-    for segment in segments_of(path):
+    for segment in _segments_of(path):
         if segment != _PLACEHOLDER and _STABLE_SEGMENT.fullmatch(segment):
             segments.append(segment)
         else:

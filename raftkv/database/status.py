@@ -51,7 +51,7 @@ class MemoryReport(TypedDict, total=False):
 
     # The node's log has filled its memory, and a snapshot is being taken.
     log_at_limit: bool
-    # The writes on all nodes wait for that snapshot. Nodes of release 0.1 know only this field.
+    # The writes on all nodes wait for that snapshot.
     log_full: bool
 
 

@@ -1,24 +1,19 @@
-"""Mutants of calls that share a WebSocket or a request, for ``table.py``. Shared clients notice them."""
+"""Mutants of calls that share a WebSocket, for ``table.py``. Shared clients notice them."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
-from unittest.mock import patch
 
 from raftkv.api.http import call_socket
 from raftkv.api.http.admission import Admission
 from raftkv.api.http.call_socket import CallExchange, CallSocket
-from raftkv.api.rest.calls import JoinedCalls
 from raftkv.client.http import loop_websockets
 from raftkv.client.http.loop_websockets import LoopWebSockets
 from raftkv.client.http.socket_calls import IDEMPOTENCY_KEY
 from raftkv.client.requests import Request
 from raftkv.database.authorized import UserDatabase
-from raftkv.kv.commands import results
-from raftkv.kv.machine import machine
-from raftkv.kv.store.slices import Sliced
 from tools.mutants.mutant import Mutant, Patch
 from tools.shared_client.run import play
 
@@ -79,35 +74,6 @@ def _permissions_skipped() -> Patch:
     return Admission, "admit", admit
 
 
-# -- the joined calls of 0.1.0 -------------------------------------------------------------------------------
-
-
-def _joined_keys_ignored() -> Patch:
-    original = JoinedCalls._submit
-
-    def submit(self: JoinedCalls, at: int, command: Any) -> None:
-        self._calls[at].idempotency_key = None
-        original(self, at, command)
-
-    return JoinedCalls, "_submit", submit
-
-
-def _room_for_results_shared() -> tuple[Patch, ...]:
-    """The calls of a request share the room for their results, as the operations of a batch do."""
-    submit, execute_once = JoinedCalls._submit, vars(machine)["execute_once"]
-    sharers: dict[object, int] = {}  # by idempotency key
-
-    def note_and_submit(self: JoinedCalls, at: int, command: Any) -> None:
-        sharers[self._calls[at].idempotency_key] = len(self._calls)
-        submit(self, at, command)
-
-    def execute_with_less_room(state: Any, key: Any, *arguments: Any) -> Sliced[Any]:
-        with patch.object(results, "MAX_KEPT_BYTES", results.MAX_KEPT_BYTES // sharers.get(key, 1)):
-            return (yield from execute_once(state, key, *arguments))
-
-    return (JoinedCalls, "_submit", note_and_submit), (machine, "execute_once", execute_with_less_room)
-
-
 _PATCHES: dict[str, tuple[Patch, ...]] = {
     "a call on a socket has no idempotency key": (_key_left_out(),),
     "an answer on a socket goes to another call": (_answers_mixed_up(),),
@@ -116,7 +82,5 @@ _PATCHES: dict[str, tuple[Patch, ...]] = {
     "calls on a socket need no permissions": (_permissions_skipped(),),
     "the cancellation of a call on a socket is ignored": ((CallExchange, "abandon", lambda self: None),),
     "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1),),
-    "joined writes have no idempotency keys": (_joined_keys_ignored(),),
-    "joined writes share the room for their results": _room_for_results_shared(),
 }
 ALL = tuple(Mutant(name, patches, scenario=play) for name, patches in _PATCHES.items())

@@ -168,7 +168,7 @@ def needed_follower_hangs(cluster: ScriptedCluster) -> None:
 
 @checked_scenario(**_FAST)
 def followers_report_nothing(cluster: ScriptedCluster) -> None:
-    """Nodes of release 0.1 don't say whether they have watches."""
+    """A node without a report may have watches."""
     writer = _Writer(cluster)
     with patch.object(Idleness, "report", lambda _: {}):
         cluster.wait(600)

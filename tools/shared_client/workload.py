@@ -32,7 +32,7 @@ UNAVAILABLE = (
     *(errors.Overloaded, errors.TooManyRequests, errors.DiskFull, errors.NotInStore, errors.WrongCluster),
 )
 # Transactions read this value up to twice. A node keeps such a result for a retry, but not much more.
-VALUE_TO_READ = b"v" * (MAX_KEPT_BYTES // 3)
+_VALUE_TO_READ = b"v" * (MAX_KEPT_BYTES // 3)
 _TIMEOUTS_S = (0.02, 0.15, 0.5, 2.0, 5.0, 5.0)
 _CANCELLED = 0.1  # share of the calls
 _CANCEL_AFTER_S = 0.005  # on average
@@ -61,7 +61,7 @@ class SharedClient:
         self.name, self.client = name, client
         self.outcomes = Counter[str]()
         self._random, self._record, self._now = random, record, now
-        self._counter_key, self.read_key = f"{prefix}counter", f"{prefix}value"
+        self._counter_key, self._read_key = f"{prefix}counter", f"{prefix}value"
         self._numbers = count()
 
         # This is the last mod_revision that a task has seen for each key, or 0 for a missing key.
@@ -75,7 +75,7 @@ class SharedClient:
 
     async def prepare(self) -> None:
         """Writes the value that transactions read. Raises ``RaftkvError``, and can then be repeated."""
-        await self.client.put(self.read_key, VALUE_TO_READ)
+        await self.client.put(self._read_key, _VALUE_TO_READ)
 
     async def step(self, key: bytes) -> None:
         """Makes one call, which is usually about ``key``. Raises if its result is wrong."""
@@ -103,7 +103,7 @@ class SharedClient:
             raise InvariantBroken(f"{self.name} has counted {total}, not {least} to {self._increments}")
 
     async def _increment(self) -> None:
-        reads = [operations.Get(self.read_key)] * self._random.randint(0, 2)
+        reads = [operations.Get(self._read_key)] * self._random.randint(0, 2)
         txn = operations.Txn(then=(operations.Increment(self._counter_key), *reads))
         before = max(self._counted, default=0)
         self._increments += 1
@@ -117,7 +117,7 @@ class SharedClient:
                 f"an increment of {self.name} returns {counted.value}, but the counter was at least {before},"
                 f" at most {self._increments} increments were applied, and each returns another value"
             )
-        if [item.value for item in items] != [VALUE_TO_READ] * len(reads):
+        if [item.value for item in items] != [_VALUE_TO_READ] * len(reads):
             raise InvariantBroken(f"a transaction of {self.name} reads {items}")
         self._counted.add(counted.value)
 

@@ -19,14 +19,14 @@ from raftkv.api.http.parameters import TIMEOUT
 from raftkv.api.http.request import Request
 from raftkv.api.http.response import Response, json_response
 from raftkv.api.http.routes import Routes, json_only
-from raftkv.errors import NotFound, NotInStore, RaftkvError
+from raftkv.errors import RaftkvError
 
 routes = Routes("nodes", served_by="own_cluster")
 
 # The other nodes must answer within this time.
 _ANSWER_S = 2.0
 _SHOWN_NAMES = 10
-_OTHER_VERSION = "it runs another version of raftkv, which doesn't report them"
+_OTHER_VERSION = "it runs another version of raftkv, whose report this node can't read"
 
 # A prefix is left out if a longer one has this share of its requests.
 _NEARLY_ALL = 0.9
@@ -118,11 +118,8 @@ async def _report_of(request: Request, node: _Node) -> Report:
         return msgspec.convert(found, Report)
     except TimeoutError:
         return _missing(node, "it didn't answer in time")
-    except (NotFound, msgspec.ValidationError):
+    except msgspec.ValidationError:
         return _missing(node, _OTHER_VERSION)
-    except NotInStore as error:
-        # A member of 0.1.0 only accepts forwarded requests in a sharded store.
-        return _missing(node, _OTHER_VERSION if node.group is None else error.detail)
     except RaftkvError as error:
         return _missing(node, error.detail.rpartition("no node of the group answers: ")[2])
 

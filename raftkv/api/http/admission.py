@@ -9,8 +9,8 @@ Whatever carries a request, it takes these steps:
 3. An ``Allowance`` keeps the request's memory, until ``release``.
 4. ``Traffic`` counts and times the request, and ``AuditLog`` writes its ``AuditRecord``.
 
-An admitted request may carry further ones, such as joined calls or the messages of a stream. For each of
-them, ``count_request`` replaces the first step.
+An admitted request may carry further ones, such as the messages of a stream. For each of them,
+``count_request`` replaces the first step.
 """
 
 from __future__ import annotations
@@ -68,8 +68,7 @@ class Admission:
         self._accounts = database.accounts
         self._max_connections = max_connections
 
-        # This counts the requests and joined calls in progress. A connection that has any of them is never
-        # closed to make room.
+        # This counts the requests in progress. A connection that has any is never closed to make room.
         self._in_progress = FairShares()
 
     async def admit(
@@ -154,8 +153,8 @@ class Admission:
             require_share(self._in_progress, user, self._max_connections, what)
         self._in_progress.add(user, 1)
 
-    def return_share(self, user: str, requests: int = 1) -> None:
-        self._in_progress.add(user, -requests)
+    def return_share(self, user: str) -> None:
+        self._in_progress.add(user, -1)
 
 
 def count_request(usage: Usage, connection: UserConnection) -> None:

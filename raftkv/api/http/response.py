@@ -167,7 +167,7 @@ class Problem(Struct):
     quota_bytes: Natural | UnsetType = UNSET
 
 
-def problem_fields(error: RaftkvError) -> dict[str, object]:
+def _problem_fields(error: RaftkvError) -> dict[str, object]:
     """The ``Problem`` for ``error``, with the error's ``extra`` fields."""
     body: dict[str, object] = {
         "type": f"urn:raftkv:error:{error.code}",
@@ -197,5 +197,5 @@ def problem(error: RaftkvError) -> Response:
     if allow := error.extra.get("allow"):
         headers["Allow"] = str(allow)
     return Response(
-        headers=headers, body=msgspec.json.encode(problem_fields(error)) + b"\n", status=error.status
+        headers=headers, body=msgspec.json.encode(_problem_fields(error)) + b"\n", status=error.status
     )

@@ -49,18 +49,11 @@ def read_condition(request: Request, variant: str) -> Condition | None:
 def write_condition(request: Request) -> Condition | None:
     """Return the condition of a write, or None. The entity tags of all variants of the key match."""
     found = _header_conditions(request, None)
-    if (in_query := condition_of(request[IF_REVISION], if_absent=request[IF_ABSENT])) is not None:
-        found.append(in_query)
+    if (revision := request[IF_REVISION]) is not None:
+        found.append(Condition(ConditionKind.REVISION_IN, (revision,)))
+    if request[IF_ABSENT]:
+        found.append(Condition(ConditionKind.ABSENT))
     return _only_one(found)
-
-
-def condition_of(if_revision: int | None, *, if_absent: bool) -> Condition | None:
-    """The condition that these options of a write stand for. Raises ``BadRequest``."""
-    if if_revision is None:
-        return Condition(ConditionKind.ABSENT) if if_absent else None
-    if if_absent:
-        raise BadRequest(_ONLY_ONE)
-    return Condition(ConditionKind.REVISION_IN, (if_revision,))
 
 
 def _only_one(conditions: list[Condition]) -> Condition | None:

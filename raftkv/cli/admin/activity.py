@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from contextlib import suppress
 from datetime import datetime
 from typing import Any
 
@@ -11,8 +10,7 @@ import click
 
 from raftkv import Client
 from raftkv.cli.options import read_options
-from raftkv.cli.output import Failure, print_json, print_rows, printable
-from raftkv.errors import NotFound, RaftkvError
+from raftkv.cli.output import print_json, print_rows, printable
 
 _TABLES = {"users": "user", "clients": "client", "prefixes": "prefix", "nodes": "node"}
 
@@ -25,7 +23,7 @@ def top(client: Client, output: str) -> None:
     It counts the requests of the last minute, on all nodes of all groups. On a busy node, the numbers are
     estimates. It also names the nodes that have a slow disk, and needs the permission admin.
     """
-    found = _activity(client)
+    found = client.nodes.activity()
     if output == "json":
         print_json({name: found[name] for name in (*_TABLES, "warnings")})
         return
@@ -60,7 +58,7 @@ def slow(limit: int, client: Client, output: str) -> None:
       memory      memory for its response
       forwarding  another group
     """
-    found = _activity(client)
+    found = client.nodes.activity()
     latest = found["slow"][-limit:]
     if output == "json":
         print_json({"slow": latest, "warnings": found["warnings"]})
@@ -68,16 +66,6 @@ def slow(limit: int, client: Client, output: str) -> None:
     columns = ("time", "node", "user", "client", "request", "key", "status", "ms", "spent on")
     print_rows(columns, [_row(each) for each in latest], empty="No slow requests", numbers=("ms",))
     _warn(found)
-
-
-def _activity(client: Client) -> Mapping[str, Any]:
-    """Return the report of all nodes, from the first endpoint whose version has one."""
-    with suppress(NotFound):
-        return client.nodes.activity()
-    for endpoint in client.endpoints:
-        with suppress(RaftkvError), client.with_endpoints([endpoint]) as single:
-            return single.nodes.activity()
-    raise Failure("the nodes that answered run raftkv 0.1.0, which doesn't record requests. Upgrade them")
 
 
 def _row(request: Mapping[str, Any]) -> list[str]:

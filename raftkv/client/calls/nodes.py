@@ -100,9 +100,6 @@ class AsyncNodes(Calls):
         Returns:
             The document of ``GET /v1/activity``, for all nodes of all groups. Its ``warnings`` name the nodes
             that are missing from it.
-
-        Raises:
-            NotFound: The node that was asked runs version 0.1.0.
         """
         found: Document = await self._caller.json(Request("GET", "/v1/activity"), timeout)
         return found

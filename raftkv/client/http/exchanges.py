@@ -13,13 +13,12 @@ from math import inf
 from typing import TypeVar
 
 from raftkv.base.cluster_id import HEADER as CLUSTER
-from raftkv.base.named_paths import is_stable
+from raftkv.base.named_paths import is_stable, named_target
 from raftkv.base.packed_headers import PACKED
 from raftkv.client.http.attempts import Attempt
 from raftkv.client.http.credentials import HEADER as CREDENTIALS
 from raftkv.client.http.endpoints import split_endpoint
 from raftkv.client.http.limits import Limits
-from raftkv.client.http.paths import send_by_name
 from raftkv.client.http.tls import CurrentContext
 from raftkv.client.http.transport import (
     NO_CONNECTION_IN_TIME,
@@ -39,7 +38,6 @@ from raftkv.client.runtime.interface import Runtime, cut_short
 from raftkv.errors import BadRequest
 
 T = TypeVar("T")
-U = TypeVar("U")
 
 # For this long, a node that has rejected a new client certificate gets the former certificate.
 _REJECTED_S = 1.0
@@ -102,8 +100,6 @@ class Exchanges:
             return response.status, response.headers, b"".join(pieces)
 
         connect_s, after_wait = (inf, None) if attempt is None else (attempt.connect_s, attempt.after_wait)
-        if not is_stable(request.path):
-            return await self._request_by_name(request, endpoint, read, timeout_s, connect_s)
         return await self._request(request, endpoint, read, timeout_s, connect_s, after_wait=after_wait)
 
     async def open(
@@ -120,8 +116,7 @@ class Exchanges:
                 return response
             return response._replace(pieces=self._unless_stalled(response, stall_s))
 
-        send = self._request if is_stable(request.path) else self._request_by_name
-        return await send(request, endpoint, keep, head_s, connect_s)
+        return await self._request(request, endpoint, keep, head_s, connect_s)
 
     def reopen(self) -> None:
         self._is_closed = False
@@ -129,22 +124,6 @@ class Exchanges:
     async def close(self) -> None:
         self._is_closed = True
         await self._transport.close()
-
-    async def _request_by_name(
-        self,
-        request: Request,
-        endpoint: str,
-        take: Callable[[Response], Awaitable[T]],
-        limit_s: float,
-        connect_s: float,
-    ) -> T:
-        """Like ``_request``, for a path that a proxy might change."""
-        deadline = self._runtime.time() + limit_s
-
-        async def send(request: Request, take: Callable[[Response], Awaitable[U]]) -> U:
-            return await self._request(request, endpoint, take, deadline - self._runtime.time(), connect_s)
-
-        return await send_by_name(request, send, take)
 
     async def _request(
         self,
@@ -158,6 +137,8 @@ class Exchanges:
     ) -> T:
         """Sends a request, and returns the result of ``take`` for its response, all within ``limit_s``."""
         _check_headers(request.headers)
+        if not is_stable(request.path):
+            request = request._replace(path=named_target(request.path))
         endpoint, prefix = split_endpoint(endpoint)
         if prefix:
             request = request._replace(path=prefix + request.path)

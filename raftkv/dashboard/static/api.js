@@ -28,10 +28,8 @@ export async function request(path, query = {}, options = {}) {
     try {
       return await send(url + targetOf(path, query), options);
     } catch (error) {
-      // A node of 0.1.0 doesn't know named paths.
-      const isOld = error.message.startsWith("Unknown path /v1/named/");
-      const hasLeft = !error.status || error.code === "shutting_down" || isOld;
-      const isFinal = error.status >= 400 && error.status < 500 && !isOld;
+      const hasLeft = !error.status || error.code === "shutting_down";
+      const isFinal = error.status >= 400 && error.status < 500;
       if (failure.outcome !== "unknown" || isFinal) failure = error;
       if (!hasLeft || (error.outcome === "unknown" && !options.headers?.["Idempotency-Key"])) break;
     }

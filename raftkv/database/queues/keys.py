@@ -1,4 +1,4 @@
-"""The keys of a queue. Each begins with ``queues/{NAME}/``. Clients of 0.1.0 use the same keys directly.
+"""The keys of a queue. Each begins with ``queues/{NAME}/``.
 
 | key | value |
 |---|---|
@@ -10,14 +10,14 @@
 | ``dead/ID`` | a job that has used up its attempts |
 | ``errors/ID`` | JSON with the ``error``, ``time``, ``attempts`` and ``priority`` of that dead letter |
 | ``paused`` | empty. It exists while the queue is paused |
-| ``jobs/waiting/...``, ``jobs/handed/...`` | only used by workers of 0.1.0 |
+| ``jobs/waiting/...``, ``jobs/handed/...`` | ignored. Data that 0.1.0 has written may have them |
 
 A job has one key in ``ids/``, and one in ``jobs/``, or two while it runs. So counting the keys of ranges
 tells how many jobs run.
 
 The times before September 2020 are divided into a *band* for each priority other than 0. When a job with a
 priority is due, its DUE is the start of its band plus the time in ms. So the order of the keys is the order
-of priorities, except that priority 0 comes last. Workers of 0.1.0 see ordinary jobs that are long due.
+of priorities, except that priority 0 comes last.
 """
 
 from __future__ import annotations

@@ -145,13 +145,7 @@ def awaited_members(
     status report of each member that responds. A member whose log ends before ``due`` is catching up.
     """
     full = [node for node in membership.members if reports.get(node, {}).get(_AT_LIMIT)]
-
-    # A node of release 0.1 can't pause replication. It only reports that writes must wait.
-    awaited = {
-        node: "of an older release"
-        for node in membership.members
-        if node not in full and reports.get(node, {}).get(_HOLDS_WRITES)
-    }
+    awaited: dict[NodeId, str] = {}
 
     # NB: a member that is catching up can't take the place of a full one. If that one paused, nothing could
     # be committed.

@@ -18,7 +18,7 @@ tests:
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 16m, exp_samples: []}
       - {expr: 'ALERTS{alertstate="firing"}', eval_time: 30m, exp_samples: []}
 
-  - name: old jobs in a paused queue, in one that was resumed, and on a node of 0.1.0
+  - name: old jobs in a paused queue, and in one that was resumed
     interval: 15s
     input_series:
       - {series: 'raftkv_has_leader{job="raftkv", instance="n1"}', values: "1x120"}
@@ -26,12 +26,10 @@ tests:
       - {series: 'raftkv_queue_paused{job="raftkv", instance="n1", queue="paused"}', values: "1x120"}
       - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="resumed"}', values: "900+15x120"}
       - {series: 'raftkv_queue_paused{job="raftkv", instance="n1", queue="resumed"}', values: "1x60 0x60"}
-      - {series: 'raftkv_queue_oldest_age_seconds{job="raftkv", instance="n1", queue="old"}', values: "900+15x120"}
     promql_expr_test:
       - expr: count by (queue) (ALERTS{alertname="RaftkvQueueStuck", alertstate="firing"})
         eval_time: 30m
         exp_samples:
-          - {labels: '{queue="old"}', value: 1}
           - {labels: '{queue="resumed"}', value: 1}
 
   - name: every problem at once

@@ -218,35 +218,6 @@ async def test_the_critical_alert_lasts_from_the_loss_of_the_quorum_to_its_retur
     prometheus.check(tmp_path)
 
 
-async def test_the_last_node_of_an_older_release_is_no_cluster_of_its_own(tmp_path: Path) -> None:
-    """Release 0.1.0 doesn't name its cluster. The others were upgraded long ago, or have new addresses."""
-    async with running(tmp_path, options=CALM) as cluster:
-        old = cluster.nodes[0]
-        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "another-name"), credentials())
-        await until_connected(cluster)
-        await until_reported(cluster.nodes, "raftkv_has_leader", 1)
-        await prometheus.scrape()
-        samples = prometheus.scrapes[0]
-        [info] = [each for each in samples if each.startswith("raftkv_node_info") and f'"{old.name}"' in each]
-        samples[re.sub(r'cluster_id="[^"]*",', "", info)] = samples.pop(info)
-        own = {each: value for each, value in samples.items() if f'instance="{old.port}"' in each}
-        only_old = Prometheus({old: "another-name"}, scrapes=[own])
-
-        await old.terminate()
-        await until_reported(cluster.others(old), f'raftkv_peer_connected{{peer="{old.name}"}}', 0)
-        await until_reported(cluster.others(old), "raftkv_has_leader", 1)
-        await prometheus.scrape()
-        prometheus.hold(minutes=2)
-        prometheus.expect(warning={"RaftkvNodeDown": 1})
-
-        # But a job that only has such nodes needs a leader.
-        await only_old.scrape()
-        only_old.hold(minutes=2)
-        only_old.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 1})
-    prometheus.check(tmp_path)
-    only_old.check(tmp_path)
-
-
 async def test_nodes_that_never_respond_or_are_no_longer_discovered(tmp_path: Path) -> None:
     async with running(tmp_path, start=False) as cluster:
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), interval_s=300)
@@ -337,7 +308,6 @@ async def test_bugs_raise_warnings_but_mistakes_of_clients_do_not(tmp_path: Path
         (tmp_path / "reads-fail").touch()
         for method, path, body in (
             ("GET", "/v1/kv/k", None),
-            ("POST", "/v1/calls", {"calls": [{"get": {"key": "k"}}]}),
             ("POST", "/v3/kv/range", ETCD_KEY),
         ):
             prometheus = Prometheus({node: "raftkv"}, prometheus.headers)

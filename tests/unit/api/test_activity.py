@@ -76,7 +76,6 @@ ETCD_PUT = {"key": "YS9iL2s=", "value": "dg=="}
         ("GET", "/v1/kv?prefix=a%2F", None, {"a/": 1}),
         ("POST", "/v1/txn", {"then": [PUT, PUT, {"get": {"key": "c/k"}}]}, {"a/b/": 1, "c/": 1}),
         ("POST", "/v1/batch", {"ops": [PUT, PUT]}, {"a/b/": 1}),
-        ("POST", "/v1/calls", {"calls": [PUT, PUT, {"txn": {"then": [PUT]}}]}, {"a/b/": 3}),
         ("GET", "/v1/locks/jobs%2Fnightly", None, {"jobs/": 1}),
         ("GET", "/v1/queues/mail", None, {"queues/{mail}/": 1}),
         ("POST", "/v3/kv/put", ETCD_PUT, {"a/b/": 1}),

@@ -1,9 +1,8 @@
-"""REST, joined calls and etcd's API admit a user's requests by the same rules."""
+"""REST and etcd's API admit a user's requests by the same rules."""
 
 from __future__ import annotations
 
 import asyncio
-import json
 from collections.abc import Iterator
 from contextlib import closing
 from math import inf
@@ -21,12 +20,10 @@ from tests.support.virtual_time import MemoryLoop
 
 Sent = tuple[str, str, bytes]
 
-_CALLS = [{"get": {"key": "k"}}, {"get": {"key": "k"}}]
 PUT: Sent = ("PUT", "/v1/kv/k", b"v")
-JOINED_GETS: Sent = ("POST", "/v1/calls", json.dumps({"calls": _CALLS}).encode())
 ETCD_PUT: Sent = ("POST", "/v3/kv/put", b'{"key": "aw=="}')
 
-in_each_api = pytest.mark.parametrize("sent", [PUT, JOINED_GETS, ETCD_PUT], ids=["REST", "joined", "etcd"])
+in_each_api = pytest.mark.parametrize("sent", [PUT, ETCD_PUT], ids=["REST", "etcd"])
 
 
 @pytest.fixture
@@ -56,7 +53,7 @@ def test_all_apis_use_up_the_same_rate(node: RestNode, accounts: Accounts, sent:
         assert client.request("GET", "/v1/kv/k", user).json["code"] == "user_limit"
 
 
-@pytest.mark.parametrize("sent", [PUT, JOINED_GETS, ETCD_PUT, ("GET", "/metrics", b"")])
+@pytest.mark.parametrize("sent", [PUT, ETCD_PUT, ("GET", "/metrics", b"")])
 def test_a_node_that_is_behind_can_check_no_new_token(node: RestNode, sent: Sent) -> None:
     method, path, body = sent
     node.service.staleness, node.service.barrier_error = 60_000.0, too_far_behind(None)
@@ -107,7 +104,7 @@ def test_a_client_that_leaves_before_it_is_counted_keeps_no_connection(
     method, path, body = sent
     user = accounts.headers["everywhere"]
 
-    # A write is counted after the node has caught up with the accounts, and a joined get after its barrier.
+    # A write is counted after the node has caught up with the accounts.
     node.service.staleness = 60_000.0
     with monkeypatch.context() as patches:
         barriers = HeldBarriers(node, patches)

@@ -47,9 +47,8 @@ def test_a_record_says_how_long_its_request_took(
     monkeypatch.setattr(audit, "perf_counter", lambda: time.perf_counter() + 3600)
     with Connection(node) as client:
         client.request("PUT", "/v1/kv/k", bearer(ROOT_TOKEN), VALUE)
-        client.request("POST", "/v1/calls", bearer(ROOT_TOKEN), b'{"calls": [{"get": {"key": "k"}}]}')
         client.request("POST", "/v3/kv/range", bearer(ROOT_TOKEN), b'{"key": "aw=="}')
-    assert [each["duration_ms"] // 3_600_000 for each in records()] == [1] * 4
+    assert [each["duration_ms"] // 3_600_000 for each in records()] == [1] * 2
 
 
 def test_it_says_who_did_what(node: RestNode, records: Callable[[], list[dict[str, Any]]]) -> None:

@@ -37,7 +37,6 @@ WRITES: dict[str, Callable[[Curl, int], object]] = {
         "POST /v1/txn", if_=[{"key": "no", "target": "exists"}], else_=puts(key)
     ),
     "batch": lambda curl, key: curl.ask("POST /v1/batch", ops=puts(key)),
-    "calls": lambda curl, key: curl.ask("POST /v1/calls", calls=puts(key)),
     "job": lambda curl, key: curl.ask("POST /jobs", value="", then=puts(key)),
 }
 

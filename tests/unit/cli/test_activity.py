@@ -8,12 +8,7 @@ from raftkv.api.http import activity
 from raftkv.server.warnings import slow_disk_warning
 from tests.support.api.node import RestNode
 from tests.support.api.statuses import LEADER_STATUS
-from tests.support.cli.faults import StartNode, page
-from tests.support.cli.run_commands import run, run_at
-
-UNKNOWN_PATH = page(404, b'{"code": "not_found", "detail": "unknown path /v1/activity"}').replace(
-    b"\r\n", b"\r\nRaftkv-Cluster:\r\nContent-Type: application/problem+json\r\n", 1
-)
+from tests.support.cli.run_commands import run
 
 
 @pytest.mark.parametrize("command", ["top", "slow", "status"])
@@ -40,9 +35,3 @@ def test_a_key_is_escaped_as_in_a_list(
     run(node, "put", key, "v")
     assert shown in run(node, command).stdout
     assert shown in run(node, "list").stdout
-
-
-def test_a_node_of_the_first_release_is_passed_over(start_node: StartNode) -> None:
-    old, new = start_node(UNKNOWN_PATH), start_node()
-    assert "run raftkv 0.1.0" in run_at(old.url, "top").stderr
-    assert "Requests in the last minute" in run_at(f"{old.url},{new.url}", "top").stdout

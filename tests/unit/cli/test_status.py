@@ -52,7 +52,7 @@ def test_a_line_a_node_dead_ones_too(reporting: Reporting, start_node: StartNode
     assert [row[1] for row in rows[3:]] == ["unreachable"] * 3
 
 
-@pytest.mark.parametrize(("link", "name"), [({"url": DEAD_URL}, "n3"), ({}, DEAD_URL)], ids=["new", "0.1.0"])
+@pytest.mark.parametrize(("link", "name"), [({"url": DEAD_URL}, "n3"), ({}, DEAD_URL)], ids=["url", "none"])
 def test_a_pipe_says_which_node_is_dead_and_that_no_more_may_fail(
     reporting: Reporting, link: dict[str, str], name: str
 ) -> None:

@@ -7,23 +7,19 @@ import re
 import ssl
 from collections.abc import Callable, Iterator
 from contextlib import closing
-from typing import Any
 from urllib.parse import quote, unquote_to_bytes
 
 import pytest
 
-from raftkv import AsyncClient, Unreachable
-from raftkv.api.app import Dispatcher
-from raftkv.api.rest.calls import JoinedCalls
+from raftkv import AsyncClient
 from raftkv.client.encoding import key_text, read_field
 from raftkv.client.http.transport import Response, SendProgress, target_of
 from raftkv.client.requests import Request
-from raftkv.errors import ConditionFailed, Outcome, TooManyRequests
+from raftkv.errors import ConditionFailed, NotFound, Outcome
 from raftkv.kv.store.ring import shard_of
 from raftkv.sim.world.transport import SimulatedTransport
 from tests.support.api.groups import SHARD, Groups
-from tests.support.api.node import RestNode
-from tests.support.virtual_time import MemoryLoop, advance
+from tests.support.virtual_time import MemoryLoop
 
 UNUSUAL = ["/a", "a/", "a//b", "a/../b", "./a", "..", "a.", "a;b", "a%2Fb", "a\\b", "a+b c&name=d?", "\udcff"]
 
@@ -64,12 +60,6 @@ def proxy(monkeypatch: pytest.MonkeyPatch) -> Proxy:
 
     monkeypatch.setattr(SimulatedTransport, "send", send_through_proxy)
     return proxy
-
-
-@pytest.fixture
-def old_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Like those of 0.1.0, the nodes don't know named paths."""
-    monkeypatch.setattr(Dispatcher, "_find_named", lambda self, exchange: None)
 
 
 async def keys_of(client: AsyncClient) -> list[str]:
@@ -133,57 +123,17 @@ async def test_plain_keys_stay_in_the_path(client: AsyncClient, proxy: Proxy) ->
     ]
 
 
-async def test_a_proxy_that_drops_the_query_changes_no_other_key(client: AsyncClient, proxy: Proxy) -> None:
+async def test_a_proxy_that_drops_the_query_changes_no_key(client: AsyncClient, proxy: Proxy) -> None:
+    for key in ("/a", "a", "-"):
+        await client.put(key, "kept")
+    before = (await client.page()).items
     proxy.keeps_query = False
-    await client.put("/a", "value")
-    assert await keys_of(client) == ["/a"]
-
-
-@pytest.mark.usefixtures("old_nodes")
-class TestOldNodes:
-    @pytest.mark.parametrize("name", UNUSUAL)
-    async def test_calls_succeed_without_a_proxy(self, client: AsyncClient, proxy: Proxy, name: str) -> None:
-        proxy.change = str
-        await check_key(client, name)
-        await check_lock(client, name)
-        assert not any(each.startswith("/v1/calls") for each in proxy.targets)
-
-    @pytest.mark.parametrize("idempotent", [True, False])
-    @pytest.mark.parametrize("key", UNUSUAL)
-    async def test_keys_work_behind_a_proxy(self, node: RestNode, key: str, idempotent: bool) -> None:
-        async with AsyncClient(node.url, learn=False, idempotent=idempotent) as client:
-            await check_key(client, key)
-
-    async def test_options_work_behind_a_proxy(self, client: AsyncClient) -> None:
-        lease = (await client.grant(60)).lease
-        first = await client.put("/a", b"\xff", lease=lease, idempotency_key="mine")
-        assert await client.put("/a", b"\xff", lease=lease, idempotency_key="mine") == first
-        read = await client.read("/a", consistency="stale")
-        assert (read.item.value, read.item.lease, read.revision) == (b"\xff", lease, first.revision)
-        with pytest.raises(ConditionFailed):
-            await client.delete("/a", if_revision=first.revision + 1)
-        await client.put("/a", "brief", ttl=1, if_revision=first.revision)
-        await advance(2000)
-        assert await client.get("/a") is None
-
-    async def test_a_busy_node_says_so(self, client: AsyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-        def refuse(*_: object, **__: object) -> None:
-            raise TooManyRequests("it is busy")
-
-        monkeypatch.setattr(JoinedCalls, "__init__", refuse)
-        with pytest.raises(TooManyRequests):
-            await client.put("/a", "value")
-
-    @pytest.mark.parametrize("options", [{"replicated": "all"}, {"idempotency_key": '"quoted"'}])
-    async def test_other_calls_fail_before_they_write(self, client: AsyncClient, options: Any) -> None:
-        with pytest.raises(Unreachable, match="a proxy may change its path") as raised:
-            await client.put("/a", "value", **options)
+    for call in (lambda: client.put("/a", "value"), lambda: client.delete("/a"), lambda: client.get("/a")):
+        with pytest.raises(NotFound) as raised:
+            await call()
         assert raised.value.outcome is Outcome.NOT_APPLIED
-        assert await keys_of(client) == []
-        async with client.register("web", "10.0.0.1:80", id="a"):
-            with pytest.raises(Unreachable, match="a proxy may change its path"):
-                await client.deregister("web", "/a")
-            assert len(await client.instances("web")) == 1
+    proxy.keeps_query = True
+    assert (await client.page()).items == before
 
 
 class TestGroups:
@@ -206,13 +156,3 @@ class TestGroups:
     @pytest.mark.parametrize("start", ["/v1/kv/", "/v1/named/kv/-?name="])
     def test_a_forwarded_request_keeps_its_key(self, groups: Groups, start: str) -> None:
         self.check_forwarding(groups, start + quote(self.KEY))
-
-    @pytest.mark.usefixtures("old_nodes")
-    def test_an_old_group_gets_a_path_only_if_it_arrives(self, groups: Groups, proxy: Proxy) -> None:
-        target = f"/v1/kv/{quote(self.KEY)}"
-        refusal = groups.ask(groups.home, "PUT", target, b"value").json
-        assert refusal["outcome"] == "not_applied"
-        assert "a proxy may change its path" in refusal["detail"]
-        assert groups.ask(groups.home, "GET", "/v1/kv").json["items"] == []
-        proxy.change = str
-        self.check_forwarding(groups, target)

@@ -23,7 +23,6 @@ async def test_every_route_refuses_a_new_operation_until_all_members_support_it(
             ("/v1/txn", {"json": {"then": NEW}}),
             ("/v1/txn", {"json": {"then": [{"txn": {"then": NEW}}]}, "headers": {"Idempotency-Key": "a"}}),
             ("/v1/batch", {"json": {"ops": NEW}}),
-            ("/v1/calls", {"json": {"calls": [{"txn": {"then": NEW}}]}}),
             ("/v1/queues/q/jobs", {"json": {"value": "v", "then": NEW}}),
             ("/v1/queues/q/ack", {"json": {"receipt": job["receipt"], "then": NEW}}),
         ]

@@ -10,7 +10,7 @@ from typing import Any
 import apsw
 import pytest
 
-from raftkv.server.monitors.history import ARCHIVE_NAME, HistoryMonitor
+from raftkv.server.monitors.history import ARCHIVE_NAME
 from tests.support.cluster.harness import Cluster, Node, running
 from tests.support.cluster.members import add, start_new_node
 
@@ -35,39 +35,6 @@ async def join_after_a_snapshot(cluster: Cluster, leader: Node) -> Node:
     await add(cluster, new, leader)
     await asyncio.sleep(PATIENCE_S)
     return new
-
-
-@pytest.mark.parametrize("has_expired", [True, False])
-async def test_a_new_member_cannot_judge_among_nodes_of_0_1_0(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, has_expired: bool
-) -> None:
-    """Those nodes don't report how old the changes are that they lack."""
-    report = HistoryMonitor.report
-
-    def old_report(self: HistoryMonitor) -> dict[str, Any]:
-        return {name: value for name, value in report(self).items() if name != "archive_report"}
-
-    monkeypatch.setattr(HistoryMonitor, "report", old_report)
-    async with running(tmp_path, size=1, options=[*SHORT_MEMORY, "--archive-retention", "1m"]) as cluster:
-        old = await cluster.leader()
-        await cluster.put(old, "k", "1")
-        if has_expired:
-            await asyncio.sleep(65)
-        else:
-            await snapshot(cluster, old)
-            await old.terminate()
-            (old.data_dir / ARCHIVE_NAME).unlink()
-            old.start()
-            await cluster.leader()
-        new = await join_after_a_snapshot(cluster, old)
-        archive = await archive_of(cluster, new)
-        assert (archive["after_revision"], archive["fetching"]) == (1, False)
-        assert (archive["missing"], archive["lost"]) == (None, None)
-
-        # The upgrade ends.
-        monkeypatch.setattr(HistoryMonitor, "report", report)
-        await asyncio.sleep(PATIENCE_S)
-        assert (await archive_of(cluster, new))["lost"] == (None if has_expired else "missed")
 
 
 async def test_a_member_without_an_archive_hides_no_loss(tmp_path: Path) -> None:

@@ -159,13 +159,12 @@ async def test_the_full_log_of_a_peer(tmp_path: Path, connected: bool, age_ms: f
         assert bool(monitor_of(node, 0, peer).quota.waits_for) == waits
 
 
-# "old" is what release 0.1 reports. "asks" is a member that believes that the majority needs it.
+# "asks" is a member that believes that the majority needs it.
 REPORTS: dict[str, dict[str, int]] = {
     "room": {"last_index": 7},
     "behind": {"last_index": 6},
     "full": {"log_at_limit": True},
     "asks": {"log_at_limit": True, "log_full": True},
-    "old": {"log_full": True},
 }
 THREE = Membership.of("n1", "n2", "n3")
 WITH_LEARNER = Membership(THREE.voters, learners=(Learner(NodeId("n4"), promote=False),))
@@ -185,8 +184,6 @@ NEEDED = "needed for a majority"
         (THREE, "away away full", {}),
         (THREE, "room behind full", {"n3": NEEDED}),
         (THREE, "room behind behind", {}),
-        (THREE, "room room old", {"n3": "of an older release"}),
-        (THREE, "room room room old", {}),
         (WITH_LEARNER, "room room full full", {}),
         (WITH_LEARNER, "room full full room", {"n2": NEEDED, "n3": NEEDED}),
         (WITH_LEARNER, "room away full full", {"n3": NEEDED}),

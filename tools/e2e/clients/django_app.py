@@ -1,4 +1,4 @@
-"""A Django site in one file, for the tests of web servers. It also works with the client of 0.1.0."""
+"""A Django site in one file, for the tests of web servers. It also works with the last release."""
 
 import logging
 import time

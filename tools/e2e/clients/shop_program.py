@@ -1,6 +1,6 @@
 """A process of a small shop: ``python shop_program.py web|worker|scheduler|backup [ARGUMENT...]``.
 
-The client of 0.1.0 runs it, too. It finds the cluster in the usual variables, runs until SIGTERM, and prints
+The last release runs it, too. It finds the cluster in the usual variables, runs until SIGTERM, and prints
 a line of JSON for each piece of work. It handles no errors, so a call that fails ends it or is logged. Its
 keys are a fixed set, so the store doesn't grow.
 """
@@ -37,9 +37,6 @@ _HEALTH_PAUSE_S = 1.0
 # One of this many jobs is delayed, and another one fails once.
 _UNUSUAL = 10
 
-# The client of 0.1.0 has neither setbacks nor live settings.
-_IS_OLD = not hasattr(Client, "setbacks")
-
 
 def report(kind: str, **fields: object) -> None:
     """One write keeps the lines of two threads apart."""
@@ -47,7 +44,7 @@ def report(kind: str, **fields: object) -> None:
 
 
 def report_health(client: Client | AsyncClient) -> None:
-    report("health", setbacks=[] if _IS_OLD else list(client.setbacks))
+    report("health", setbacks=list(client.setbacks))
 
 
 def keep_reporting_health(client: Client) -> None:
@@ -61,11 +58,7 @@ def keep_reporting_health(client: Client) -> None:
 
 def price_setting(client: Client) -> Callable[[], int]:
     """Return a function that tells the current price."""
-    if _IS_OLD:
-        view = client.view(SETTINGS)
-        return lambda: int(view[PRICE].text)
-
-    from pydantic import BaseModel  # noqa: PLC0415 - the old build lacks it
+    from pydantic import BaseModel  # noqa: PLC0415 - only the web process needs it
 
     from raftkv.settings import LiveSettings  # noqa: PLC0415
 
