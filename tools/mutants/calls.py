@@ -9,9 +9,9 @@ from typing import Any
 from raftkv.api.http import call_socket
 from raftkv.api.http.admission import Admission
 from raftkv.api.http.call_socket import CallExchange, CallSocket
-from raftkv.client.http import loop_websockets
-from raftkv.client.http.loop_websockets import LoopWebSockets
-from raftkv.client.http.socket_calls import IDEMPOTENCY_KEY
+from raftkv.client.http.websocket import loop_websockets
+from raftkv.client.http.websocket.loop_websockets import LoopWebSockets
+from raftkv.client.http.websocket.socket_calls import IDEMPOTENCY_KEY
 from raftkv.client.requests import Request
 from raftkv.database.authorized import UserDatabase
 from tools.mutants.mutant import Mutant, Patch

@@ -9,9 +9,9 @@ from typing import Any
 
 from raftkv.client.async_client import AsyncClient
 from raftkv.client.http.loop_transport import LoopTransport
-from raftkv.client.http.loop_websockets import LoopWebSockets
-from raftkv.client.http.socket_calls import ClientTransport, Handshake, NeedsRest, SentCall
 from raftkv.client.http.transport import NoReply, NotSent
+from raftkv.client.http.websocket.loop_websockets import LoopWebSockets
+from raftkv.client.http.websocket.socket_calls import ClientTransport, Handshake, NeedsRest, SentCall
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.client.runtime.interface import Runtime

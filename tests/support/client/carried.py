@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftkv.client.async_client import BaseClient
-from raftkv.client.http.socket_calls import SentCall
+from raftkv.client.http.websocket.socket_calls import SentCall
 from raftkv.client.requests import Reply
 
 

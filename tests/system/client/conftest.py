@@ -8,13 +8,8 @@ from contextlib import closing
 import pytest
 
 from raftkv import Client
-from raftkv.client.http import (
-    aiohttp_transport,
-    blocking_websockets,
-    loop_websockets,
-    socket_calls,
-    urllib3_transport,
-)
+from raftkv.client.http import aiohttp_transport, urllib3_transport
+from raftkv.client.http.websocket import blocking_websockets, loop_websockets, socket_calls
 from raftkv.client.runtime import threads
 from tests.support.api.node import RestNode
 from tests.support.client.node import ROOMY_LIMITS

@@ -20,9 +20,10 @@ import uvloop
 
 from raftkv import AsyncClient, Client, Unreachable
 from raftkv.base.certificate_names import common_name
-from raftkv.client.http import attempts, loop_websockets
-from raftkv.client.http.socket_calls import MAX_CALL_BYTES
-from raftkv.client.http.websocket import WebSocket
+from raftkv.client.http import attempts
+from raftkv.client.http.websocket import loop_websockets
+from raftkv.client.http.websocket.protocol import WebSocket
+from raftkv.client.http.websocket.socket_calls import MAX_CALL_BYTES
 from raftkv.errors import Outcome
 from tests.support.api.node import RestNode
 from tests.support.certificates import certificates, user_files
@@ -290,7 +291,8 @@ def test_no_call_imports_what_a_socket_needs(node: RestNode) -> None:
 @GEVENT
 def test_many_threads_need_few_files_and_each_write_is_applied_once(node: RestNode, patch: str) -> None:
     program = """
-        from raftkv.client.http import blocking_websockets, limits
+        from raftkv.client.http import limits
+        from raftkv.client.http.websocket import blocking_websockets
 
         blocking_websockets.MAX_SOCKETS = limits.MAX_REQUESTS["ordinary"] = 3
         time.sleep(0.001)

@@ -15,8 +15,8 @@ from raftkv import AsyncClient, Get, Increment, RaftkvError, Txn, Unauthenticate
 from raftkv.api.http import call_socket
 from raftkv.client.http import allowed_endpoints
 from raftkv.client.http.connecting import CONNECT_S
-from raftkv.client.http.loop_websockets import MAX_SOCKETS, SILENT_S
-from raftkv.client.http.socket_calls import MAX_CALL_BYTES, REFUSED_S
+from raftkv.client.http.websocket.loop_websockets import MAX_SOCKETS, SILENT_S
+from raftkv.client.http.websocket.socket_calls import MAX_CALL_BYTES, REFUSED_S
 from raftkv.errors import NoQuorum, Outcome
 from tests.support.api.node import RestNode
 from tests.support.client.account import Account

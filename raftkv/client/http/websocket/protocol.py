@@ -12,8 +12,8 @@ from websockets.protocol import State
 from websockets.uri import parse_uri
 
 from raftkv.base.socket_messages import CANCELLED, PATH, USE_REST, Answer, Call, Hello
-from raftkv.client.http.socket_calls import Handshake, NeedsRest
 from raftkv.client.http.transport import NoReply, NotSent
+from raftkv.client.http.websocket.socket_calls import Handshake, NeedsRest
 from raftkv.client.requests import Reply
 
 # At the level DEBUG, the library would log credentials and values. This logger belongs to no hierarchy.

@@ -16,10 +16,10 @@ from raftkv.base.socket_messages import Call
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.http.connecting import CONNECT_S
 from raftkv.client.http.limits import MAX_REQUESTS
-from raftkv.client.http.socket_calls import REFUSED_S, TICK_S, Handshake
 from raftkv.client.http.sockets import Connection
 from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
-from raftkv.client.http.websocket import WebSocket
+from raftkv.client.http.websocket.protocol import WebSocket
+from raftkv.client.http.websocket.socket_calls import REFUSED_S, TICK_S, Handshake
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.threads import current_waiter
 

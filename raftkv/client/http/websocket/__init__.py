@@ -1,0 +1,1 @@
+"""Calls over a WebSocket. ``socket_calls`` has the rules, and each client has its own kind of sockets."""
