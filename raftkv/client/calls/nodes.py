@@ -110,7 +110,7 @@ class AsyncNodes(Calls):
         # A request that isn't repeatable gets a connection of its own, which a probe needs.
         request = Request("GET", path, repeatable=False)
         try:
-            reply = await self._caller.exchange(request, parse_endpoint(endpoint), timeout_s)
+            reply = await self._caller.sender.exchange(request, parse_endpoint(endpoint), timeout_s)
         except (NotSent, NoReply) as failure:
             return Probe(endpoint, None, str(failure), has_tls_failed=isinstance(failure, TlsFailed))
         if 400 <= reply.status < 500:

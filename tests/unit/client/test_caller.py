@@ -14,8 +14,8 @@ import pytest
 from raftkv import AsyncClient, Client, Outcome, RaftkvError, Unreachable
 from raftkv.client.errors import BadAnswer
 from raftkv.client.http.attempts import Attempt
-from raftkv.client.http.caller import Caller
 from raftkv.client.http.exchanges import Exchanges
+from raftkv.client.http.sending import Sender
 from raftkv.client.http.streams import follow
 from raftkv.client.http.transport import NotSent
 from raftkv.client.requests import Request
@@ -352,13 +352,13 @@ async def test_a_last_attempt_without_time_does_not_hide_the_reason(monkeypatch:
 async def test_a_write_is_not_sent_again_with_only_milliseconds_left(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its response would come too late, and the outcome would be unknown."""
 
-    async def reject(self: Caller, attempt: Attempt) -> RaftkvError:
+    async def reject(self: Sender, attempt: Attempt) -> RaftkvError:
         await advance(1000 * min(attempt.limit_s, 0.02))
         return (
             NoQuorum("no leader") if attempt.limit_s > 0.02 else Unreachable("late", outcome=Outcome.UNKNOWN)
         )
 
-    monkeypatch.setattr(Caller, "attempt", reject)
+    monkeypatch.setattr(Sender, "attempt", reject)
     async with AsyncClient(NOBODY, learn=False) as client:
         with pytest.raises(NoQuorum) as caught:
             await client.put("k", "v", timeout=0.42)  # the fourth attempt would begin after 0.41 s

@@ -59,8 +59,8 @@ def test_calls_use_a_socket_if_the_proxy_lets_them(passes_upgrade: bool) -> None
         sim._run.sockets.proxy = Proxy({"test"}, 60_000.0, "answers", passes_upgrade)
         async with AsyncClient(learn=False) as client:
             over_rest: list[Any] = []
-            attempt = client._caller.attempt
-            vars(client._caller)["attempt"] = lambda each: over_rest.append(each) or attempt(each)  # type: ignore[func-returns-value]
+            attempt = client._caller.sender.attempt
+            vars(client._caller.sender)["attempt"] = lambda each: over_rest.append(each) or attempt(each)  # type: ignore[func-returns-value]
             for number in range(1, 11):
                 assert (await client.increment("count")).value == number
                 await asyncio.sleep(0.1)
