@@ -19,6 +19,7 @@ from raftkv.errors import ConditionFailed, NotFound, Outcome
 from raftkv.kv.store.ring import shard_of
 from raftkv.sim.world.transport import SimulatedTransport
 from tests.support.api.groups import SHARD, Groups
+from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
 UNUSUAL = ["/a", "a/", "a//b", "a/../b", "./a", "..", "a.", "a;b", "a%2Fb", "a\\b", "a+b c&name=d?", "\udcff"]
@@ -123,17 +124,23 @@ async def test_plain_keys_stay_in_the_path(client: AsyncClient, proxy: Proxy) ->
     ]
 
 
-async def test_a_proxy_that_drops_the_query_changes_no_key(client: AsyncClient, proxy: Proxy) -> None:
-    for key in ("/a", "a", "-"):
-        await client.put(key, "kept")
-    before = (await client.page()).items
-    proxy.keeps_query = False
-    for call in (lambda: client.put("/a", "value"), lambda: client.delete("/a"), lambda: client.get("/a")):
-        with pytest.raises(NotFound) as raised:
-            await call()
-        assert raised.value.outcome is Outcome.NOT_APPLIED
-    proxy.keeps_query = True
-    assert (await client.page()).items == before
+async def test_a_proxy_that_drops_the_query_changes_no_key(node: RestNode, proxy: Proxy) -> None:
+    # A proxy can't change the calls on a WebSocket.
+    async with AsyncClient(node.url, learn=False, websocket=False) as client:
+        for key in ("/a", "a", "-"):
+            await client.put(key, "kept")
+        before = (await client.page()).items
+        proxy.keeps_query = False
+        for call in (
+            lambda: client.put("/a", "value"),
+            lambda: client.delete("/a"),
+            lambda: client.get("/a"),
+        ):
+            with pytest.raises(NotFound) as raised:
+                await call()
+            assert raised.value.outcome is Outcome.NOT_APPLIED
+        proxy.keeps_query = True
+        assert (await client.page()).items == before
 
 
 class TestGroups:
