@@ -1,14 +1,15 @@
 """Clients in forked processes: ``os.fork``, multiprocessing, gunicorn --preload, Celery, uWSGI.
 
-A fork copies a client, but not its threads, and both processes share its sockets. So the child process
-disconnects its copies first, and opens new connections when it needs them. The parent process isn't affected.
+A fork copies a client, but not its threads, and both processes share its sockets. This is what happens:
 
-A fork also copies the locks that other threads hold, and nothing ever releases those copies: if a callback is
-just writing to a stream, the child hangs at its first output. So a fork waits until the clients' threads are
-idle, and they stay idle until it is done.
+1. Before the fork, ``ForkGate`` waits until the clients' threads are idle, and keeps them idle.
+2. In the parent, the gate opens again. Nothing else changes there.
+3. In the child, ``notice_fork`` calls the ``after_fork`` method of each registered object. These forget the
+   parent's threads and state, and ``disconnect`` the shared sockets. Later calls open new connections.
+4. Then it calls the registered functions, one of which restarts the views.
 
 A program in C, such as uWSGI, can fork without Python's hooks. So each use of a client or a view begins with
-``notice_fork``. A copy from a memory snapshot even keeps its process id: see ``http/idempotency.py``.
+``notice_fork``, too. A copy from a memory snapshot even keeps its process id: see ``http/idempotency.py``.
 """
 
 from __future__ import annotations
@@ -19,18 +20,13 @@ import logging  # noqa: F401
 import os
 import socket
 import sys
-import threading
-import time
-from collections.abc import Callable, Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from collections.abc import Callable, Iterable
+from contextlib import AbstractContextManager
 from typing import Protocol
 from weakref import WeakSet
 
-from raftkv.client.native import native, native_lock
-
-# A fork is delayed for at most this long, because a callback may block, or wait for the forking thread.
-_LONGEST_DELAY_S = 1.0
-_POLL_S = 0.001
+from raftkv.client.fork_gate import ForkGate
+from raftkv.client.native import native_lock
 
 SNAPSHOT_S = 1.0
 """A process that has paused for this long may have been copied from a memory snapshot in the meantime.
@@ -45,52 +41,62 @@ class Forked(Protocol):
         ...
 
 
-_KNOWN: WeakSet[Forked] = WeakSet()
-_functions: list[Callable[[], object]] = []
+class _ProcessState:
+    """What a child process must reset, and whether it has done so."""
 
-# The state of all clients belongs to ``_process``. The process ``_noticed`` has begun to take it over.
-_process = _noticed = os.getpid()
-# Each process has its own lock for ``notice_fork``, because an inherited one may be held for good.
-_noticing: dict[int, AbstractContextManager[object]] = {}
+    def __init__(self) -> None:
+        self.objects: WeakSet[Forked] = WeakSet()
+        self.functions: list[Callable[[], object]] = []
 
-# No lock protects these two, because gevent may replace the lock classes at any time.
-_busy_threads: set[int] = set()
+        # The state of all clients belongs to this process. In a child, it is the parent until the reset ends.
+        self.owner_pid = os.getpid()
+        self._reset_begun_by_pid = self.owner_pid
 
-# This list has one element for each fork in progress.
-_forks: list[None] = []
+        # Each process has its own lock, because an inherited one may be held for good.
+        self._locks_by_pid: dict[int, AbstractContextManager[object]] = {}
+
+    def reset_once(self, pid: int) -> None:
+        """Makes the child process ``pid`` the owner. Its other threads wait here until that is done."""
+        with self._locks_by_pid.setdefault(pid, native_lock()):
+            # Another thread may have been first, or the reset itself may be using a client.
+            if self._reset_begun_by_pid == pid:
+                return
+            self._reset_begun_by_pid = pid
+            _gate.reset()
+            for each in list(self.objects):
+                each.after_fork()
+            for function in self.functions:
+                function()
+            # NB: This comes last, so that other threads wait for the lock until now.
+            self.owner_pid = pid
+
+
+_state = _ProcessState()
+_gate = ForkGate()
+
+# With these two, the clients' threads say when a fork must wait for them.
+busy = _gate.busy
+call_idle = _gate.call_idle
 
 
 def notify_after_fork(thing: Forked) -> None:
     """Call ``thing.after_fork()`` in each forked child process, as long as ``thing`` exists."""
     # An object of the child must not be taken for an inherited one later.
     notice_fork()
-    _KNOWN.add(thing)
+    _state.objects.add(thing)
 
 
 def call_after_fork(function: Callable[[], object]) -> None:
     """Call ``function`` in each forked child process: after all ``after_fork`` methods, and after the
     functions that were added earlier. It may start threads, but must not wait for them.
     """
-    _functions.append(function)
+    _state.functions.append(function)
 
 
 def notice_fork() -> None:
     """Makes all clients forget their parent's state, if this process is a child that hasn't done so yet."""
-    global _process, _noticed  # noqa: PLW0603 - they describe the whole process
-    if (process := os.getpid()) == _process:
-        return
-    with _noticing.setdefault(process, native_lock()):
-        if process == _noticed:
-            return
-        _noticed = process
-        _busy_threads.clear()
-        _forks.clear()
-        for each in list(_KNOWN):
-            each.after_fork()
-        for function in _functions:
-            function()
-        # NB: This comes last, so that other threads wait for the lock until now.
-        _process = process
+    if (pid := os.getpid()) != _state.owner_pid:
+        _state.reset_once(pid)
 
 
 def is_uwsgi_master() -> bool:
@@ -114,57 +120,6 @@ def disconnect(files: Iterable[int]) -> None:
                 os.dup2(dead.fileno(), file, inheritable=False)
 
 
-@contextmanager
-def busy() -> Iterator[None]:
-    """Marks a background thread as busy. Forks wait for the block, except during ``call_idle``."""
-    thread = threading.get_native_id()
-    _resume(thread)
-    try:
-        yield
-    finally:
-        _busy_threads.discard(thread)
-
-
-def call_idle(wait: Callable[..., object], *arguments: object) -> None:
-    """Call a function in which this thread only waits. Forks don't wait for it."""
-    thread = threading.get_native_id()
-    was_busy = thread in _busy_threads
-    _busy_threads.discard(thread)
-    try:
-        wait(*arguments)
-    finally:
-        if was_busy:
-            _resume(thread)
-
-
-def _resume(thread: int) -> None:
-    # NB: The thread is added before the check, so either a fork sees the thread, or the thread sees the fork.
-    _busy_threads.add(thread)
-    while _forks:
-        _busy_threads.discard(thread)
-        _pause()
-        _busy_threads.add(thread)
-
-
-def _pause() -> None:
-    """Sleeps briefly, without switching to another greenlet."""
-    native("time", "sleep")(_POLL_S)
-
-
-def _before_fork() -> None:
-    _forks.append(None)
-    deadline = time.monotonic() + _LONGEST_DELAY_S
-    while _busy_threads - {threading.get_native_id()} and time.monotonic() < deadline:
-        _pause()
-
-
-def _after_fork_in_parent() -> None:
-    # The list is empty if another thread has imported this module during the fork.
-    del _forks[-1:]
-
-
 # Windows has no forks.
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(
-        before=_before_fork, after_in_parent=_after_fork_in_parent, after_in_child=notice_fork
-    )
+    os.register_at_fork(before=_gate.begin_fork, after_in_parent=_gate.end_fork, after_in_child=notice_fork)

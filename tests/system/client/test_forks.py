@@ -508,9 +508,9 @@ def test_a_fork_waits_for_a_callback(url: str) -> None:
     run(
         url,
         """
-        from raftkv.client import forks
+        from raftkv.client import fork_gate
 
-        forks._LONGEST_DELAY_S = 600
+        fork_gate._LONGEST_DELAY_S = 600
         client = raftkv.Client(URL, timeout=600)
         lock, has_lock, is_forking = threading.Lock(), threading.Event(), threading.Event()
         os.register_at_fork(before=is_forking.set)
@@ -534,16 +534,16 @@ def test_a_fork_waits_neither_for_idle_threads_nor_for_ever(url: str) -> None:
     run(
         url,
         """
-        from raftkv.client import forks
+        from raftkv.client import fork_gate
 
         client, has_begun = raftkv.Client(URL, timeout=600), threading.Event()
         view = client.view("idle/")
-        limit_s, forks._LONGEST_DELAY_S = forks._LONGEST_DELAY_S, 3600
+        limit_s, fork_gate._LONGEST_DELAY_S = fork_gate._LONGEST_DELAY_S, 3600
         with client.kept_lease(600):
             view.on_change(lambda _: (has_begun.set(), client.poll("idle/k", since=view.revision, wait=600)))
             has_begun.wait()
             os.fork() or os._exit(0)
-        forks._LONGEST_DELAY_S = limit_s
+        fork_gate._LONGEST_DELAY_S = limit_s
         has_begun.clear()
         view.on_change(lambda items: (has_begun.set(), threading.Event().wait()))
         has_begun.wait()

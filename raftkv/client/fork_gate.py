@@ -1,0 +1,83 @@
+"""Keeps forks and the work of the clients' threads apart. ``forks`` has the gate of this process.
+
+A fork copies the locks that other threads hold, and nothing ever releases those copies: if a callback is just
+writing to a stream, the child hangs at its first output. So a fork waits until the clients' threads are idle,
+and they stay idle until it is done.
+"""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+from raftkv.client.native import native
+
+# A fork is delayed for at most this long, because a callback may block, or wait for the forking thread.
+_LONGEST_DELAY_S = 1.0
+_POLL_S = 0.001
+
+
+class ForkGate:
+    """Forks wait for busy threads, and idle threads wait for forks.
+
+    Both sides poll instead of using a lock, because gevent may replace the lock classes at any time. Each
+    announces itself before it looks for the other. So at least one of them sees the other.
+    """
+
+    def __init__(self) -> None:
+        self._busy_threads: set[int] = set()
+
+        # This has one element for each fork in progress. Unlike a number, a list is changed atomically.
+        self._forks: list[None] = []
+
+    @contextmanager
+    def busy(self) -> Iterator[None]:
+        """Marks a background thread as busy. Forks wait for the block, except during ``call_idle``."""
+        thread = threading.get_native_id()
+        self._become_busy(thread)
+        try:
+            yield
+        finally:
+            self._busy_threads.discard(thread)
+
+    def call_idle(self, wait: Callable[..., object], *arguments: object) -> None:
+        """Calls a function in which this thread only waits. Forks don't wait for it."""
+        thread = threading.get_native_id()
+        was_busy = thread in self._busy_threads
+        self._busy_threads.discard(thread)
+        try:
+            wait(*arguments)
+        finally:
+            if was_busy:
+                self._become_busy(thread)
+
+    def _become_busy(self, thread: int) -> None:
+        self._busy_threads.add(thread)
+        while self._forks:
+            self._busy_threads.discard(thread)
+            _pause()
+            self._busy_threads.add(thread)
+
+    def begin_fork(self) -> None:
+        """Waits until all other threads are idle, and keeps them idle until ``end_fork``."""
+        self._forks.append(None)
+        deadline = time.monotonic() + _LONGEST_DELAY_S
+        while self._busy_threads - {threading.get_native_id()} and time.monotonic() < deadline:
+            _pause()
+
+    def end_fork(self) -> None:
+        """Lets the threads of the parent process go on."""
+        # The list is empty if another thread has imported the client during the fork.
+        del self._forks[-1:]
+
+    def reset(self) -> None:
+        """Forgets the parent's threads and forks, in a child process."""
+        self._busy_threads.clear()
+        self._forks.clear()
+
+
+def _pause() -> None:
+    """Sleeps briefly, without switching to another greenlet."""
+    native("time", "sleep")(_POLL_S)
