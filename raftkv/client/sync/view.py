@@ -12,6 +12,7 @@ from typing import Self, TypeVar, overload
 from raftkv.base.durations import Duration
 from raftkv.client.encoding import Key
 from raftkv.client.forks import call_after_fork, notice_fork
+from raftkv.client.lifetimes import retain
 from raftkv.client.logs import logger
 from raftkv.client.recipes.changing_mapping import ChangingMapping
 from raftkv.client.recipes.view import AsyncView, OnChange
@@ -165,8 +166,7 @@ class View(Wrapper[AsyncView], ChangingMapping):
 
     def changes(self) -> Steps[dict[str, Item]]:
         steps = Steps(self._runner, self._inner._states())
-        # The finalizer only serves to keep the view alive as long as the iterator.
-        weakref.finalize(steps, id, self).atexit = False
+        retain(self, as_long_as=steps)
         return steps
 
     changes.__doc__ = AsyncView.changes.__doc__

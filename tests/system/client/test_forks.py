@@ -368,9 +368,9 @@ def test_a_running_callback_finishes_before_python_shuts_down(url: str) -> None:
             assert calls == ["began", "finished"], calls
 
         import raftkv
-        from raftkv.client.runtime import threads
+        from raftkv.client.runtime import native_threads, threads
 
-        threads._GRACE_S = 600
+        threads._GRACE_S = native_threads._ENDING_S = 600
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("ending/")
         calls, began, ending = [], threading.Event(), threading.Event()
@@ -400,9 +400,9 @@ def test_under_gevent_background_work_ends_before_python_does(url: str) -> None:
             client.put("k", "the client still works")
 
         import raftkv
-        from raftkv.client.runtime import threads
+        from raftkv.client.runtime import native_threads, threads
 
-        threads._GRACE_S = 600
+        threads._GRACE_S = native_threads._ENDING_S = 600
         client = raftkv.Client(sys.argv[1], timeout=600)
         view = client.view("")
         assert view.is_current

@@ -1,0 +1,145 @@
+"""Starts and ends the threads of ``ThreadRuntime``, which are the operating system's even under gevent."""
+
+from __future__ import annotations
+
+import atexit
+import sys
+import threading
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, Protocol
+from weakref import WeakSet
+
+from raftkv.client.forks import call_after_fork
+from raftkv.client.native import gevent_monkey, native
+
+# An ending thread waits this long for its sockets to be closed, and an ending program for such threads.
+_ENDING_S = 1.0
+
+# No lock can tell that a thread has closed its event loop of gevent, so that is checked this often.
+_POLL_S = 0.001
+
+
+class HasTasks(Protocol):
+    def end_tasks(self) -> None: ...
+
+    def join(self) -> None: ...
+
+
+_runtimes: WeakSet[HasTasks] = WeakSet()
+
+# Under gevent, these threads are closing their event loops. Python must not shut down meanwhile.
+_ending_threads: set[object] = set()
+call_after_fork(_ending_threads.clear)
+
+
+def start_thread(run: Callable[[], object]) -> None:
+    """Call ``run`` in a thread of the operating system, which doesn't keep the program from ending.
+
+    gevent turns threads into greenlets, which stand still while the program computes. So its original
+    functions are used.
+
+    It is enough that gevent is imported: gunicorn --preload patches a worker while its views are starting,
+    and a ``threading.Thread`` that is starting or running then fails.
+    """
+    if gevent_monkey() is None:
+        threading.Thread(target=run, name="raftkv-client", daemon=True).start()
+    else:
+        native("_thread", "start_new_thread")(_run_with_event_loop, (run,))
+
+
+def _run_with_event_loop(run: Callable[[], object]) -> None:
+    # With gevent, this gives the thread an event loop. Without one, it would let the main thread's loop take
+    # locks for it, such as those of ``logging``. A forked child would then take them, too, for good.
+    time.sleep(0)
+    name = None
+    try:
+        name = run()
+    finally:
+        try:
+            # gevent doesn't close the files of an event loop by itself.
+            if gevent_monkey().is_anything_patched():
+                sys.modules["gevent"].get_hub().destroy(destroy_loop=True)
+        finally:
+            _ending_threads.discard(name)
+
+
+class KeptThreads:
+    """The threads of one runtime under gevent. They are reused, and only end when the runtime is closed.
+
+    A TLS socket of gevent can't even be closed without the event loop of the thread that has made it.
+    """
+
+    def __init__(self) -> None:
+        # Each idle thread is represented by the queue on which it waits for work.
+        self._idle: list[Any] = []
+        self._all: set[Any] = set()
+        self._are_sockets_closed: Callable[[], bool] | None = None
+
+    def start(self, run: Callable[[], object]) -> None:
+        try:
+            queue = self._idle.pop()
+        except IndexError:
+            queue = native("queue", "SimpleQueue")()
+            start_thread(partial(self._serve, queue))
+            self._all.add(queue)
+        queue.put(run)
+
+    def end(self, are_sockets_closed: Callable[[], bool]) -> None:
+        self._are_sockets_closed = are_sockets_closed
+        self._end_idle()
+
+    @property
+    def are_gone(self) -> bool:
+        return not self._all and not _ending_threads
+
+    def _end_idle(self) -> None:
+        with suppress(IndexError):
+            while True:
+                queue = self._idle.pop()
+                _ending_threads.add(queue)
+                self._all.discard(queue)
+                queue.put(None)
+
+    def _serve(self, queue: Any) -> object:
+        """Does the work from ``queue``, and returns the thread's name in ``_ending_threads``."""
+        while (run := queue.get()) is not None:
+            # gevent may have patched the program since the thread began.
+            time.sleep(0)
+            run()
+            # The function refers to its client, which an idle thread must not keep alive.
+            del run
+            self._idle.append(queue)
+            if self._are_sockets_closed is not None:
+                self._end_idle()
+        assert self._are_sockets_closed is not None
+        poll_until(self._are_sockets_closed, time.monotonic() + _ENDING_S)
+        return queue
+
+
+def poll_until(condition: Callable[[], bool], deadline: float) -> None:
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(_POLL_S)
+
+
+def end_at_exit(runtime: HasTasks) -> None:
+    """Ends the tasks of ``runtime`` when the program exits under gevent, if it still exists then."""
+    _runtimes.add(runtime)
+
+
+@atexit.register
+def _leave_gevent() -> None:
+    """Ends the background tasks at exit, if gevent has patched threads.
+
+    A thread that waits in gevent while Python shuts down can crash the process (greenlet 3.5.6). The clients
+    stay open, for other exit handlers.
+    """
+    monkey = gevent_monkey()
+    runtimes = list(_runtimes) if monkey is not None and monkey.is_module_patched("threading") else []
+    for runtime in runtimes:
+        runtime.end_tasks()
+    for runtime in runtimes:
+        runtime.join()
+    poll_until(lambda: not _ending_threads, time.monotonic() + _ENDING_S)
