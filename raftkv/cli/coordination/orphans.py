@@ -46,7 +46,7 @@ def _adopts_orphans() -> bool:
     if os.getpid() == 1:
         return True
     try:
-        import ctypes  # noqa: PLC0415 - some builds of Python lack it
+        import ctypes  # noqa: PLC0415, TID251 - some builds of Python lack it
     except ImportError:
         return False
     is_subreaper = ctypes.c_int()

@@ -6,7 +6,7 @@ The node ends when the playground ends, even if the playground is killed.
 
 from __future__ import annotations
 
-import ctypes
+import ctypes  # noqa: TID251
 import errno
 import os
 import signal

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import signal
 from collections.abc import Callable, Iterator
@@ -78,19 +77,3 @@ def _own_handler() -> _Handler | None:
 
 def _terminate() -> None:
     signal.raise_signal(signal.SIGTERM)
-
-
-def is_in_signal_handler() -> bool:
-    """Whether the caller runs in a signal handler. Only a handler gets the frame below it as an argument.
-
-    The current thread tells nothing: under gevent, a handler runs in any greenlet, usually the event loop's.
-    """
-    frame = inspect.currentframe()
-    while frame is not None and (below := frame.f_back) is not None:
-        names, rest, _, values = inspect.getargvalues(frame)
-        more = values.get(rest) if rest else None
-        arguments = [*(values.get(name) for name in names), *(more if isinstance(more, tuple) else ())]
-        if any(each is below for each in arguments):
-            return True
-        frame = below
-    return False

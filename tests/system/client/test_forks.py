@@ -431,8 +431,8 @@ def test_under_gevent_a_lease_is_renewed_while_the_program_computes(url: str) ->
     ("handler", "start"),
     [
         pytest.param("signal.SIG_DFL", "work()", id="default-main"),
-        pytest.param("lambda *_: client.close()", "work()", id="close-main"),
-        pytest.param("lambda *_: client.close()", "gevent.spawn(work).get()", id="close-greenlet"),
+        pytest.param("lambda *_: client.stop()", "work()", id="stop-main"),
+        pytest.param("lambda *_: client.stop()", "gevent.spawn(work).get()", id="stop-greenlet"),
     ],
 )
 def test_under_gevent_sigterm_lets_the_current_job_finish(url: str, handler: str, start: str) -> None:

@@ -30,14 +30,14 @@ async def in_the_background():
 async def in_the_foreground():
     async with async_client:
         await async_client.schedule("s", "* * * * * *", async_work, ttl=3600)
-def close_on_sigterm():
-    signal.signal(signal.SIGTERM, lambda *_: client.close())
+def stop_on_sigterm():
+    signal.signal(signal.SIGTERM, lambda *_: client.stop())
 """
 ENDINGS = {
     "client.run_as_leader('l', work, ttl=3600)": 0,
-    "close_on_sigterm(); client.schedule('s', '* * * * * *', work, ttl=3600)": 0,
+    "stop_on_sigterm(); client.schedule('s', '* * * * * *', work, ttl=3600)": 0,
     "with client.partitions('p', 2, ttl=3600) as mine:\n for _ in mine.rounds(): work()": 0,
-    "close_on_sigterm()\nwith client.view('') as view:\n for _ in view.changes(): work()": 0,
+    "stop_on_sigterm()\nwith client.view('') as view:\n for _ in view.changes(): work()": 0,
     "asyncio.run(in_the_foreground())": 0,
     "asyncio.run(in_the_background())": -signal.SIGTERM,
 }
@@ -78,14 +78,14 @@ def test_the_revision_of_a_watch_leaves_out_what_was_only_read_ahead(
         assert watch.revision == written
 
 
-def test_closing_in_a_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
+def test_a_stop_in_a_signal_handler_does_not_wait_for_other_threads(client: Client) -> None:
     began, has_returned = threading.Event(), threading.Event()
 
     def work(*_: object) -> None:
         began.set()
         assert has_returned.wait(DEADLINE_S)
 
-    before = signal.signal(signal.SIGUSR1, lambda *_: client.close())
+    before = signal.signal(signal.SIGUSR1, lambda *_: client.stop())
     try:
         with ThreadPoolExecutor() as pool:
             leading = pool.submit(client.run_as_leader, "l", work, ttl=3600, grace=None)

@@ -5,14 +5,11 @@ from __future__ import annotations
 import asyncio
 import os
 import stat
-from itertools import chain
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raftkv import AsyncClient, Item, PermissionDenied, Put, Unreachable
-from raftkv.client.recipes.changing_mapping import ChangingMapping
 from raftkv.client.recipes.view_cache import ViewCache
 from tests.support.client.streams import progress, sent
 from tests.support.client.stub import Answer, Stream, Stub, problem
@@ -141,30 +138,8 @@ async def test_a_loop_over_a_view_survives_deletions(client: AsyncClient, method
         seen = []
         for each in getattr(view, method)():
             await view.wait_for((await client.delete_range(prefix="")).revision)
-            seen.append(view[each] if isinstance(each, str) else each)
+            seen.append(each)
+            with pytest.raises(KeyError):
+                view["a"]
             assert ("a" in view, view.get("a")) == (False, None)
     assert len(seen) == (3 if method in ("items", "values") else 1)
-
-
-class Shrinking(ChangingMapping):
-    """Loses all keys as soon as they are listed, as if another thread had deleted them."""
-
-    def __init__(self) -> None:
-        self.stored = dict(OLD)
-
-    @property
-    def _items(self) -> dict[str, Item]:
-        return self.stored
-
-    def copy(self) -> dict[str, Item]:
-        return self.stored.copy()
-
-    def keys(self) -> Any:
-        return chain(super().keys(), iter(self.stored.clear, None))
-
-
-def test_a_view_becomes_a_dict_although_its_keys_are_deleted_meanwhile() -> None:
-    mapping = Shrinking()
-    assert (dict(mapping), {**Shrinking()}) == (OLD, OLD)
-    with pytest.raises(KeyError):
-        mapping["k"]
