@@ -6,7 +6,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
-from raftkv import Client, LogExcerpt, ShardTable, SnapshotDownload, Unreachable
+from raftkv import Client, ShardTable, SnapshotDownload, Unreachable
+from raftkv.client.calls.backups import LogExcerpt
 from raftkv.client.http.endpoints import Endpoints
 from raftkv.client.requests import Consistency
 from raftkv.errors import RaftkvError, RevisionCompacted

@@ -13,7 +13,6 @@ from raftkv import (
     AsyncClient,
     BadRequest,
     BarrierBroken,
-    Claim,
     Client,
     Increment,
     JobLost,
@@ -22,6 +21,7 @@ from raftkv import (
     Put,
     RateLimited,
 )
+from raftkv.client.operations import Claim
 from tests.support.api.node import RestNode
 from tests.support.waiting import until
 

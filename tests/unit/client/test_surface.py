@@ -12,11 +12,13 @@ import pytest
 
 import raftkv
 from raftkv import AsyncClient, Client, Put, RaftkvError, Txn
+from raftkv.client.calls.imports import AsyncImports
 from raftkv.client.sync.runner import Runner
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop
 
-NAMES = [name.removeprefix("Async") for name in raftkv.__all__ if name.startswith("Async")]
+ASYNC_TYPES = [AsyncImports, *(getattr(raftkv, name) for name in raftkv.__all__ if name.startswith("Async"))]
+KINDS = {each.__name__.removeprefix("Async"): each for each in ASYNC_TYPES}
 
 # These have no ``timeout``, although they are coroutines.
 WITHOUT_TIMEOUT = {
@@ -82,8 +84,8 @@ def objects_of(client: Any) -> dict[str, Any]:
 
 
 def calls() -> Iterator[str]:
-    for kind in NAMES:
-        for name, each in inspect.getmembers(getattr(raftkv, f"Async{kind}")):
+    for kind in KINDS:
+        for name, each in inspect.getmembers(KINDS[kind]):
             waits = inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)
             if waits and not name.startswith("_"):
                 yield f"{kind}.{name}"
@@ -104,13 +106,13 @@ async def test_both_clients_have_the_same_attributes(loop: MemoryLoop) -> None:
     with Client(node.url) as blocking:
         theirs = objects_of(blocking)
     theirs |= {kind: getattr(raftkv, kind)(Runner(), ours[kind]) for kind in ("Job", "SnapshotDownload")}
-    assert set(ours) == set(theirs) == set(NAMES)
+    assert set(ours) == set(theirs) == set(KINDS)
 
     # ``contextlib.aclosing`` needs this other name of ``close``.
-    different = {f"{kind}.{name}" for kind in NAMES for name in public(ours[kind]) ^ public(theirs[kind])}
+    different = {f"{kind}.{name}" for kind in KINDS for name in public(ours[kind]) ^ public(theirs[kind])}
     assert different == {"Watch.aclose"}
 
-    for kind in NAMES:
+    for kind in KINDS:
         for name in public(ours[kind]) & public(theirs[kind]):
             if inspect.isfunction(method := getattr(type(ours[kind]), name, None)):
                 assert parameters(method) == parameters(getattr(type(theirs[kind]), name)), (kind, name)

@@ -15,7 +15,6 @@ from msgspec import msgpack
 from raftkv import (
     AsyncClient,
     BadRequest,
-    Claim,
     Get,
     GetRange,
     Node,
@@ -30,6 +29,7 @@ from raftkv import (
 from raftkv.api.http.cursors import Cursor
 from raftkv.backup.parts import read_keys
 from raftkv.client.encoding import key_bytes
+from raftkv.client.operations import Claim
 from raftkv.client.requests import Request
 from raftkv.database.history.reading import KeyQuestion, PageQuestion
 from raftkv.kv.commands.commands import encode
