@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftkv.client.async_client import BaseClient
+from raftkv.client.base_client import BaseClient
 from raftkv.client.http.websocket.socket_calls import SentCall
 from raftkv.client.requests import Reply
 

@@ -1,0 +1,138 @@
+"""What ``Client`` and ``AsyncClient`` share: their settings, their state, and ``stop``."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Sequence
+from contextlib import AbstractAsyncContextManager
+from functools import partial
+from typing import Any, Self
+
+from raftkv.client.http.availability import ConnectionState
+from raftkv.client.http.caller import Caller
+from raftkv.client.recipes.life_cycle import LifeCycle
+from raftkv.client.requests import (
+    Request,
+)
+from raftkv.client.setbacks import Setbacks
+from raftkv.errors import RaftkvError
+
+
+class BaseClient:
+    """The base of both clients: everything that they offer without sending a request."""
+
+    def __init__(self, caller: Caller, life: LifeCycle) -> None:
+        self._caller = caller
+        self._life = life
+
+    def stop(self) -> None:
+        """Begin an orderly stop of this client's workers, schedules, campaigns and other endless loops.
+
+        They take no new work, finish their current work within their grace period, release what they hold,
+        and return without an error. Those that start later return at once. Single calls still work.
+
+        This returns at once, so any thread or signal handler may call it.
+        """
+        self._life.stop()
+
+    def _setbacks_of(self, what: str) -> Setbacks:
+        return self._caller.setbacks_of(what)
+
+    def _group_of(self, lease: int) -> str:
+        """Returns a name for the group of nodes that has the lease, as far as this client knows it."""
+        return self._caller.discovery.endpoints_for(Request("GET", f"/v1/leases/{lease}")).all[0]
+
+    def _releasing(self) -> AbstractAsyncContextManager[None]:
+        return self._life.releases.limited()
+
+    @property
+    def stopping(self) -> bool:
+        """Whether an orderly stop has begun. A long function can then return early."""
+        return self._life.is_stopping
+
+    @property
+    def cluster_id(self) -> str:
+        """The id of the cluster, or "" before its first response. A restore or a recovery changes it."""
+        return self._caller.cluster.id
+
+    @property
+    def endpoints(self) -> tuple[str, ...]:
+        """All known endpoints, the given ones first."""
+        return self._caller.endpoints.all
+
+    @property
+    def timeout_s(self) -> float:
+        """The time limit of each call, in seconds."""
+        return self._caller.timeout_s
+
+    @property
+    def state(self) -> ConnectionState:
+        """Whether the cluster answers, according to the latest calls, including those in the background."""
+        return self._caller.availability.state
+
+    @property
+    def setbacks(self) -> dict[str, RaftkvError]:
+        """What keeps trying after an error, such as a view or a worker, each with its latest error.
+
+        The keys are descriptions for people, such as ``"the watch of 'config/'"``. A view or a worker may be
+        listed under the name of the watch that it uses. The dict is empty if everything works.
+        """
+        return {each.what: error for each, error in self._caller.availability.setbacks.copy().items()}
+
+    def on_state_change(
+        self, listener: Callable[[ConnectionState], object]
+    ) -> Callable[[ConnectionState], object]:
+        """Call a function whenever ``state`` changes.
+
+        It is called in the thread or task that has noticed the change, which may be the one that renews a
+        lease. So it must return quickly. Its exceptions are logged.
+
+        Args:
+            listener: A function that gets the new state.
+
+        Returns:
+            ``listener``, so that this can be a decorator.
+
+        Raises:
+            TypeError: It is a coroutine function.
+        """
+        if inspect.iscoroutinefunction(listener):
+            raise TypeError("a listener can't be a coroutine function: let it create a task instead")
+        self._caller.availability.listeners.append(listener)
+        return listener
+
+    def with_endpoints(self, endpoints: str | Sequence[str]) -> Self:
+        """Create a client with the same settings and credentials for other nodes, even of another cluster.
+
+        Args:
+            endpoints: The URLs of one or more nodes.
+
+        Returns:
+            A new client, which must be closed on its own.
+
+        Raises:
+            ValueError: An endpoint isn't a URL.
+        """
+        client = self.__reduce__()[0](endpoints=endpoints)
+        # The credentials are shared, because they remember the former tokens of a replaced file.
+        client._caller.sender.credentials = self._caller.credentials
+        return client
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({','.join(self.endpoints)!r})"
+
+    def __reduce__(self) -> tuple[Callable[..., Self], tuple[()]]:
+        """A pickled or copied client is a new client with the same settings."""
+        caller = self._caller
+        settings: dict[str, Any] = {
+            "endpoints": caller.endpoints.given,
+            "timeout": caller.timeout_s,
+            "idempotent": caller.idempotent,
+            "learn": caller.discovery.is_on,
+            "websocket": caller.sockets.is_on,
+            "ca": caller.tls.ca,
+            "cert": caller.tls.cert,
+            "key": caller.tls.key,
+            **caller.credentials.given,
+        }
+        return partial(type(self), **settings), ()
