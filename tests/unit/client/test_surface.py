@@ -84,8 +84,8 @@ def objects_of(client: Any) -> dict[str, Any]:
 
 
 def calls() -> Iterator[str]:
-    for kind in KINDS:
-        for name, each in inspect.getmembers(KINDS[kind]):
+    for kind, async_type in KINDS.items():
+        for name, each in inspect.getmembers(async_type):
             waits = inspect.iscoroutinefunction(each) or inspect.isasyncgenfunction(each)
             if waits and not name.startswith("_"):
                 yield f"{kind}.{name}"
