@@ -47,7 +47,18 @@ def start_thread(run: Callable[[], object]) -> None:
     if gevent_monkey() is None:
         threading.Thread(target=run, name="raftkv-client", daemon=True).start()
     else:
+        _load_gevent_settings()
         native("_thread", "start_new_thread")(_run_with_event_loop, (run,))
+
+
+def _load_gevent_settings() -> None:
+    """Makes gevent import now what it would import for its first event loop.
+
+    A thread must not wait for another thread's import while it creates its event loop: once gevent has
+    patched the locks, that wait needs an event loop itself.
+    """
+    config = sys.modules["gevent"].config
+    _ = config.loop, config.format_context
 
 
 def _run_with_event_loop(run: Callable[[], object]) -> None:

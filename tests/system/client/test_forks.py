@@ -503,6 +503,21 @@ def test_gevent_may_patch_a_program_whose_view_has_started(url: str) -> None:
     run(url, program, beginning="")
 
 
+def test_once_a_thread_has_started_an_event_loop_of_gevent_needs_no_import(url: str) -> None:
+    """After a late patch, all threads create their event loops at once."""
+    program = """
+        from gevent import monkey
+        import gevent
+        from unittest.mock import patch
+        from raftkv.client.runtime.native_threads import start_thread
+
+        start_thread(lambda: None)
+        with patch("importlib.import_module", side_effect=AssertionError):
+            gevent.get_hub()
+        """
+    run(url, program, beginning="")
+
+
 def test_a_fork_waits_for_a_callback(url: str) -> None:
     """Otherwise the child inherits the locks that it holds, such as that of sys.stderr while it logs."""
     run(
