@@ -18,7 +18,6 @@ _TAG = re.compile(r'[ \t,]*(?:W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')
 _REVISION = re.compile(r"([1-9][0-9]{0,17})(-[-a-z]+)?")
 _CODINGS = frozenset({"br", "deflate", "gzip", "zstd"})
 _TAGS = '^[ \\t]*(\\*|[ \\t,]*(W/)?"[^"]*"[ \\t]*(,[ \\t,]*(W/)?"[^"]*"[ \\t]*)*)[ \\t]*$'
-_ONLY_ONE = "give one condition: If-Match, If-None-Match, if_revision or if_absent"
 
 IF_MATCH = header(
     "If-Match",
@@ -58,7 +57,7 @@ def write_condition(request: Request) -> Condition | None:
 
 def _only_one(conditions: list[Condition]) -> Condition | None:
     if len(conditions) > 1:
-        raise BadRequest(_ONLY_ONE)
+        raise BadRequest("give one condition: If-Match, If-None-Match, if_revision or if_absent")
     return conditions[0] if conditions else None
 
 

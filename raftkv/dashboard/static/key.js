@@ -167,7 +167,7 @@ export function keyPanel(place, key, onChanged) {
     area.focus();
   }
 
-  /** A key with a lease or of a lock can't be reverted. */
+  /** A key with a lease can't be reverted. */
   function revertOf(seen, old) {
     const isHeld = seen.lease || old.lease;
     if (isHeld || old.mod_revision === seen.mod_revision || !may("write", key)) return null;

@@ -12,7 +12,6 @@ import pytest
 
 from raftkv.server.monitors.history import ARCHIVE_NAME
 from tests.support.cluster.harness import Cluster, Node, running
-from tests.support.cluster.members import add, start_new_node
 
 SHORT_MEMORY = ("--snapshot-margin-bytes", "1", "--history-changes", "1")
 PATIENCE_S = 5
@@ -25,16 +24,6 @@ async def archive_of(cluster: Cluster, node: Node) -> dict[str, Any]:
 
 async def snapshot(cluster: Cluster, node: Node) -> None:
     assert (await cluster.request("POST", node, "/v1/snapshot?timeout=1m")).status == 200
-
-
-async def join_after_a_snapshot(cluster: Cluster, leader: Node) -> Node:
-    """The last batch of the snapshot is new, but changes no key."""
-    assert (await cluster.request("DELETE", leader, "/v1/kv/absent")).status < 500
-    await snapshot(cluster, leader)
-    new = start_new_node(cluster, "n2", leader, *leader.options)
-    await add(cluster, new, leader)
-    await asyncio.sleep(PATIENCE_S)
-    return new
 
 
 async def test_a_member_without_an_archive_hides_no_loss(tmp_path: Path) -> None:

@@ -31,7 +31,6 @@ async def test_each_increment_of_a_copy_has_its_own_result(sim: Sim) -> None:
             keys = client._caller._keys = copy(original._caller._keys)
             keys._open = {}
 
-            # Calls at the same time are joined.
             await asyncio.gather(*(increment(client) for _ in range(3)))
             await asyncio.sleep(1)
 
