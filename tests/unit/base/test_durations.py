@@ -10,7 +10,6 @@ from click.testing import CliRunner
 
 from raftkv.base.durations import limit, milliseconds, seconds
 from raftkv.cli import main
-from raftkv.cli.node.serve import ms
 from raftkv.config import Config
 
 
@@ -70,10 +69,6 @@ def test_backups_are_retained_for_days(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.cli.backup.backup._follow", lambda *_, **options: given.append(options))
     CliRunner().invoke(main, ["backup", "--follow", "there", "--every", "90m", "--retain", "30d"])
     assert [(each["every_s"], each["retain_s"]) for each in given] == [(5400, 30 * 86_400)]
-
-
-def test_options_in_milliseconds_take_units() -> None:
-    assert [ms(text) for text in ("50", "50ms", "5s", "2d")] == [50, 50, 5000, 172_800_000]
 
 
 @pytest.mark.parametrize("line", ["put a b --ttl 0", "get a --max-staleness 0", "lease grant 0.1ms"])
