@@ -1,8 +1,9 @@
 """Decides what follows from an error of the archive's file. It runs in the archive's thread.
 
-- Damage erases the file. The backfill then fetches the history from the other members.
+- Proven damage erases the file. The backfill then fetches the history from the other members.
 - Any other error may pass, and erases nothing: it *blocks* the archive. What wasn't written waits in memory,
   in order. Nothing is read until all of that is written, because it may include a purge.
+- An unknown error may come from damage, so it also makes the file *suspect*. The archive then scrubs it.
 """
 
 from __future__ import annotations
@@ -67,6 +68,10 @@ class Guard:
         # This says why the file was erased, until there is a new one.
         self._erased: Cause | None = None
         self.failures = 0
+        # An unknown error sets this, and the start of a check resets it.
+        self.is_suspect = False
+        # This describes the last unknown error, until the archive has worked for a while.
+        self.unknown_reason: str | None = None
 
     @property
     def has_failed(self) -> bool:
@@ -106,7 +111,7 @@ class Guard:
     def call(self, call: Callable[[], T], skipped: Skipped) -> T:
         """Returns the result of ``call``. After damage, the new file begins with ``skipped``.
 
-        Raises ``RevisionCompacted`` for damage, and ``TimedOut`` for an error that may pass.
+        Raises ``RevisionCompacted`` for damage, and ``TimedOut`` for any other error of the file.
         """
         try:
             if self._erased is not None:
@@ -118,7 +123,8 @@ class Guard:
             # The request is at fault, for example with a number that is too large for SQLite.
             raise
         except Exception as error:
-            if (reason := sqlite.passing_reason(error)) is not None:
+            if not sqlite.is_damage(error):
+                reason = sqlite.passing_reason(error) or self._suspect(error)
                 # The next call opens the file again, and reads its state.
                 self._file.close()
                 self._block(reason)
@@ -132,6 +138,16 @@ class Guard:
             self.failures += 1
             self._erase(Cause.DAMAGE)
             raise RevisionCompacted(f"this node's archive has failed ({error}): ask another") from None
+
+    def _suspect(self, error: Exception) -> str:
+        """Notes an unknown error, and returns it as a clause."""
+        # Clients see the reason, and the error's text may quote stored data.
+        reason = f"an unexpected error has occurred ({type(error).__name__}, see its log)"
+        if self.unknown_reason is None:
+            logger.error("Unexpected error in the archive: checking the file", exc_info=error)
+        self.is_suspect = True
+        self.unknown_reason = reason
+        return reason
 
     def give_up(self) -> None:
         """Erases the file to make space for the log. The backfill fetches it again when there is room."""
@@ -157,7 +173,7 @@ class Guard:
             self._unblocked_since_s = now_s
         elif now_s - self._unblocked_since_s >= _RECOVERED_AFTER_S:
             logger.info("The archive has caught up")
-            self._logged = None
+            self._logged = self.unknown_reason = None
 
 
 def blocked_error(reason: str) -> TimedOut:

@@ -144,7 +144,7 @@ ALL = (
     ),
     Mutant(
         "a locked archive is erased",
-        ((sqlite, "passing_reason", _nothing),),
+        ((sqlite, "is_damage", lambda _: True),),
         scenario=scenarios.archive_locked,
     ),
     Mutant(

@@ -19,8 +19,9 @@ _PAGE_BYTES = 4096
 _KEPT_FREE_BYTES = TOTAL_BYTES // 20
 _FREE_BYTES = (0, 1_000_000, _KEPT_FREE_BYTES + 60_000, _KEPT_FREE_BYTES + 200_000)
 
-# These stand for a locked file, and for a lack of file descriptors, of memory and of disk quota.
-_PASSING_ERRORS = (apsw.BusyError, apsw.CantOpenError, MemoryError, apsw.IOError)
+# These stand for a locked file, and for a lack of file descriptors, of memory and of disk quota. The
+# last stands for an error that the node doesn't know.
+_PASSING_ERRORS = (apsw.BusyError, apsw.CantOpenError, MemoryError, apsw.IOError, apsw.SQLError)
 
 
 class ClockJump(NamedTuple):

@@ -32,6 +32,7 @@ LEADER_STATUS: dict[str, Any] = {
         "failures": 0,
         "reach_ms": 90_500,
         "cut_short_ms": None,
+        "purge_waits": False,
         "blocked": None,
         "missing": None,
         "lost": None,

@@ -81,6 +81,26 @@ async def test_a_full_filesystem(tmp_path: Path) -> None:
             await cluster.until(has_room, "deletes free space")
 
 
+async def test_a_full_filesystem_keeps_the_history(tmp_path: Path) -> None:
+    with small_filesystem(tmp_path / "n1", "128m"):
+        async with running(tmp_path, size=1) as cluster:
+            (node,) = cluster.nodes
+            await cluster.put(node, "k", "first")
+            diff = f"/v1/diff?key=k&from={(await cluster.running_status(node))['revision']}"
+            await cluster.put(node, "k", "second")
+
+            async def has_history() -> bool:
+                return b"first" in (await cluster.request("GET", node, diff)).raw
+
+            assert await has_history()
+            fill(node.data_dir)
+            assert (await cluster.request("DELETE", node, "/v1/kv/k")).status == 200
+            assert b"short of space" in (await cluster.request("GET", node, diff)).raw
+            (node.data_dir / FILLER).unlink()
+            await cluster.until(has_history, "the archive catches up")
+            assert (await cluster.running_status(node))["archive"]["failures"] == 0
+
+
 async def test_one_full_disk_of_three(tmp_path: Path) -> None:
     """The node transfers its leadership, but keeps running. The others accept writes, and it catches up when
     it has space.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 import shutil
 from collections.abc import Awaitable, Callable
@@ -11,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 import apsw
-import msgspec
 import pytest
 
 from raftkv.archive import sqlite
@@ -22,6 +22,7 @@ from raftkv.kv.commands.commands import AsUser, Batch, Compact, Purge
 from raftkv.kv.commands.operations import Delete, Put
 from tests.support.archive.archived import START_MS, Archived
 from tests.support.scale import SCALE
+from tests.support.virtual_time import advance
 
 LONG_KEY = b"long" * 1500  # It continues on further pages, also in the index.
 WAYS = (False, True)
@@ -165,7 +166,7 @@ async def test_a_page_of_zeros_within_a_long_row_hides_nothing(
         file.close()
         file.path.write_bytes(b"".join([*pages[:at], bytes(PAGE_BYTES), *pages[at + 1 :]]))
         for lookup, right in zip(lookups, answers, strict=True):
-            with suppress(apsw.CorruptError, sqlite.DamagedArchive, msgspec.DecodeError):
+            with suppress(apsw.CorruptError, sqlite.DamagedArchive):
                 is_right = lookup() == right
                 assert is_right, (at, lookups.index(lookup))
     file.close()
@@ -263,7 +264,39 @@ async def test_no_exception_of_the_file_stops_the_node(
     await node.archive.flush()
     node.run(Put(b"k", b"2"))
     node.trim()
-    assert (await node.values(1), node.archive.failures) == ({b"k": b"1"}, 1)
+    assert await node.values(1) == {b"k": b"1"}
+    assert node.archive.failures == isinstance(error, apsw.CorruptError)
+    node.file.close()
+
+
+@pytest.mark.parametrize(
+    "damage",
+    [
+        "UPDATE changes SET old = x'00'",
+        "UPDATE changes SET old = 7",
+        "UPDATE changes SET wall_ms = 'noon'",
+        "UPDATE changes SET user = CAST(x'ff' AS TEXT)",
+        "UPDATE state SET json = x'7b'",
+        "INSERT INTO state VALUES (x'7b')",
+        "DELETE FROM state",
+        "DROP TABLE gaps",
+        "DROP INDEX by_time",
+        "ALTER TABLE changes DROP COLUMN user",
+    ],
+)
+async def test_the_check_after_an_unknown_error_finds_damage(tmp_path: Path, damage: str) -> None:
+    """All pages have valid checksums."""
+    node = Archived(tmp_path / "archive")
+    node.run(Put(b"k", b"1"), Put(b"k", b"2"))
+    await node.archive.flush()
+    node.file._all_rows(damage)
+    task = asyncio.create_task(node.archive.check_for_ever())
+    with pytest.raises(TimedOut, match="ZeroDivisionError"):
+        await node.archive._do(lambda: 1 / 0)
+    await node.archive.flush()
+    await advance(1000)
+    assert node.archive.failures == 1
+    task.cancel()
     node.file.close()
 
 

@@ -94,9 +94,14 @@ async def shortage(node: Archived, share: float) -> None:
     node.archive.free_disk_bytes = NEVER
 
 
+class FailedRead(apsw.IOError):
+    extendedresult = apsw.SQLITE_IOERR_READ
+
+
 @pytest.mark.parametrize(
     ("error", "cause"),
     [
+        (FailedRead(), "fails to read"),
         (apsw.FullError(), "short of space"),
         (OSError(errno.EDQUOT, "Disk quota exceeded"), "short of space"),
         (MemoryError(), "short of memory"),
@@ -119,6 +124,54 @@ async def test_a_passing_error_erases_nothing(node: Archived, error: Exception, 
     await node.archive.flush()
     assert [(await node.values(at))[b"k"] for at in (1, 2, 3)] == [b"1", b"2", b"3"]
     assert (warnings(node), node.archive.failures) == ({}, 0)
+
+
+@pytest.mark.parametrize("kind", [apsw.SQLError, TypeError, msgspec.DecodeError])
+async def test_an_unknown_error_erases_nothing(node: Archived, kind: type[Exception]) -> None:
+    node.run(Put(b"k", b"1"), Put(b"secret", b"hunter2"), Put(b"secret", b"new"), Purge(b"other"))
+    await node.archive.flush()
+    tasks = [
+        asyncio.create_task(each()) for each in (node.archive.write_for_ever, node.archive.check_for_ever)
+    ]
+    with failing_commits(node, kind("hunter2")):
+        node.run(Put(b"k", b"2"))
+        await advance(70_000)
+        warning = warnings(node)["n1/archive_blocked"]
+        assert all(each in warning for each in (kind.__name__, "No purge waits", "delete archive.sqlite"))
+        assert "hunter2" not in warning
+        node.run(Purge(b"secret"))
+        assert "A purge waits" in warnings(node)["n1/archive_blocked"]
+    node.trim()
+    await advance(15_000)
+    assert await node.values(1, b"k", b"l") == {b"k": b"1"}
+    assert b"hunter2" not in node.file.path.read_bytes()
+    assert (warnings(node), node.archive.failures) == ({}, 0)
+    for task in tasks:
+        task.cancel()
+
+
+async def test_a_recurring_unknown_error_is_reported_although_writes_succeed(node: Archived) -> None:
+    node.run(Put(b"k", b"1"))
+    await node.archive.flush()
+    node.time_ms += 8 * DAY_MS
+    for _ in range(15):
+        with failing_commits(node, TypeError()), pytest.raises(TimedOut):
+            await node.archive.make_room()
+        await node.archive.flush()
+        assert "n1/archive_blocked" in warnings(node)
+        await advance(1000)
+
+
+async def test_a_full_disk_is_recognized_after_sqlite_has_rolled_back(node: Archived) -> None:
+    await node.archive.flush()
+    node.file._all_rows("PRAGMA max_page_count = 1")
+
+    def grow() -> None:
+        with node.file._changing():
+            node.file._all_rows("INSERT INTO state VALUES (?)", bytes(100_000))
+
+    with pytest.raises(TimedOut, match="short of space"):
+        await node.archive._do(grow)
 
 
 @pytest.mark.parametrize("begin", ["BEGIN", "BEGIN EXCLUSIVE"])

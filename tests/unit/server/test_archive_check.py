@@ -1,0 +1,25 @@
+"""A node checks its archive after an unknown error."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from raftkv.errors import TimedOut
+from tests.support.server.embedded import configs, running
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+async def test_only_a_damaged_file_is_erased(tmp_path: Path, is_damaged: bool) -> None:
+    async with running(configs(tmp_path, 1)[0]) as node, node.client(learn=False) as client:
+        archive = node._started._history.archive
+        assert archive is not None
+        await client.put("k", "v")
+        await archive.flush()
+        archive._file._all_rows("UPDATE changes SET checksum = checksum + ?", is_damaged)
+        with pytest.raises(TimedOut):
+            await archive._do(lambda: 1 / 0)
+        await asyncio.sleep(3)
+        assert (archive.failures, archive.is_blocked) == (is_damaged, False)
