@@ -14,8 +14,9 @@ import tomllib
 import warnings
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
-from datetime import date, time
+from datetime import date, datetime, time
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -26,6 +27,7 @@ from ruamel.yaml.error import MarkedYAMLError, YAMLError
 from ruamel.yaml.nodes import MappingNode, ScalarNode
 from ruamel.yaml.representer import SafeRepresenter
 
+from raftkv.base.setting_types import BYTES, LITERAL, TEXT, Setting
 from raftkv.base.text_files import decode_text
 from raftkv.cli.output import Failure, printable
 from raftkv.client.encoding import data_bytes, key_text
@@ -35,7 +37,7 @@ _ALIAS_OR_TAG = re.compile(r"""(alias|tag|tag handle) ['"].*""")
 _ONE_LINE = re.compile(r"\ufeff?([^\0\r\n\udc80-\udcff]*)(\r?\n)?")
 
 
-def read_source(path: Path) -> dict[bytes, bytes]:
+def read_source(path: Path) -> dict[bytes, Setting]:
     """Return the values of a source by name. Raises ``Failure`` if it is missing, invalid or empty."""
     try:
         root = path.resolve(strict=True)
@@ -49,7 +51,7 @@ def read_source(path: Path) -> dict[bytes, bytes]:
     return values
 
 
-def as_yaml(values: Mapping[bytes, bytes]) -> str:
+def as_yaml(values: Mapping[bytes, Setting]) -> str:
     """Return a source with exactly these values by name. Raises ``Failure`` if it can't have a name."""
     for name in values:
         if is_hidden(name) or not all(name.split(b"/")) or isinstance(_text_or_bytes(name), bytes):
@@ -57,10 +59,7 @@ def as_yaml(values: Mapping[bytes, bytes]) -> str:
                 f"raftkv sync can't read the name {printable(name)}: it must be UTF-8, and no part may be "
                 "empty or begin with a dot. Nothing was exported. --format jsonl can have any key"
             )
-    yaml, out = YAML(typ="safe", pure=True), StringIO()
-    yaml.Representer, yaml.default_flow_style, yaml.width = _Representer, False, 1 << 30
-    yaml.dump({name.decode(): _text_or_bytes(value) for name, value in values.items()}, out)
-    return out.getvalue()
+    return _dump({name.decode(): _exported(values[name]) for name in sorted(values)})
 
 
 def is_hidden(name: bytes) -> bool:
@@ -80,7 +79,7 @@ def _unique(pairs: Iterable[tuple[Any, Any]]) -> dict[Any, Any]:
 # -- folders -------------------------------------------------------------------------------------------------
 
 
-def _files(folder: Path, above: bytes, visiting: tuple[Path, ...]) -> Iterator[tuple[bytes, bytes]]:
+def _files(folder: Path, above: bytes, visiting: tuple[Path, ...]) -> Iterator[tuple[bytes, Setting]]:
     """Yield a folder's names and values. ``visiting`` has the real folders from the source down to it."""
     for path in sorted(folder.iterdir()):
         name = above + os.fsencode(path.name)
@@ -94,7 +93,7 @@ def _files(folder: Path, above: bytes, visiting: tuple[Path, ...]) -> Iterator[t
         if target.is_dir():
             yield from _files(target, name + b"/", (*visiting, target))
         elif target.is_file():
-            yield name, _file_value(target.read_bytes())
+            yield name, Setting(_file_value(target.read_bytes()))
         else:
             raise ValueError(f"{printable(name)} is neither a file nor a folder")
 
@@ -119,6 +118,12 @@ class _Number:
         return self.written if _DECIMAL.fullmatch(self.written) else str(self.value)
 
 
+class _Literal(str):
+    """A date, or a value with the tag ``!literal``. It is stored as it is written."""
+
+    __slots__ = ()
+
+
 def _float(written: str) -> _Number:
     return _Number(written, float(written))
 
@@ -132,7 +137,10 @@ def _parse(path: Path) -> Any:
         return tomllib.loads(text, parse_float=_float)
     if suffix == ".json":
         return json.loads(text, parse_float=_float, object_pairs_hook=_unique)
+    return _load(text)
 
+
+def _load(text: str) -> Any:
     # Only the parser that is written in Python follows YAML 1.2, in which "no" and "12:30" are text.
     yaml = YAML(typ="safe", pure=True)
     yaml.Constructor = _Constructor
@@ -150,7 +158,7 @@ def _parse(path: Path) -> Any:
     return {} if document is None else document
 
 
-def _settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, bytes]]:
+def _settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, Setting]]:
     if not isinstance(mapping, dict):
         raise ValueError("it must be a mapping of names to values")
     for part, value in _named(mapping).items():
@@ -165,10 +173,8 @@ def _settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, bytes]]:
             raise ValueError(
                 f"the name {part!r} in {above} has a slash: write that mapping as JSON in quotes"
             )
-        if value is None:
-            raise ValueError(f"{name} has no value: remove it, or write '' for empty text")
-        if isinstance(value, dict) and value:
-            yield from _settings(value, f"{name}/")
+        if isinstance(value, dict):
+            yield from list(_settings(value, f"{name}/")) or [(name.encode(), _value({}))]
         else:
             yield name.encode(), _value(value)
 
@@ -181,13 +187,23 @@ def _named(mapping: dict[Any, Any]) -> dict[str, Any]:
     return _unique((getattr(name, "written", name), value) for name, value in mapping.items())
 
 
-def _value(value: Any) -> bytes:
-    if isinstance(value, bytes):
-        return value
-    if isinstance(value, _Number):
-        return str(value).encode()
+def _value(value: Any) -> Setting:
+    """Return the value as it is stored. Text and bytes only get a type if they could be misread."""
+    match value:
+        case _Number() | _Literal():
+            return Setting(str(value).encode(), LITERAL)
+        case bytes():
+            return Setting(value, BYTES if isinstance(_text_or_bytes(value), str) else None)
+        case str():
+            return Setting(data_bytes(value), TEXT if _is_json_container(value) else None)
     plain = _plain(value)
-    return data_bytes(plain if isinstance(plain, str | list | dict) else json.dumps(plain))
+    return Setting(data_bytes(plain if isinstance(plain, str | list | dict) else json.dumps(plain)), LITERAL)
+
+
+def _is_json_container(text: str) -> bool:
+    with suppress(ValueError):
+        return isinstance(json.loads(text), list | dict)
+    return False
 
 
 def _plain(value: Any) -> Any:
@@ -201,7 +217,9 @@ def _plain(value: Any) -> Any:
             return value.isoformat()
         case _Number(value=number) if isinstance(number, int) or math.isfinite(number):
             return number
-        case None | str() | int():
+        case str():
+            return str(value)
+        case None | int():
             return value
     raise ValueError(f"{value!s:.50} can't be stored as JSON: put it in quotes")
 
@@ -223,11 +241,15 @@ class _Constructor(SafeConstructor):
         is_whole = str(node.tag).endswith(":int")
         return _Number(node.value, (self.construct_yaml_int if is_whole else self.construct_yaml_float)(node))
 
+    def construct_literal(self, node: ScalarNode) -> _Literal:
+        return _Literal(self.construct_scalar(node))
+
 
 for _tag in ("int", "float"):
     _Constructor.add_constructor(f"tag:yaml.org,2002:{_tag}", _Constructor.construct_number)
-for _tag in ("timestamp", "value"):
-    _Constructor.add_constructor(f"tag:yaml.org,2002:{_tag}", _Constructor.construct_yaml_str)
+for _tag in ("tag:yaml.org,2002:timestamp", "!literal"):
+    _Constructor.add_constructor(_tag, _Constructor.construct_literal)
+_Constructor.add_constructor("tag:yaml.org,2002:value", _Constructor.construct_yaml_str)
 
 
 class _Representer(SafeRepresenter):
@@ -238,6 +260,32 @@ class _Representer(SafeRepresenter):
 
 
 _Representer.add_representer(str, _Representer.represent_text)
+_Representer.add_representer(ScalarNode, lambda _, node: node)
+
+
+def _dump(document: dict[str, Any]) -> str:
+    yaml, out = YAML(typ="safe", pure=True), StringIO()
+    yaml.Representer, yaml.default_flow_style, yaml.width = _Representer, False, 1 << 30
+    yaml.representer.sort_base_mapping_type_on_output = False
+    yaml.dump(document, out)
+    return out.getvalue()
+
+
+def _exported(setting: Setting) -> Any:
+    """Return what to write in YAML, so that reading it gives the same bytes and the same type."""
+    text = setting.value if setting.content_type == BYTES else _text_or_bytes(setting.value)
+    if setting.content_type != LITERAL or isinstance(text, bytes):
+        return text
+    with suppress(ValueError, YAMLError):
+        value = setting.parsed()
+        tag = {int: "int", float: "float", date: "timestamp", datetime: "timestamp"}.get(type(value))
+        if tag and text not in ("inf", "-inf", "nan"):
+            value = ScalarNode(f"tag:yaml.org,2002:{tag}", text)
+        if list(_settings(_load(_dump({"a": value})))) == [(b"a", setting)]:
+            return value
+
+    # YAML has no time of day, and would lose the layout of JSON that was edited by hand.
+    return ScalarNode("!literal", text, style='"')
 
 
 def _text_or_bytes(data: bytes) -> str | bytes:

@@ -12,6 +12,7 @@ from pydantic import BaseModel, field_validator
 from pydantic_settings import BaseSettings
 
 from raftkv import Client, Put, RaftkvError
+from raftkv.base.setting_types import LITERAL
 from raftkv.settings import LiveSettings
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
@@ -157,3 +158,34 @@ def test_keys_win_over_the_environment(client: Client, monkeypatch: pytest.Monke
     monkeypatch.setenv("SHOP_HIGH", "1")
     client.put("shop/high", "2")
     assert LiveSettings(FromEnvironment, client, "shop/").current.model_dump() == {"low": 1, "high": 2}
+
+
+def test_a_change_of_only_the_type_is_followed_and_cached(client: Client, tmp_path: Path) -> None:
+    class Typed(BaseModel):
+        proxy: bool | str
+        version: str
+
+    client.put("shop/proxy", "false")
+    client.put("shop/version", "3.10", content_type=LITERAL)
+    settings = LiveSettings(Typed, client, "shop", cache=tmp_path / "cache")
+    assert settings.current.proxy == "false"
+    settings.view.wait_for(client.put("shop/proxy", "false", content_type=LITERAL).revision, DEADLINE_S)
+    assert settings.current == Typed(proxy=False, version="3.10")
+    block_until(
+        lambda: (tmp_path / "cache").exists() and (tmp_path / "cache").read_text().count(LITERAL) == 2
+    )
+    with closing(Client(NOWHERE, timeout=0.1)) as offline:
+        assert LiveSettings(Typed, offline, "shop", cache=tmp_path / "cache").current == settings.current
+
+
+def test_a_validator_gets_the_type_from_the_file(client: Client) -> None:
+    class Switch(BaseModel):
+        mode: str
+
+        @field_validator("mode", mode="before")
+        @classmethod
+        def name(cls, value: object) -> str:
+            return "on" if value else "off"
+
+    client.put("shop/mode", "false", content_type=LITERAL)
+    assert LiveSettings(Switch, client, "shop").current.mode == "off"

@@ -12,6 +12,7 @@ from pydantic import BaseModel
 from pydantic_settings import BaseSettings
 
 from raftkv import Item
+from raftkv.base.setting_types import LITERAL, Setting
 from raftkv.cli.data.sources import as_yaml, read_source
 from raftkv.cli.output import Failure
 from raftkv.settings import RaftkvSettingsSource
@@ -25,7 +26,8 @@ def create(folder: Path, files: dict[str, bytes]) -> Path:
 
 
 def read(folder: Path, name: str, text: str) -> dict[bytes, bytes]:
-    return read_source(create(folder, {name: text.encode()}) / name)
+    source = read_source(create(folder, {name: text.encode()}) / name)
+    return {key: each.value for key, each in source.items()}
 
 
 class Database(BaseModel):
@@ -62,8 +64,15 @@ FILES = {
 
 @pytest.mark.parametrize("name", [*SOURCES, "folder"])
 def test_each_kind_of_source_suits_the_settings(tmp_path: Path, name: str) -> None:
-    values = read(tmp_path, name, SOURCES[name]) if name in SOURCES else read_source(create(tmp_path, FILES))
-    keys = {f"c/{key.decode()}": Item("", value, 1, 1, 1) for key, value in values.items()}
+    source = (
+        create(tmp_path, {name: SOURCES[name].encode()}) / name
+        if name in SOURCES
+        else create(tmp_path, FILES)
+    )
+    keys = {
+        f"c/{key.decode()}": Item("", value, 1, 1, 1, content_type=kind)
+        for key, (value, kind) in read_source(source).items()
+    }
     keys["c/"] = keys["c/db/"] = Item("", b"a message", 1, 1, 1)
     given: dict[str, Any] = RaftkvSettingsSource(Settings, keys, "c/")()
     assert Settings(**given).model_dump() == {
@@ -109,8 +118,6 @@ def test_yaml_names_and_anchors(tmp_path: Path) -> None:
         ("s.yaml", "1: a\n'1': b", "'1' occurs twice"),
         ("s.yaml", "a/b: 1\na: {b: 2}", "'a/b' occurs twice"),
         ("s.json", '{"a": [{"b": 1, "b": 2}]}', "'b' occurs twice"),
-        ("s.yaml", "a: 1\ndb:", "db has no value"),
-        ("s.json", '{"a": {"b": null}}', "a/b has no value"),
         ("s.yaml", "true: 1", "isn't text"),
         ("s.yaml", "a: [{null: 1}]", "isn't text"),
         ("s.yaml", "'': 1", "empty part"),
@@ -128,7 +135,9 @@ def test_an_unclear_file_is_refused(tmp_path: Path, name: str, text: str, reason
 
 def test_only_a_single_line_of_text_loses_its_newline(tmp_path: Path) -> None:
     exact = {"a.pem": b"x\ny\n", "b": b"\xff\n", "c": b"\0\n", "d": b"", "e": b" x ", "f": b"x\n\n"}
-    assert read_source(create(tmp_path, exact)) == {name.encode(): data for name, data in exact.items()}
+    assert read_source(create(tmp_path, exact)) == {
+        name.encode(): Setting(data) for name, data in exact.items()
+    }
 
 
 def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Path) -> None:
@@ -138,7 +147,7 @@ def test_dots_are_skipped_and_links_within_the_folder_are_followed(tmp_path: Pat
     (folder / "c").symlink_to("..data/c")
     (folder / ".out").symlink_to(tmp_path)
     (tmp_path / "link").symlink_to(folder)
-    assert read_source(tmp_path / "link") == {b"c": b"1"}
+    assert read_source(tmp_path / "link") == {b"c": Setting(b"1")}
 
 
 @pytest.mark.parametrize(
@@ -184,10 +193,15 @@ def test_yaml_that_was_written_is_read_exactly(tmp_path: Path) -> None:
     texts += [f"a{chr(code)}" for code in range(0xA1) if chr(code) != "/"]
     values = {each.encode(): each.encode() for each in texts}
     values |= {b"empty": b"", b"bytes": bytes(range(256)), b"bytes/below": b"\xff", b"again": b"\xff"}
-    assert read(tmp_path, "s.yaml", as_yaml(values)) == values
+    assert read(tmp_path, "s.yaml", as_yaml({name: Setting(each) for name, each in values.items()})) == values
+
+    # An edit in the dashboard keeps the type, whatever the new value is.
+    edits = [*texts, "", " 1", "1\n", "[1, 2]", '{"a":1}', '"a"', "Infinity", "[NaN]"]
+    edited = {b"%d" % number: Setting(each.encode(), LITERAL) for number, each in enumerate(edits)}
+    assert read_source(create(tmp_path, {"s.yaml": as_yaml(edited).encode()}) / "s.yaml") == edited
 
 
 @pytest.mark.parametrize("name", [b".a", b"a/.b", b"a//b", b"/a", b"a/", b"\xff"])
 def test_a_name_that_could_not_be_read_is_not_written(name: bytes) -> None:
     with pytest.raises(Failure, match="can't read the name"):
-        as_yaml({b"fine": b"1", name: b"1"})
+        as_yaml({b"fine": Setting(b"1"), name: Setting(b"1")})

@@ -45,7 +45,7 @@ def shell(
 
 
 def sync(
-    shell: Shell, values: dict[str, str], options: str = "--yes", code: int = 0, prefix: str = P
+    shell: Shell, values: dict[str, Any], options: str = "--yes", code: int = 0, prefix: str = P
 ) -> Result:
     Path("s.json").write_text(json.dumps(values), encoding="utf-8")
     shell.store.now_ms += 1000
@@ -391,9 +391,34 @@ def test_an_export_is_a_source(shell: Shell) -> None:
     shell.run("sync copy/ s.yaml --yes")
     copied = {name: each.value for name, each in items(shell, "copy/").items()}
     assert copied == dict.fromkeys(OLD, b"1") | {"same/binary": b"\xff\0\n"}
-    sync(shell, {"same/binary": "other"})
+    sync(shell, {"same": "1", "same/binary": "other"})
     assert items(shell)["same/binary"].content_type == "image/png"
 
     shell.store.set(f"{P}z/.dot", "1")
     for prefix, code in ((P, 1), ("nothing/", 1), ("copy", 2)):
         assert not shell.run(f"export --prefix {prefix} --format yaml", code=code).stdout
+
+
+@both
+def test_a_type_is_compared_exported_and_undone(shell: Shell) -> None:
+    sync(shell, {"a": "false"})
+    assert "content type: none -> text/x-sync-literal" in sync(shell, {"a": False}, "--check", 1).stdout
+    sync(shell, {"a": False, "b": None})
+    assert environment._values(items(shell, ""), P) == {"A": b"false", "B": b"null"}
+    undo = suggested(sync(shell, {"a": "false"}))
+    assert items(shell)["a"].content_type is None
+    shell.run(f"{undo} --yes")
+    exported = shell.run(f"export --prefix {P} --format yaml")
+    assert (exported.stdout, exported.stderr) == ("a: false\nb: null\n", "")
+
+
+@pytest.mark.parametrize("other", [{"db": None}, {"db": {}}, {"db": {"Port": 1}}, {"DB": {"host": "a"}}])
+@pytest.mark.parametrize("step", [1, -1])
+def test_remaining_keys_must_not_make_the_settings_unreadable(shell: Shell, other: Any, step: int) -> None:
+    old, new = [{"db": {"port": 1}}, other][::step]
+    sync(shell, old)
+    before = items(shell)
+    for options in ("--yes", "--dry-run", "--yes --non-atomic"):
+        assert "Delete that key, or add --prune" in sync(shell, new, options, 1).stderr
+    assert items(shell) == before
+    sync(shell, new, "--yes --prune")

@@ -1,0 +1,175 @@
+"""A settings file means the same to a model after ``raftkv sync``, and after an export."""
+
+import json
+import tomllib
+from dataclasses import dataclass
+from datetime import UTC, timedelta
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, Literal
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from pydantic import AliasPath, BaseModel, BeforeValidator, Field, Json, RootModel, SecretStr, create_model
+from pydantic_settings import BaseSettings
+from ruamel.yaml import YAML
+
+from raftkv import Item
+from raftkv.base.setting_types import Setting
+from raftkv.cli.data.sources import as_yaml, read_source
+from raftkv.cli.data.sync import _plan
+from raftkv.cli.output import Failure
+from raftkv.settings import RaftkvSettingsSource
+
+Keys = dict[bytes, Item]
+
+
+class Anything(BaseModel, extra="allow"):
+    pass
+
+
+class Remote(BaseModel):
+    hosts: list[str]
+    version: str = ""
+
+
+@dataclass
+class Local:
+    path: str
+
+
+def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") -> Keys:
+    """Return the keys after a sync of ``file``, which is text or a document."""
+    with TemporaryDirectory() as folder:
+        path = Path(folder, f"s.{suffix}")
+        if isinstance(file, str):
+            path.write_text(file, encoding="utf-8")
+        else:
+            YAML(typ="safe", pure=True).dump(file, path)
+        wanted = {b"c/" + name: each for name, each in read_source(path).items()}
+    keys = dict(old)
+    for each in _plan(b"c/", wanted, old, prunes=prunes):
+        if each.value is None:
+            del keys[each.key]
+        else:
+            keys[each.key] = Item(each.key.decode(), each.value, 1, 1, 1, content_type=each.content_type)
+    return keys
+
+
+def exported(keys: Keys) -> str:
+    return as_yaml({key[2:]: Setting(each.value, each.content_type) for key, each in keys.items()})
+
+
+def load(model: Any, keys: Keys) -> Any:
+    return model(**RaftkvSettingsSource(model, {each.key: each for each in keys.values()}, "c/")())
+
+
+def exactly(model: BaseModel) -> str:
+    """Return text that tells 1 from 1.0 and from True."""
+    return json.dumps(model.model_dump(), sort_keys=True, default=lambda each: f"{type(each)} {each}")
+
+
+def merged(old: Any, new: Any) -> Any:
+    """Return the document that a sync without pruning leaves. Raises ``TypeError`` if there is none."""
+    is_folder = [isinstance(each, dict) and bool(each) for each in (old, new)]
+    if all(is_folder):
+        return old | {name: merged(old.get(name, each), each) for name, each in new.items()}
+    if any(is_folder):
+        raise TypeError
+    return new
+
+
+def annotation(data: st.DataObject, value: Any) -> Any:
+    """Draw a type that accepts the value."""
+    own: Any = type(value)
+    if isinstance(value, dict):
+        own = model_for(data, value)
+    return data.draw(st.sampled_from([Any, own, own | str | None, Remote | own, bytes | list[Any] | own]))
+
+
+def model_for(data: st.DataObject, document: dict[str, Any]) -> Any:
+    fields: Any = {name: (annotation(data, each), ...) for name, each in document.items()}
+    return create_model("Drawn", **fields)
+
+
+NAMES = st.sampled_from("abc")
+TEXTS = st.sampled_from(["false", "null", "1", "[1]", "{}", '"a"', "2026-01-02"]) | st.text(
+    "aé 1.:", max_size=4
+)
+SCALARS = st.none() | st.booleans() | st.integers() | st.floats(-1e30, 1e30) | TEXTS
+LISTS = st.lists(SCALARS | st.dictionaries(NAMES, SCALARS), max_size=2)
+TIMES = st.dates() | st.datetimes(timezones=st.sampled_from([None, UTC]))
+LEAVES = SCALARS | LISTS | TIMES | st.floats() | st.binary(max_size=2)
+FILES = st.dictionaries(
+    NAMES, st.recursive(LEAVES, lambda inner: st.dictionaries(NAMES, inner), max_leaves=5), min_size=1
+)
+
+
+@given(FILES, FILES, st.booleans(), st.data())
+def test_a_file_means_the_same_after_any_other(old: Any, new: Any, prunes: bool, data: st.DataObject) -> None:
+    before = synced(old, {})
+    try:
+        expected = new if prunes else merged(old, new)
+    except TypeError:
+        with pytest.raises(Failure, match="unreadable"):
+            synced(new, before)
+        return
+    keys = synced(new, before, prunes=prunes)
+    for model in (Anything, model_for(data, expected)):
+        assert exactly(load(model, keys)) == exactly(model(**expected))
+    assert synced(exported(keys), {}) == keys
+    assert "!literal" not in exported(keys)
+
+
+@pytest.mark.parametrize(
+    ("kind", "written", "expected"),
+    [
+        (timedelta, "30", timedelta(seconds=30)),
+        (Literal[1, 2], "2", 2),
+        (Literal["1", "2"], "2", "2"),
+        (str | None, "3.10", "3.10"),
+        (str | None, "", None),
+        (str | None, "'null'", "null"),
+        (list[int] | str, "'[1]'", "[1]"),
+        (SecretStr, "0123", SecretStr("0123")),
+        (Path, "2026-01-02", Path("2026-01-02")),
+        (Json[list[int]], "[1]", [1]),
+        (dict[str, str], "{a: false}", {"a": "false"}),
+        (dict[str, int], """'{"a/b": 1}'""", {"a/b": 1}),
+        (dict[str, int], "{.skipped: 1}", {}),
+        (Remote | Local, "{hosts: [a], version: 1.10}", Remote(hosts=["a"], version="1.10")),
+        (Remote | Local, "{path: 1}", Local("1")),
+        (Local | dict[str, int], "{path: 1}", {"path": 1}),
+        (RootModel[dict[str, str]], "{a: 1}", RootModel[dict[str, str]]({"a": "1"})),
+        (Annotated[str, BeforeValidator(repr)], "false", "False"),
+        (Annotated[list[str], BeforeValidator(lambda text: text.split())], "'1'", ["1"]),
+        (Annotated[str, Field(validation_alias=AliasPath("a", "b", "c"))], "{b: {c: 1.10}}", "1.10"),
+        (Any, "!literal edited", "edited"),
+    ],
+)
+def test_a_field_gets_the_form_that_it_accepts(kind: Any, written: str, expected: Any) -> None:
+    assert load(create_model("One", a=(kind, ...)), synced(f"a: {written}", {})).a == expected
+
+
+@pytest.mark.parametrize(
+    ("suffix", "text"),
+    [
+        ("toml", "a = 12:30:00\nA = 2026-01-02T03:04:05Z\nb = -inf\nc = 1_0.5"),
+        ("yaml", "a: 2026-1-2 3:04:05.1 -5\nA: 0x10\nb: 012\nc: +1e3\nd: [{z: 1, y: 2}]"),
+    ],
+)
+def test_unusual_spellings_keep_their_meaning(suffix: str, text: str) -> None:
+    parsed = tomllib.loads(text) if suffix == "toml" else YAML(typ="safe", pure=True).load(text)
+    model = create_model("Cased", __base__=Anything, a=(Any, ...), A=(Any, ...))
+    keys = synced(text, {}, suffix=suffix)
+    assert load(model, keys).model_dump() == parsed
+    assert synced(exported(keys), {}) == keys
+
+
+def test_keys_cannot_set_the_options_of_the_settings(tmp_path: Path) -> None:
+    class Open(BaseSettings, extra="allow"):
+        pass
+
+    (tmp_path / "env").write_text("secret=1")
+    assert load(Open, synced({"_env_file": str(tmp_path / "env"), "a": 1}, {})).model_dump() == {"a": 1}
