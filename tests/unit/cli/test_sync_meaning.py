@@ -46,7 +46,9 @@ def synced(file: Any, old: Keys, *, prunes: bool = False, suffix: str = "yaml") 
         if isinstance(file, str):
             path.write_text(file, encoding="utf-8")
         else:
-            YAML(typ="safe", pure=True).dump(file, path)
+            yaml = YAML(typ="safe", pure=True)
+            yaml.default_flow_style = False
+            yaml.dump(file, path)
         wanted = {b"c/" + name: each for name, each in read_source(path).items()}
     keys = dict(old)
     for each in _plan(b"c/", wanted, old, prunes=prunes):
