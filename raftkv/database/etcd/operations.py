@@ -108,6 +108,14 @@ class EtcdOperations:
         return self._all.oldest_revision
 
     @property
+    def compacted_by_clients(self) -> int:
+        """The revision of the last compaction that a client has asked for, or 0.
+
+        Unlike ``compacted``, it doesn't depend on how much history this node has.
+        """
+        return self._machine.timeline.compacted
+
+    @property
     def alarms(self) -> Sequence[tuple[int, int]]:
         """The active alarms, as (member, kind)."""
         return alarms.active(self._machine)
@@ -193,11 +201,11 @@ class EtcdOperations:
         return await self._keys.execute(Etcd(operation), deadline=deadline, adds_bytes=adds_bytes)
 
     def last_compacted(self, start: bytes, end: bytes | None) -> list[Change] | None:
-        """The changes of a range at the revision ``compacted``; None if this node doesn't have them."""
+        """The changes of a range at ``compacted_by_clients``; None if this node doesn't have them."""
         if self._session is not None:
             self._session.require(Action.WATCH, start, end)
         history = self._machine.store.history
-        if history.last_compacted is None or history.compacted != self.compacted:
+        if history.last_compacted is None or history.compacted != self.compacted_by_clients:
             return None
         return [
             each for each in history.last_compacted if start <= each[1] and (end is None or each[1] < end)

@@ -5,6 +5,7 @@ Rules:
 - The node never ends a stream cleanly: clients would take that as final, and not resume.
 - Many clients never resume. So a stream outlasts outages, and is paused while its client doesn't read.
 - A message without events promises that all events up to its revision were sent.
+- What only this node lacks never changes an event. The watch waits for it, or ends with an error.
 - Each event is encoded once for all streams (``EtcdServer.events``).
 """
 
@@ -94,7 +95,7 @@ class _Watched:
     with_previous: bool
     with_progress: bool
     in_fragments: bool
-    # This was the compacted revision when the watch began. As in etcd, its events have no previous values.
+    # This was ``compacted_by_clients`` when the watch began. As in etcd, its events have no previous values.
     compacted: int
     # These changes of the compacted revision are still to be sent. The watch's position is after them.
     earliest: Sequence[Change]
@@ -161,14 +162,24 @@ class _WatchStream:
                 self._compacted.remove(watch_id)
                 await self._call.send({"header": self._call.header(), "watch_id": watch_id, "canceled": True})
             case "progress_request":
-                revision = self._call.database.revision
-                for each in list(self._watches.values()):
-                    while each.id in self._watches and each.watch.position < revision:
-                        await self._pull(each, until=revision)
-                        if each.blocked_s is not None:
-                            # No answer would be true, and waiting would hold up the other watches.
-                            return
-                await self._call.send({"header": self._call.header(revision), "watch_id": _NO_WATCH})
+                await self._report_progress()
+
+    async def _report_progress(self) -> None:
+        """Sends all events up to this node's revision, and then that revision.
+
+        As in etcd, there is no answer if it would be wrong for any watch. Waiting would hold up the others.
+        """
+        revision, watches = self._call.database.revision, list(self._watches.values())
+
+        # A watch that was resumed here may be ahead of this node. Its client must not go back.
+        is_behind = any(each.watch.position > revision for each in watches)
+        for each in watches:
+            while each.id in self._watches and each.watch.position < revision:
+                await self._pull(each, until=revision)
+                if each.blocked_s is not None:
+                    return
+        if not is_behind:
+            await self._call.send({"header": self._call.header(revision), "watch_id": _NO_WATCH})
 
     async def _create(self, request: Message) -> None:
         call, database, key = self._call, self._call.database, request.key or b"\0"
@@ -180,9 +191,10 @@ class _WatchStream:
             return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
         span, first = span_of(key, request.range_end), request.start_revision
         call.operation = EtcdRange(*span)
+        compacted = database.etcd.compacted_by_clients
         try:
             database.check_watches(call.context.limits.max_watches)
-            earliest = database.etcd.last_compacted(*span) if 0 < first == database.etcd.compacted else None
+            earliest = database.etcd.last_compacted(*span) if 0 < first == compacted else None
             after = max(0, first - (earliest is None)) if first else None
             opened = database.watch(*span, after)
         except (PermissionDenied, Unauthenticated, TooManyRequests, UserLimit) as error:
@@ -197,7 +209,7 @@ class _WatchStream:
             request.prev_kv,
             request.progress_notify,
             request.fragment,
-            database.etcd.compacted,
+            compacted,
             earliest or (),
         )
         self._watches[watched.id] = watched
@@ -250,9 +262,6 @@ class _WatchStream:
                     later, more = opened.pull(until)
                     changes += later
         except Compacted as error:
-            if opened.awaits_history:
-                return self._wake(watched.id)
-
             # The client may watch again from there.
             is_in_memory = call.database.etcd.last_compacted(opened.start, opened.end) is not None
             oldest = error.oldest if is_in_memory or opened.can_load(error.oldest) else error.oldest + 1

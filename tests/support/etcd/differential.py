@@ -94,8 +94,18 @@ class WatchStream:
     def send(self, **request: Fields) -> None:
         self._requests.put(self._request(**request).SerializeToString())
 
+    def flush(self) -> None:
+        """Takes all events that raftkv has.
+
+        A progress request has no answer while a watch is in the future, so a rejected request marks the end.
+        """
+        self.send(progress_request={})
+        self.send(create_request={"key": b"k" * 10_000})
+        while self.receive():
+            pass
+
     def receive(self) -> bool:
-        """Take one message. Returns False if it answers a progress request."""
+        """Take one message. Returns False if it answers the last request of ``flush``."""
         message = self._responses.get(timeout=DEADLINE_S)
         if isinstance(message, Exception):
             raise message
@@ -107,9 +117,9 @@ class WatchStream:
             if not message.fragment:
                 revisions = groupby(self._fragments.pop(watch), lambda event: event["kv"]["mod_revision"])
                 self.received[watch] += [list(events) for _, events in revisions]
-        elif watch == NO_WATCH and not message.created:
+        elif "--max-key-bytes" in message.cancel_reason:
             return False
-        else:
+        elif watch != NO_WATCH or message.created:
             self.received[watch].append(fields_of(message))
         return True
 
@@ -199,9 +209,7 @@ class Both:
         this waits until etcd has sent as much. If etcd sends more, the next comparison fails.
         """
         for user, (ours, theirs) in self._streams.items():
-            ours.send(progress_request={})
-            while ours.receive():
-                pass
+            ours.flush()
             for watch, received in ours.received.items():
                 for at, each in enumerate(received):
                     while (

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
 
-import ngh2
 import pytest
 
 from raftkv.api.http.allowance import Allowance
@@ -21,14 +20,12 @@ from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
 from raftkv.database.database import NodeDatabase
 from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, TooManyRequests
-from raftkv.etcd.formats.messages import class_of
 from raftkv.kv.commands.operations import Put
 from tests.support.api.client import Connection, streamed
 from tests.support.api.node import FakeService, RestNode
 from tests.support.archive.archived import Archived, fetching
-from tests.support.etcd.grpc_client import METHODS
-from tests.support.etcd.http2 import begin_call, new_client
 from tests.support.etcd.servers import Server
+from tests.support.etcd.stream import Stream
 from tests.support.kv.driven import restored
 from tests.support.kv.encoded import encode_put
 from tests.support.virtual_time import MemoryLoop
@@ -36,36 +33,6 @@ from tests.support.virtual_time import MemoryLoop
 MIB = 1 << 20
 WATCH = {"create_request": {"key": b"k"}}
 over_both = pytest.mark.parametrize("over_grpc", [False, True])
-
-
-class Stream:
-    """One call over gRPC, whose client only reads when the test does."""
-
-    def __init__(self, socket: Any, name: str, request: dict[str, Any], **metadata: str) -> None:
-        self._socket, self._method, self._client = socket, METHODS[name], new_client()
-        self._id, self._received = begin_call(self._client, name, **metadata), b""
-        self._has_ended = False
-        self.send(request)
-
-    def send(self, request: dict[str, Any]) -> None:
-        data = class_of(self._method.request)(**request).SerializeToString()
-        self._client.send_data(self._id, len(data).to_bytes(5) + data)
-        self._socket.sendall(self._client.data_to_send())
-
-    def next(self) -> Any:
-        """Returns None at the end of the stream."""
-        while len(self._received) < (end := 5 + int.from_bytes(self._received[:5])):
-            if self._has_ended or not (data := self._socket.recv(MIB)):
-                return None
-            self._client.receive_data(data)
-            event: Any
-            for event in self._client.events():
-                self._received += event.data if type(event) is ngh2.DataReceived else b""
-                self._has_ended |= type(event) in (ngh2.TrailersReceived, ngh2.StreamClosed)
-                self._has_ended |= type(event) is ngh2.ResponseReceived and event.end_stream
-            self._socket.sendall(self._client.data_to_send())
-        message, self._received = self._received[5:end], self._received[end:]
-        return class_of(self._method.response).FromString(message)
 
 
 Call = Callable[..., Stream]
@@ -276,23 +243,64 @@ def test_the_value_of_a_paused_observer_counts_towards_the_share(
     assert node.budget.paused_bytes > 500_000
 
 
-def test_a_watch_waits_for_history_that_is_being_fetched(loop: MemoryLoop, tmp_path: Path) -> None:
-    """The node got a snapshot, and the other member takes a while to send the changes before it."""
+@pytest.fixture
+def other(loop: MemoryLoop, tmp_path: Path) -> Iterator[Archived]:
+    """Another member, which has two versions of ``k`` in its archive."""
     other = Archived(tmp_path / "other")
     other.run(Put(b"k", b"old"), Put(b"k", b"new"))
-    other.trim()
+    yield other
+    other.file.close()
+
+
+@pytest.fixture
+def newcomer(loop: MemoryLoop, other: Archived, tmp_path: Path) -> Iterator[RestNode]:
+    """A node that got a snapshot from ``other``, and has since dropped the history from its memory."""
     node = RestNode(loop)
-    machine = restored(other.machine)
-    node.restart(FakeService(machine, cluster_id="cluster", archive_path=tmp_path / "own"))
-    with loop.connect(node.port) as socket:
-        stream = Stream(socket, "Watch", {"create_request": {"key": b"k", "start_revision": 1}})
+    node.restart(FakeService(restored(other.machine), cluster_id="cluster", archive_path=tmp_path / "own"))
+    node.store.history.compact(node.store.revision)
+    yield node
+    node.close()
+
+
+@pytest.mark.parametrize("first", [1, 2])
+def test_a_watch_waits_for_history_that_is_being_fetched(
+    loop: MemoryLoop, newcomer: RestNode, other: Archived, first: int
+) -> None:
+    with loop.connect(newcomer.port) as socket:
+        stream = Stream(
+            socket, "Watch", {"create_request": {"key": b"k", "start_revision": first, "prev_kv": True}}
+        )
         assert stream.next().created
         loop.skip(10)
-        backfill = loop.call(fetching, node.service, other)
-        assert stream.next().events[0].kv.value == b"old"
+        backfill = loop.call(fetching, newcomer.service, other)
+        values = [(each.prev_kv.value, each.kv.value) for each in stream.next().events]
     loop.call(backfill.cancel)
-    node.close()
-    other.file.close()
+    assert values == [(b"", b"old"), (b"old", b"new")][first - 1 :]
+
+
+@pytest.mark.parametrize("has_begun", [False, True])
+def test_a_watch_of_rest_names_history_that_is_being_fetched(
+    newcomer: RestNode, monkeypatch: pytest.MonkeyPatch, has_begun: bool
+) -> None:
+    """After ``compacted``, its client wouldn't try another node."""
+    if has_begun:
+        monkeypatch.setattr(NodeDatabase, "require_history", AsyncMock())
+    with streamed(newcomer, "/v1/watch?key=k&from=1") as reply:
+        body = reply.read()
+    assert reply.status == (200 if has_begun else 504)
+    assert (b"still fetching" in body, b"compacted" in body) == (True, False)
+
+
+def test_progress_is_only_reported_once_the_node_has_reached_all_watches(node: RestNode, call: Call) -> None:
+    seen = put(node) + 1
+    stream = call("Watch", {"create_request": {"key": b"k", "start_revision": seen + 1}})
+    stream.send({"progress_request": {}})
+    stream.send({"create_request": {"key": b"other"}})
+    assert (stream.next().created, stream.next().created) == (True, True)
+    put(node)
+    stream.send({"progress_request": {}})
+    progress = stream.next()
+    assert (progress.watch_id, progress.header.revision) == (-1, seen)
 
 
 @pytest.fixture

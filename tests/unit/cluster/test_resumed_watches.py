@@ -1,0 +1,130 @@
+"""A watch that is resumed at a member with a fault gets the same events as at the leader."""
+
+from __future__ import annotations
+
+import json
+import signal
+from collections.abc import Iterator
+from contextlib import AsyncExitStack, ExitStack
+from itertools import product
+from pathlib import Path
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from google.protobuf.json_format import MessageToDict
+
+from raftkv.archive import backfill
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.snapshots import OFTEN
+from tests.support.etcd.servers import Server, encoded
+from tests.support.etcd.stream import Stream
+from tests.support.virtual_time import MemoryLoop
+
+KEYS = {"key": b"w/", "range_end": b"w0"}
+OPTIONS: list[dict[str, Any]] = [{}, {"prev_kv": True}, {"prev_kv": True, "filters": [0]}, {"filters": [1]}]
+
+
+@pytest.fixture
+def cluster(loop: MemoryLoop, tmp_path: Path) -> Iterator[Cluster]:
+    """Its members keep little history in memory and in their logs."""
+    stack = AsyncExitStack()
+    options = (*OFTEN, "--history-changes", "1")
+    yield loop.run(stack.enter_async_context(running(tmp_path, options=options)))
+    loop.run(stack.aclose())
+
+
+def change_keys(server: Server) -> int:
+    """Writes four revisions, and returns the last one, which has an event for each filter."""
+    for key in (b"w/b", b"w/a", b"w/a"):
+        server.call("kv/put", key=key, value=key)
+    both = [{"request_delete_range": {"key": b"w/b"}}, {"request_put": {"key": b"w/a", "value": b"txn"}}]
+    return int(server.call("kv/txn", success=both)["header"]["revision"])
+
+
+def push_out_of_memory(loop: MemoryLoop, server: Server) -> None:
+    for _ in range(10):
+        server.call("kv/put", key=b"filler", value=bytes(90_000))
+        loop.skip(0.5)
+
+
+def watch(loop: MemoryLoop, stack: ExitStack, node: Node, request: dict[str, Any], api: str) -> Iterator[Any]:
+    """Creates a watch, and asks for its progress. Returns the further messages, as JSON."""
+    requests = {"create_request": KEYS | request | {"progress_notify": True}}, {"progress_request": {}}
+    if api == "grpc":
+        stream = Stream(stack.enter_context(loop.connect(node.port)), "Watch", requests[0])
+        stream.send(requests[1])
+        messages = (MessageToDict(each, preserving_proto_field_name=True) for each in iter(stream.next, None))
+    else:
+        body = b"\n".join(map(encoded, requests)).decode()
+        response = stack.enter_context(Server(node.port, loop=loop).open("watch", body))
+        messages = (json.loads(line)["result"] for line in response)
+    assert next(messages)["created"]
+    return messages
+
+
+def events_of(messages: Iterator[Any], first: int, last: int) -> list[Any]:
+    """Reads up to the revision ``last``. Each header must be a correct point to resume after."""
+    events, position = [], first - 1
+    while position < last:
+        message = next(messages)
+        assert "canceled" not in message
+        revision = int(message["header"]["revision"])
+        assert revision >= position
+        for event in message.get("events", ()):
+            assert position < int(event["kv"]["mod_revision"]) <= revision
+            events.append(event)
+        position = revision
+    return events
+
+
+@pytest.mark.parametrize("fault", ["lags", "needs a snapshot", "got a snapshot", "restarted"])
+def test_all_members_send_the_same_events(
+    loop: MemoryLoop, cluster: Cluster, monkeypatch: pytest.MonkeyPatch, fault: str
+) -> None:
+    leader = loop.run(cluster.leader())
+    member, server = cluster.others(leader)[0], Server(leader.port, loop=loop)
+    compacted = change_keys(server)
+    server.call("kv/compaction", revision=compacted)
+    loop.run(cluster.caught_up(member))
+    if fault != "restarted":
+        # The others close their connections to a member that is silent for so long.
+        member.signal(signal.SIGSTOP)
+        loop.skip(20)
+    old = change_keys(server)
+    if fault != "lags":
+        push_out_of_memory(loop, server)
+    recent = change_keys(server)
+    loop.skip(2)
+    firsts = compacted + 1, old, recent, recent + 1
+    cases = [
+        (options | {"start_revision": first}, api)
+        for first, options, api in product(firsts, OPTIONS, ("grpc", "gateway"))
+    ]
+
+    with ExitStack() as stack:
+        with monkeypatch.context() as patch:
+            # Until the watches exist, the member gets neither history nor entries.
+            patch.setattr(backfill._Review, "run", AsyncMock(return_value=True))
+            if fault in ("got a snapshot", "restarted"):
+                member.kill()
+                member.start()
+                loop.run(cluster.caught_up(member))
+            for node in cluster.others(member):
+                node.kill()
+            member.signal(signal.SIGCONT)
+            resumed = [watch(loop, stack, member, *case) for case in cases]
+
+            # This is long enough for a regular progress notification.
+            loop.skip(16)
+            for node in cluster.others(member):
+                node.start()
+            loop.run(cluster.caught_up(member))
+        assert bool(member.events("Snapshot installed")) == ("snapshot" in fault)
+        last = change_keys(server)
+        for messages, (request, api) in zip(resumed, cases, strict=True):
+            span = request["start_revision"], last
+            events = events_of(messages, *span)
+            assert events
+            for node in cluster.others(member):
+                assert events == events_of(watch(loop, stack, node, request, api), *span), (request, api)
