@@ -96,7 +96,7 @@ def test_all_members_send_the_same_events(
         push_out_of_memory(loop, server)
     recent = change_keys(server)
     loop.skip(2)
-    firsts = compacted + 1, old, recent, recent + 1
+    firsts = compacted, compacted + 1, old, recent, recent + 1
     cases = [
         (options | {"start_revision": first}, api)
         for first, options, api in product(firsts, OPTIONS, ("grpc", "gateway"))
