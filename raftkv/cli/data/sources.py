@@ -173,6 +173,11 @@ def _settings(mapping: Any, above: str = "") -> Iterator[tuple[bytes, Setting]]:
             raise ValueError(
                 f"the name {part!r} in {above} has a slash: write that mapping as JSON in quotes"
             )
+        if isinstance(value, _Number) and isinstance(value.value, int) and int(str(value)) != value.value:
+            raise ValueError(
+                f"{name!r} is an octal number of YAML 1.1, but programs would read it as a decimal one: "
+                "write it in decimal, or put it in quotes"
+            )
         if isinstance(value, dict):
             yield from list(_settings(value, f"{name}/")) or [(name.encode(), _value({}))]
         else:

@@ -4,6 +4,7 @@ import json
 import tomllib
 from dataclasses import dataclass
 from datetime import UTC, timedelta
+from decimal import Decimal
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Annotated, Any, Literal
@@ -128,6 +129,9 @@ def test_a_file_means_the_same_after_any_other(old: Any, new: Any, prunes: bool,
     ("kind", "written", "expected"),
     [
         (timedelta, "30", timedelta(seconds=30)),
+        (Decimal | None, "1.000000000000000001", Decimal("1.000000000000000001")),
+        (dict[str, Decimal], "{a: 1.000000000000000001}", {"a": Decimal("1.000000000000000001")}),
+        (Decimal | float, "0.1", 0.1),
         (Literal[1, 2], "2", 2),
         (Literal["1", "2"], "2", "2"),
         (str | None, "3.10", "3.10"),
@@ -167,6 +171,14 @@ def test_unusual_spellings_keep_their_meaning(suffix: str, text: str) -> None:
     keys = synced(text, {}, suffix=suffix)
     assert load(model, keys).model_dump() == parsed
     assert synced(exported(keys), {}) == keys
+
+
+def test_an_octal_number_that_would_be_read_as_decimal_is_refused() -> None:
+    header = "%YAML 1.1\n---\n"
+    with pytest.raises(Failure, match="'log/mode' is an octal number"):
+        synced(header + "log: {mode: 0755}", {})
+    keys = synced(header + "{a: 07, b: [0755], c: '0755', d: 0x10}", {})
+    assert load(Anything, keys).model_dump() == {"a": 7, "b": [0o755], "c": "0755", "d": 16}
 
 
 def test_keys_cannot_set_the_options_of_the_settings(tmp_path: Path) -> None:
