@@ -50,7 +50,8 @@ def push_out_of_memory(loop: MemoryLoop, server: Server) -> None:
 
 def watch(loop: MemoryLoop, stack: ExitStack, node: Node, request: dict[str, Any], api: str) -> Iterator[Any]:
     """Creates a watch, and asks for its progress. Returns the further messages, as JSON."""
-    requests = {"create_request": KEYS | request | {"progress_notify": True}}, {"progress_request": {}}
+    create = KEYS | request | {"progress_notify": True}
+    requests: list[dict[str, Any]] = [{"create_request": create}, {"progress_request": {}}]
     if api == "grpc":
         stream = Stream(stack.enter_context(loop.connect(node.port)), "Watch", requests[0])
         stream.send(requests[1])
