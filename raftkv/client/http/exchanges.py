@@ -137,13 +137,13 @@ class Exchanges:
     ) -> T:
         """Sends a request, and returns the result of ``take`` for its response, all within ``limit_s``."""
         _check_headers(request.headers)
+        endpoint, prefix = split_endpoint(endpoint)
+        place = nullcontext() if self._limits is None else self._limits.request(request, endpoint)
         if not is_stable(request.path):
             request = request._replace(path=named_target(request.path))
-        endpoint, prefix = split_endpoint(endpoint)
         if prefix:
             request = request._replace(path=prefix + request.path)
         self._check_open()
-        place = nullcontext() if self._limits is None else self._limits.request(request, endpoint)
         runtime, progress, timer = self._runtime, SendProgress(), None
 
         def check_connection() -> None:

@@ -3,6 +3,7 @@
 Rules:
 
 - Each endpoint has its own limits, so a node that hangs doesn't hold up the requests to other nodes.
+- So has each group of nodes at an endpoint, because a node forwards the requests for a group that is down.
 - Each kind of request has its own limit, so no request waits behind those of another kind.
 - A stream or download only counts until its response begins. Then it keeps its connection.
 - Of the calls that wait for a lock or a change, the oldest ones wait at a node. The others ask now and then.
@@ -19,13 +20,19 @@ from raftkv.client.forks import notify_after_fork
 from raftkv.client.requests import Request
 from raftkv.client.runtime.interface import Runtime
 
-Kind = Literal["ordinary", "urgent", "poll", "slow"]
+Kind = Literal["ordinary", "urgent", "release", "poll", "slow"]
 
 # This many calls of a client may wait at a node.
 MAX_LONG_POLLS = 64
 
 # These limits are for each endpoint. Long polls leave room for the calls that only ask.
-MAX_REQUESTS: dict[Kind, int] = {"ordinary": 32, "urgent": 8, "poll": MAX_LONG_POLLS + 8, "slow": 16}
+MAX_REQUESTS: dict[Kind, int] = {
+    "ordinary": 32,
+    "urgent": 8,
+    "release": 32,
+    "poll": MAX_LONG_POLLS + 8,
+    "slow": 16,
+}
 
 # A blocking client needs threads to hedge. This limit of calls is for each group of nodes, and each kind.
 MAX_HEDGED_CALLS = 16
@@ -38,6 +45,8 @@ _MAX_POLLS_PER_S = 200
 def kind_of(request: Request) -> Kind:
     if request.is_urgent:
         return "urgent"
+    if request.is_release:
+        return "release"
     names = dict(request.query)
     if "wait" in names:
         return "poll"
@@ -120,8 +129,9 @@ class Poll(Place):
 class Limits:
     """The limits of one client. Each method returns a place that has yet to be entered."""
 
-    def __init__(self, runtime: Runtime) -> None:
+    def __init__(self, runtime: Runtime, group_of: Callable[[Request], str]) -> None:
         self._runtime = runtime
+        self._group_of = group_of
         self._limits: dict[Hashable, Limit] = {}
         notify_after_fork(self)
 
@@ -130,11 +140,11 @@ class Limits:
 
     def request(self, request: Request, endpoint: str) -> Place:
         kind = kind_of(request)
-        return Place(self._limit((endpoint, kind), MAX_REQUESTS[kind]))
+        return Place(self._limit((endpoint, self._group_of(request), kind), MAX_REQUESTS[kind]))
 
-    def hedge(self, request: Request, group: Hashable) -> Place:
+    def hedge(self, request: Request) -> Place:
         # A call that outlasts outages may keep its threads for hours.
-        name = "hedges", group, kind_of(request), request.wait_s > 0
+        name = "hedges", self._group_of(request), kind_of(request), request.wait_s > 0
         return Place(self._limit(name, MAX_HEDGED_CALLS))
 
     def poll(self) -> Poll:

@@ -74,7 +74,7 @@ class Sender:
         self.cluster = KnownCluster()
         self.availability = Availability()
         self.discovery = EndpointDiscovery(runtime, endpoints, self.exchange, is_on=learn)
-        self.limits = Limits(runtime)
+        self.limits = Limits(runtime, self.discovery.group_of)
         context = Tls(tls).context
         self.sockets = SocketCalls(runtime, transport, context, is_on=websocket)
         self._exchanges = Exchanges(runtime, transport, context, only_nodes=True, limits=self.limits)

@@ -18,6 +18,7 @@ from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.calls.queues import QueueCalls
 from raftkv.client.forks import SNAPSHOT_S
 from raftkv.client.recipes.permissions import needing
+from raftkv.client.requests import Request, query_of
 from raftkv.client.runtime.interface import Pause, Runtime, Signal, Task
 from raftkv.errors import JobLost, RaftkvError
 
@@ -137,7 +138,8 @@ class WorkerLease:
     async def _check(self, *, is_patient: bool) -> None:
         """With ``is_patient``, a delivery that may be on its way is left to the next check."""
         timeout_s = min(self._calls.caller.timeout_s, inf if is_patient else self.kept.ttl_s)
-        found = await self._calls.look("/jobs", timeout_s, lease=self.kept.id)
+        request = Request("GET", "/jobs", query_of(lease=self.kept.id), is_frequent=True, is_release=True)
+        found = await self._calls.send(request, timeout_s)
         receipts = [each["receipt"] for each in found["jobs"]]
         earlier, self._unknown = self._unknown, {each for each in receipts if each not in self._is_held}
         for receipt in receipts:
@@ -146,7 +148,7 @@ class WorkerLease:
                 continue
             with suppress(JobLost):
                 release = {"receipt": receipt, "crashed": receipt in self._crashed}
-                await self._calls.post("/release", release, timeout=timeout_s)
+                await self._calls.end_delivery("/release", release, timeout=timeout_s)
                 self._is_retired = True
 
 

@@ -767,3 +767,52 @@ def test_hundreds_of_leases_are_renewed_by_a_few_threads(url: str, patches: bool
             assert 0 < threads < 100, threads
         """
     run(url, program, beginning="")
+
+
+def test_a_child_does_not_wait_for_the_calls_of_its_parent(url: str) -> None:
+    run(
+        url,
+        """
+        from raftkv.client.http import admission, caller
+
+        admission.MIN_CALLS = 1
+        admitted, forked, reply_to = threading.Event(), threading.Event(), caller.reply_to
+
+        def held(*arguments):
+            caller.reply_to = reply_to
+            admitted.set()
+            forked.wait()
+            return reply_to(*arguments)
+
+        caller.reply_to = held
+        client = raftkv.Client(url, learn=False)
+        thread = threading.Thread(target=client.get, args=["absent"])
+        thread.start()
+        admitted.wait()
+        said = in_child(lambda: client.get("absent"))
+        forked.set()
+        thread.join()
+        assert said == "None", said
+        """,
+    )
+
+
+@pytest.mark.parametrize(
+    "patch", ["", "from gevent import monkey; monkey.patch_all()"], ids=["threads", "gevent"]
+)
+def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: str) -> None:
+    run(
+        url,
+        """
+        from concurrent.futures import ThreadPoolExecutor
+        from raftkv.client.http import admission
+
+        admission.MIN_CALLS = admission.MAX_CALLS = 2
+        with raftkv.Client(url, learn=False) as client, ThreadPoolExecutor(20) as pool:
+            heard = []
+            client.add_listener(lambda state: heard.append(client.get("absent")))
+            assert list(pool.map(client.get, ["absent"] * 100)) == [None] * 100
+            assert heard == [None]
+        """,
+        patch + BEGINNING,
+    )

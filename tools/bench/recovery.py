@@ -1,0 +1,175 @@
+"""Measure whether clients recover from the backlog that a short outage leaves.
+
+Calls arrive at half of the measured capacity, whether or not earlier ones have ended, and all nodes pause.
+From 20 s after the pause, no new call may fail, and latency must be normal. Each client must keep its lock.
+A call's latency counts from the time at which it was due.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import signal
+import statistics
+import time
+from collections import defaultdict
+from collections.abc import Sequence
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from contextlib import suppress
+from multiprocessing import get_context
+from typing import NamedTuple
+
+from raftkv import AsyncClient, Client, LeaseLost, RaftkvError
+from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
+from tools.bench.workloads.client_program import in_tasks, in_threads
+
+PROCESSES = {"tasks": 1, "threads": 1, "processes": 16}
+CAPACITY_S, BEFORE_S, PAUSE_S, RECOVERY_S, AFTER_S = 3, 4, 8, 20, 4
+RUN_S = BEFORE_S + PAUSE_S + RECOVERY_S + AFTER_S
+LOCK_TTL_S = 30
+
+# All processes together measure the capacity with this many tasks.
+CAPACITY_TASKS = 256
+
+# Further calls wait for a thread, as in a web server.
+MAX_THREADS = 2000
+
+# The median latency of a second is normal up to this multiple of that before the pause, or up to this time.
+NORMAL_FACTOR, NORMAL_S = 3, 0.05
+
+
+class Call(NamedTuple):
+    due_s: float
+    latency_s: float
+    has_failed: bool
+
+
+class Load:
+    """The calls of one client, and their results. ``begins_at`` is a time of the monotonic clock."""
+
+    def __init__(self, urls: Sequence[str], per_second: float, begins_at: float) -> None:
+        self.calls: list[Call] = []
+        self.has_kept_lock = False
+        self._urls = urls
+        self._begins_at = begins_at
+        self._due = [begins_at + number / per_second for number in range(int(per_second * RUN_S))]
+
+    def run(self, mode: str) -> Load:
+        with suppress(LeaseLost):
+            if mode == "threads":
+                self._with_threads()
+            else:
+                asyncio.run(self._with_tasks())
+        return self
+
+    def _record(self, due_at: float, *, has_failed: bool) -> None:
+        self.calls.append(Call(due_at - self._begins_at, time.monotonic() - due_at, has_failed))
+
+    def _with_threads(self) -> None:
+        def call(due_at: float) -> None:
+            result = None
+            with suppress(RaftkvError):
+                result = client.increment("n")
+            self._record(due_at, has_failed=result is None)
+
+        with Client(self._urls) as client, client.lock(str(os.getpid()), ttl=LOCK_TTL_S) as lock:
+            with ThreadPoolExecutor(MAX_THREADS) as pool:
+                for due_at in self._due:
+                    if (early_s := due_at - time.monotonic()) > 0:
+                        time.sleep(early_s)
+                    pool.submit(call, due_at)
+            self.has_kept_lock = not lock.lost
+
+    async def _with_tasks(self) -> None:
+        async def call(due_at: float) -> None:
+            result = None
+            with suppress(RaftkvError):
+                result = await client.increment("n")
+            self._record(due_at, has_failed=result is None)
+
+        async with AsyncClient(self._urls) as client, client.lock(str(os.getpid()), ttl=LOCK_TTL_S) as lock:
+            async with asyncio.TaskGroup() as tasks:
+                for due_at in self._due:
+                    if (early_s := due_at - time.monotonic()) > 0:
+                        await asyncio.sleep(early_s)
+                    tasks.create_task(call(due_at))
+            self.has_kept_lock = not lock.lost
+
+
+def capacity(urls: Sequence[str], mode: str) -> float:
+    """Returns the calls per second of one client whose callers wait for their results."""
+
+    async def with_tasks() -> float:
+        async with AsyncClient(urls) as client:
+            return await in_tasks(
+                lambda: client.increment("n"), CAPACITY_TASKS // PROCESSES[mode], CAPACITY_S
+            )
+
+    if mode != "threads":
+        return asyncio.run(with_tasks())
+    with Client(urls) as client:
+        return in_threads(lambda: client.increment("n"), "threads", CAPACITY_S)
+
+
+async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
+    loop, count = asyncio.get_running_loop(), PROCESSES[mode]
+    async with running_cluster(options.directory) as cluster:
+        urls = [node.url for node in cluster.nodes]
+        with ProcessPoolExecutor(count, get_context("spawn")) as pool:
+            # The first round only starts the processes.
+            for _ in range(2):
+                rates = await asyncio.gather(
+                    *(loop.run_in_executor(pool, capacity, urls, mode) for _ in range(count))
+                )
+            say(f"{mode}: the capacity is {sum(rates):,.0f} calls/s")
+            begins_at = time.monotonic() + 1
+            load = Load(urls, statistics.mean(rates) / 2, begins_at)
+            loads = [loop.run_in_executor(pool, load.run, mode) for _ in range(count)]
+            await asyncio.sleep(begins_at + BEFORE_S - time.monotonic())
+            try:
+                for node in cluster.nodes:
+                    os.kill(node.pid, signal.SIGSTOP)
+                await asyncio.sleep(PAUSE_S)
+            finally:
+                for node in cluster.nodes:
+                    os.kill(node.pid, signal.SIGCONT)
+            return await asyncio.gather(*loads)
+
+
+def judge(mode: str, loads: Sequence[Load]) -> list[str]:
+    """Prints the results, and returns the violations."""
+    calls = [call for load in loads for call in load.calls]
+    latencies_s = defaultdict(list)
+    for call in calls:
+        latencies_s[int(call.due_s)].append(call.latency_s)
+    medians_s = [statistics.median(latencies_s[second]) for second in sorted(latencies_s)]
+    before_s, after_s = statistics.median(medians_s[:BEFORE_S]), statistics.median(medians_s[-AFTER_S:])
+    slow = [second for second, each in enumerate(medians_s) if each > max(NORMAL_S, NORMAL_FACTOR * before_s)]
+    failed = [int(call.due_s) for call in calls if call.has_failed]
+    recovery_s = max(0, max(slow + failed, default=0) + 1 - BEFORE_S - PAUSE_S)
+    say(
+        f"{mode}: {len(failed):,} of {len(calls):,} calls failed. New calls were slow or failed for"
+        f" {recovery_s} s after the pause. Median latency: {before_s * 1000:.1f} ms before,"
+        f" {after_s * 1000:.1f} ms at the end"
+    )
+    violations = []
+    if recovery_s > RECOVERY_S:
+        violations.append(f"{mode}: no recovery within {RECOVERY_S} s")
+    if lost := sum(not load.has_kept_lock for load in loads):
+        violations.append(f"{mode}: {lost} of {len(loads)} locks were lost")
+    return violations
+
+
+def main(arguments: Sequence[str] | None = None) -> int:
+    parser = make_parser("bench recovery", "Measure how clients recover after all nodes have paused.")
+    parser.add_argument("--only", choices=PROCESSES, help="run only this kind of callers")
+    options = parser.parse_args(arguments)
+    violations = []
+    for mode in [options.only] if options.only else PROCESSES:
+        violations += judge(mode, asyncio.run(measure(mode, options)))
+    return finish("recovery", violations)
+
+
+if __name__ == "__main__":
+    run_main(main)
