@@ -117,14 +117,18 @@ async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
     async with running_cluster(options.directory) as cluster:
         urls = [node.url for node in cluster.nodes]
         with ProcessPoolExecutor(count, get_context("spawn")) as pool:
-            # The first round only starts the processes.
-            for _ in range(2):
+            rounds = []
+            for _ in range(3):
                 rates = await asyncio.gather(
                     *(loop.run_in_executor(pool, capacity, urls, mode) for _ in range(count))
                 )
-            say(f"{mode}: the capacity is {sum(rates):,.0f} calls/s")
+                rounds.append(sum(rates))
+
+            # In the first round, the processes start at different times.
+            per_second = max(rounds[1:])
+            say(f"{mode}: the capacity is {per_second:,.0f} calls/s")
             begins_at = time.monotonic() + 1
-            load = Load(urls, statistics.mean(rates) / 2, begins_at)
+            load = Load(urls, per_second / count / 2, begins_at)
             loads = [loop.run_in_executor(pool, load.run, mode) for _ in range(count)]
             await asyncio.sleep(begins_at + BEFORE_S - time.monotonic())
             try:

@@ -357,6 +357,8 @@ async def test_a_socket_has_the_current_token(account: Account) -> None:
 async def test_renewals_and_waits_do_not_queue_behind_a_full_socket(
     node: RestNode, relay: Relay, client: AsyncClient
 ) -> None:
+    # This burst lets the client's limit of calls grow to that of the socket.
+    await asyncio.gather(*(client.get("k") for _ in range(600)))
     lease, released = await client.grant(10), hold_writes(node)
     writes = asyncio.gather(*(client.increment("slow") for _ in range(1000)))
     await advance(10)
