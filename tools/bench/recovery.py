@@ -48,7 +48,7 @@ class Call(NamedTuple):
 class Load:
     """The calls of one client, and their results. ``begins_at`` is a time of the monotonic clock."""
 
-    def __init__(self, urls: Sequence[str], per_second: float, begins_at: float) -> None:
+    def __init__(self, urls: list[str], per_second: float, begins_at: float) -> None:
         self.calls: list[Call] = []
         self.has_kept_lock = False
         self._urls = urls
@@ -97,7 +97,7 @@ class Load:
             self.has_kept_lock = not lock.lost
 
 
-def capacity(urls: Sequence[str], mode: str) -> float:
+def capacity(urls: list[str], mode: str) -> float:
     """Returns the calls per second of one client whose callers wait for their results."""
 
     async def with_tasks() -> float:

@@ -810,7 +810,7 @@ def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: s
         admission.MIN_CALLS = admission.MAX_CALLS = 2
         with raftkv.Client(url, learn=False) as client, ThreadPoolExecutor(20) as pool:
             heard = []
-            client.add_listener(lambda state: heard.append(client.get("absent")))
+            client.on_state_change(lambda state: heard.append(client.get("absent")))
             assert list(pool.map(client.get, ["absent"] * 100)) == [None] * 100
             assert heard == [None]
         """,
