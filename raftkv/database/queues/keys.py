@@ -17,7 +17,8 @@ tells how many jobs run.
 
 The times before September 2020 are divided into a *band* for each priority other than 0. When a job with a
 priority is due, its DUE is the start of its band plus the time in ms. So the order of the keys is the order
-of priorities, except that priority 0 comes last.
+of priorities, except that priority 0 comes last. A band has only one DUE for each ms, so quick puts run ahead
+of the clock. A job therefore always gets a DUE after the last one in its band.
 """
 
 from __future__ import annotations
@@ -82,6 +83,11 @@ class JobKey(NamedTuple):
 def in_band(priority: int, due_ms: int) -> int:
     """Returns the DUE of a job that is due since ``due_ms``, and has a priority other than 0."""
     return (MAX_PRIORITY - priority - (priority < 0)) * _BAND + due_ms
+
+
+def band_of(priority: int) -> range:
+    """Returns all DUEs of a priority other than 0."""
+    return range(in_band(priority, 0), in_band(priority, _BAND))
 
 
 class QueueKeys:

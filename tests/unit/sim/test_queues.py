@@ -9,9 +9,15 @@ import pytest
 
 from tests.support.scale import scaled
 from tools.shared_client.queue_run import PROBES, play
+from tools.shared_client.queue_stream import stream_jobs
 
 # The tests of the mutants play the earlier seeds. Four seeds in a row have each kind of store.
 FIRST_SEED = 3
+
+
+@pytest.mark.parametrize("seed", range(2))
+def test_a_stream_of_jobs_shares_entries_and_keeps_its_order(seed: int) -> None:
+    assert stream_jobs(seed).failure is None
 
 
 @pytest.mark.deep

@@ -1,0 +1,50 @@
+"""Keeps new jobs out of the last part of the quota.
+
+Otherwise a backlog would leave no room for settings and locks, which its own workers may need to shrink it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+
+from raftkv.base.text import size_text
+from raftkv.database.types import Quota
+from raftkv.errors import QuotaExceeded
+from raftkv.kv.store.store import Store
+
+_JOBS_SHARE = 0.95
+
+
+class JobAdmission:
+    """The room for the new jobs of one node. It can't count the puts in progress at other nodes."""
+
+    def __init__(self, store: Store, quota: Quota) -> None:
+        self._store, self._quota = store, quota
+        self._pending_bytes = 0
+
+    @property
+    def _used_bytes(self) -> int:
+        return self._store.size_bytes + self._quota.overhead_bytes
+
+    def admits(self, adds_bytes: int) -> bool:
+        return self._used_bytes + self._pending_bytes + adds_bytes <= _JOBS_SHARE * self._quota.limit_bytes
+
+    def refusal(self) -> QuotaExceeded:
+        """The error for a put that isn't admitted."""
+        quota = self._quota
+        return QuotaExceeded(
+            f"no job was added: the store holds {size_text(self._used_bytes)}, and new jobs fill it only to "
+            f"{_JOBS_SHARE:.0%} of its quota of {size_text(quota.limit_bytes)}. Let workers catch up, delete "
+            f"jobs or keys, or {quota.advice}",
+            extra={"size_bytes": self._used_bytes, "quota_bytes": quota.limit_bytes},
+        )
+
+    @contextmanager
+    def in_progress(self, adds_bytes: int) -> Iterator[None]:
+        """Within the block, ``adds_bytes`` count as stored."""
+        self._pending_bytes += adds_bytes
+        try:
+            yield
+        finally:
+            self._pending_bytes -= adds_bytes

@@ -1,0 +1,74 @@
+"""Runs one seed in which jobs are put in quick succession, through chosen nodes.
+
+The runs of ``queue_run.py`` put too few jobs to run ahead of the clock, and don't count entries of the log.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+
+from raftkv import AsyncQueue
+from raftkv.consensus.types import InvariantBroken
+from raftkv.kv.commands.operations import CLAIM
+from raftkv.kv.store.history import Change
+from raftkv.sim.history.plan import HistoryPlan
+from raftkv.sim.report import Report, report
+from tools.shared_client.store import ROOT_TOKEN, StoreRun
+from tools.shared_client.transport import SimClient
+
+_BURST_JOBS, _SINGLE_JOBS = 200, 8
+_IDLE_S, _PATIENCE_S = 0.3, 30.0
+
+# A much larger put would be applied in slices, which the checks of these runs don't support.
+_JOBS_PER_PUT = 20
+
+
+def stream_jobs(seed: int) -> Report:
+    """Runs one seed."""
+    return report(_StreamRun(seed))
+
+
+class _StreamRun(StoreRun):
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, HistoryPlan(archives=(0, 0, 0)))
+
+    async def story(self) -> None:
+        token, queues = ROOT_TOKEN if self.is_secured else "", list[AsyncQueue]()
+        async with AsyncExitStack() as stack:
+            for url in self.groups[0].urls:
+                client = SimClient(self.world.probes, [url], token=token, learn=False, timeout=_PATIENCE_S)
+                queues.append((await stack.enter_async_context(client)).queue("mail"))
+                await self._until_served(queues[-1].stats)
+            await self._check_entries(self.world.random.choice(queues))
+            await self._check_order(queues)
+
+    async def _check_entries(self, queue: AsyncQueue) -> None:
+        """Checks that most jobs for a waiting worker are claimed by the entry that adds them."""
+        adding, claiming = set[int](), set[int]()
+
+        def note_entry(changes: list[Change]) -> None:
+            entry = max(server._position for server in self.groups[0].servers.values())
+            keys = [key for _, key, _, row in changes if row is not None]
+            adding.update(entry for key in keys if b"/ids/" in key)
+            claiming.update(entry for key in keys if key.endswith(CLAIM))
+
+        self._observe(note_entry)
+        for _ in range(_SINGLE_JOBS):
+            taking = asyncio.create_task(queue.get())
+            await asyncio.sleep(_IDLE_S)
+            await queue.put("")
+            await (await taking).ack()
+        if (shared := len(adding & claiming)) <= _SINGLE_JOBS / 2:
+            raise InvariantBroken(f"only {shared} of {_SINGLE_JOBS} jobs share an entry with their claim")
+
+    async def _check_order(self, queues: list[AsyncQueue]) -> None:
+        """Checks that jobs keep their order after a burst, while the nodes take turns."""
+        priority = self.world.random.choice((-100, -1, 1, 100))
+        ids = [f"{number:03}" for number in reversed(range(_BURST_JOBS + 4 * _SINGLE_JOBS))]
+        for start in range(0, _BURST_JOBS, _JOBS_PER_PUT):
+            await queues[0].put_many(dict.fromkeys(ids[start : start + _JOBS_PER_PUT], ""), priority=priority)
+        for job_id in ids[_BURST_JOBS:]:
+            await self.world.random.choice(queues).put("", id=job_id, priority=priority)
+        if (listed := [job.id async for job in queues[0].jobs()]) != ids:
+            raise InvariantBroken(f"jobs that were put in descending order wait in the order {listed}")
