@@ -51,7 +51,7 @@ _BURSTS, _BURST_S, _PUTS = 8, 1.5, 6
 _WORKERS = {
     "w1": (("mail",), 1),
     "w2": (("images",), 2),
-    "w3": (tuple(QUEUES), 2),
+    "w3": (tuple(QUEUES), 3),
     "w4": (tuple(QUEUES), 0),
 }
 _LONGEST_PAUSE_MS = 4_000.0

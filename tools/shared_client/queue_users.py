@@ -211,11 +211,11 @@ class WorkerProcess:
                 self._world.after(0.0, partial(self.kill, f"is killed by the job {job.id}"))
                 await asyncio.Event().wait()
             await asyncio.sleep(self._random.choice(_WORK_S))
-            await self._end(taken, job, delivery)
         finally:
             if self._busy_slots == self._concurrency:
                 self._asked_s = self._model.now_s
             self._busy_slots -= 1
+        await self._end(taken, job, delivery)
 
     async def _end(self, taken: AsyncJob, job: Job, delivery: Delivery) -> None:
         draw = self._random.random()
@@ -238,8 +238,10 @@ class WorkerProcess:
         def is_applied() -> bool:
             return job.end == "acknowledged" and job.deliveries[-1] is delivery
 
+        # Django's tasks end in the second way, which may take the next job.
+        acknowledge = self._random.choice((taken.ack, taken._finish))
         try:
-            await taken.ack(Put(job.key("done"), str(delivery.token)))
+            await acknowledge(Put(job.key("done"), str(delivery.token)))
         except RaftkvError as error:
             self._world.probes["acknowledgement of a lost job refused"] += isinstance(error, JobLost)
             if error.outcome is Outcome.NOT_APPLIED:

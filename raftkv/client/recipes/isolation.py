@@ -7,10 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from raftkv.client.forks import notify_after_fork
-from raftkv.client.runtime.interface import Runtime, Signal, cut_short
+from raftkv.client.runtime.interface import Runtime, Signal, Timeout, cut_short
 
 T = TypeVar("T")
 
@@ -39,16 +40,24 @@ class WorkerLock:
     def is_shared(self) -> bool:
         return not self._upgrading
 
-    async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T | None:
-        """Acquires the lock once it is shared. Returns the result of ``wait``, or None at an upgrade."""
-        await self._changed.until(lambda: not self._upgrading)
-        self._holders.add(holder)
-        with suppress(TimeoutError):
-            async with self._runtime.timeout(None) as timeout:
-                with self._changed.calling(lambda: cut_short(timeout) if self._upgrading else None):
-                    if not self._upgrading:
-                        return await wait()
-        return None
+    async def acquire(self, holder: object, wait: Callable[[], Awaitable[T]]) -> T:
+        """Acquires the lock once it is shared, and returns the result of ``wait``.
+
+        An upgrade cancels ``wait``, which is called again when the lock is shared again.
+        """
+        while True:
+            await self._changed.until(lambda: not self._upgrading)
+            self._holders.add(holder)
+            with suppress(TimeoutError):
+                async with self._runtime.timeout(None) as timeout:
+                    with self._changed.calling(partial(self._interrupt_at_upgrade, timeout)):
+                        if not self._upgrading:
+                            return await wait()
+            self.release(holder)
+
+    def _interrupt_at_upgrade(self, timeout: Timeout) -> None:
+        if self._upgrading:
+            cut_short(timeout)
 
     async def upgrade(self, holder: object) -> bool:
         """Makes the lock exclusive, and waits until the other holders have released it.

@@ -29,11 +29,13 @@ from raftkv.client.errors import DuplicateJob, Unreachable
 from raftkv.client.http.caller import Caller
 from raftkv.client.operations import Compare, Operation, TxnParts
 from raftkv.client.recipes.base import prefix_of
+from raftkv.client.recipes.fetcher import Fetcher
 from raftkv.client.recipes.isolation import WorkerLock
 from raftkv.client.recipes.job import AsyncJob, JobSource, checked_delay_s, is_cancelled
 from raftkv.client.recipes.leader import check_function
 from raftkv.client.recipes.life_cycle import GRACE_S, LifeCycle, Stopped, seconds_of_limit
-from raftkv.client.recipes.worker import Function, Handler, Slot, Worker, open_slot
+from raftkv.client.recipes.slot import Slot, open_slot
+from raftkv.client.recipes.worker import Function, Handler, Worker
 from raftkv.client.recipes.worker_lease import WorkerLeases
 from raftkv.client.requests import Request, query_of
 from raftkv.errors import NoSuchJob, Outcome, RaftkvError
@@ -276,8 +278,7 @@ class AsyncQueue:
         within_s = None if wait_s is None or timeout_s is None else wait_s + timeout_s
         try:
             async with self._runtime.timeout(within_s):
-                with self._source.new_setbacks() as setbacks:
-                    return await self._source.take_through_errors(setbacks, until, waits_at_once=True)
+                return await self._source.take_through_errors(until)
         except TimeoutError:
             raise Unreachable(f"no node has answered within {within_s:g} s. No job was taken") from None
 
@@ -416,19 +417,20 @@ class AsyncQueue:
 
     async def _jobs(self, consumer: _Consumer) -> AsyncIterator[AsyncJob]:
         consumer.task = self._runtime.current()
-        async with open_slot([self._source], GRACE_S) as slot:
-            while True:
-                async with slot.next_job() as job:
-                    assert job is not None
-                    async with slot.activity.watching(job._take_away, self._time_limit_s):
-                        try:
-                            yield job
-                        except GeneratorExit:
-                            # After a mere "break", the program may still end the job itself.
-                            consumer.note_cancellation()
-                            if consumer.was_cancelled:
-                                await self._runtime.shield(_give_back(job, slot))
-                            raise
+        with Fetcher([self._source]) as fetcher:
+            async with open_slot(fetcher, GRACE_S) as slot:
+                while True:
+                    async with slot.next_job() as job:
+                        assert job is not None
+                        async with slot.activity.watching(job._take_away, self._time_limit_s):
+                            try:
+                                yield job
+                            except GeneratorExit:
+                                # After a mere "break", the program may still end the job itself.
+                                consumer.note_cancellation()
+                                if consumer.was_cancelled:
+                                    await self._runtime.shield(_give_back(job, slot))
+                                raise
 
     def _new_id(self, idempotency_key: str | None, position: int) -> str:
         return (self._calls.scoped(idempotency_key, "id", position) or secrets.token_hex(8))[:16]

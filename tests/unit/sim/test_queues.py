@@ -10,6 +10,7 @@ import pytest
 from tests.support.scale import scaled
 from tools.shared_client.queue_run import PROBES, play
 from tools.shared_client.queue_stream import stream_jobs
+from tools.shared_client.queue_turns import take_turns
 
 # The tests of the mutants play the earlier seeds. Four seeds in a row have each kind of store.
 FIRST_SEED = 3
@@ -30,3 +31,10 @@ def test_no_seed_fails_and_every_situation_occurs() -> None:
         done = play(FIRST_SEED + played)
         assert done.failure is None, f"seed {done.seed}: {done.failure}\n{done.trace}"
         probes.update(done.probes)
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", range(scaled(2)))
+def test_a_backlog_starves_no_other_queue(seed: int) -> None:
+    done = take_turns(seed)
+    assert done.failure is None, f"{done.failure}\n{done.trace}"

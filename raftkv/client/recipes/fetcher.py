@@ -1,0 +1,144 @@
+"""Waits for jobs and takes them, for all idle slots of a worker. So requests follow jobs, and not slots.
+
+Rules:
+
+- Each request for a job is made for one idle slot, in that slot's task. So no job waits in the process.
+- The queues are asked in turn.
+- A queue gets one request at a time. After several jobs in a row, it gets as many at once.
+- With one queue, the request for a job waits at the node. Several such requests could bring more jobs than
+  there are slots. So with several queues, a task *watches* each empty one, which isn't asked meanwhile.
+- A queue that fails is watched until it answers again, so it doesn't hold up the others.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Sequence
+from math import inf
+from typing import Self
+
+from raftkv.client.http.limits import Limit, Place
+from raftkv.client.recipes.job import AsyncJob, JobSource
+from raftkv.client.runtime.interface import Signal, Task
+from raftkv.errors import RaftkvError
+
+
+class Fetcher:
+    """Takes the jobs of ``sources`` within its ``with`` block. Threads share it without a lock."""
+
+    def __init__(self, sources: Sequence[JobSource], *, until_empty: bool = False) -> None:
+        self.sources = sources
+        self._until_empty = until_empty
+        runtime = sources[0].life.runtime
+        self._changed = Signal(runtime)
+        self._feeds = [_Feed(each, self._changed) for each in sources]
+
+        # The idle slots stand in this line. Only the first one is woken by changes, and chooses a queue.
+        self._line = Limit(runtime, 1)
+        self._order = deque(self._feeds)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        for feed in self._feeds:
+            feed.close()
+
+    async def fetch(self) -> AsyncJob | None:
+        """Waits for a job. With ``until_empty``, returns None if no queue has one.
+
+        Raises ``RaftkvError`` if the worker must end.
+        """
+        feeds = set(self._feeds)
+        waits_at_node = len(feeds) == 1 and not self._until_empty
+        while feeds:
+            feed = await self._reserve(feeds, request := object())
+            try:
+                if (job := await feed.take(waits=waits_at_node)) is not None:
+                    return job
+                if self._until_empty:
+                    feeds.remove(feed)
+                elif not waits_at_node:
+                    feed.watch()
+            except RaftkvError as error:
+                feed.watch(error)
+            finally:
+                feed.requests.remove(request)
+                self._changed.notify()
+        return None
+
+    async def _reserve(self, feeds: Collection[_Feed], request: object) -> _Feed:
+        """Waits until one of ``feeds`` may be asked, and adds ``request`` to it."""
+        with Place(self._line) as place:
+            await place.wait()
+            while True:
+                for feed in self._order.copy():
+                    self._order.rotate(-1)
+                    if feed in feeds and feed.may_be_asked:
+                        feed.requests.add(request)
+                        return feed
+                await self._changed.until(lambda: any(each.may_be_asked for each in feeds))
+
+
+class _Feed:
+    """What a worker knows about one of its queues."""
+
+    def __init__(self, source: JobSource, changed: Signal) -> None:
+        self.requests: set[object] = set()
+        self._source, self._changed = source, changed
+        self._runtime = source.life.runtime
+        self._setbacks = source.new_setbacks()
+        self._jobs_in_a_row = 0
+
+        # Two threads may each start a watcher at the same moment, which only costs a request.
+        self._watchers: list[Task[None]] = []
+        self._fatal_error: Exception | None = None
+
+    @property
+    def may_be_asked(self) -> bool:
+        """Whether there is room for another request. Raises the error that has ended a watcher."""
+        if self._fatal_error is not None:
+            raise self._fatal_error
+        return not self._watchers and len(self.requests) < max(1, self._jobs_in_a_row)
+
+    async def take(self, *, waits: bool) -> AsyncJob | None:
+        job = None
+        try:
+            # A request that doesn't wait shows at once that the worker has started, or an error has passed.
+            job = await self._source.take(inf if waits and self._setbacks.is_well else -inf)
+        finally:
+            # Jobs that are taken together with one that runs alone must be given back.
+            self._jobs_in_a_row = 0 if job is None or job._runs_alone else self._jobs_in_a_row + 1
+        self._setbacks.succeeded()
+        return job
+
+    def watch(self, error: RaftkvError | None = None) -> None:
+        """Holds back requests until the queue has a job, or until it answers again after ``error``."""
+        if not self._watchers:
+            pause_s = None if error is None else self._setbacks.outlast(error)
+            self._watchers.append(task := self._runtime.spawn(self._watch(pause_s)))
+            task.add_done_callback(self._note_end)
+
+    def close(self) -> None:
+        for task in self._watchers.copy():
+            self._runtime.cancel(task)
+        self._setbacks.clear()
+
+    async def _watch(self, pause_s: float | None) -> None:
+        while True:
+            try:
+                if pause_s is None:
+                    await self._source.until_job()
+                else:
+                    await self._runtime.sleep(pause_s)
+                    await self._source.calls.look("", None)
+            except RaftkvError as error:
+                pause_s = self._setbacks.outlast(error)
+            else:
+                return
+
+    def _note_end(self, task: Task[None]) -> None:
+        if not task.cancelled() and isinstance(error := task.exception(), Exception):
+            self._fatal_error = error
+        self._watchers.remove(task)
+        self._changed.notify()

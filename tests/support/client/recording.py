@@ -1,0 +1,20 @@
+"""Records the calls of a client."""
+
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient
+from raftkv.client.requests import Request
+
+
+def record_calls(monkeypatch: pytest.MonkeyPatch, client: AsyncClient) -> list[str]:
+    """The last parts of the paths of the client's calls that begin from now on."""
+    call, names = client._caller.call, list[str]()
+
+    async def recorded(request: Request, *more: Any) -> Any:
+        names.append(request.path.rpartition("/")[2])
+        return await call(request, *more)
+
+    monkeypatch.setattr(client._caller, "call", recorded)
+    return names

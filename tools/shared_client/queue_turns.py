@@ -1,0 +1,68 @@
+"""Runs one seed in which a worker with a backlog in one queue gets a job in another.
+
+In every second seed, the two queues are in different groups. The backlogs of ``queue_run.py`` are too short
+to starve a queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import nullcontext
+from unittest.mock import patch
+
+from raftkv import AsyncJob
+from raftkv.client.recipes import life_cycle
+from raftkv.kv.store.ring import shard_of
+from raftkv.sim.history.plan import HistoryPlan
+from raftkv.sim.report import Report, report
+from tools.shared_client.queue_model import QueueModel
+from tools.shared_client.queue_users import Producer
+from tools.shared_client.store import PREFIX, StoreRun
+
+_BACKLOG, _WORK_S = 30, 0.3
+_PATIENCE_S = 30.0
+
+
+def take_turns(seed: int) -> Report:
+    """Runs one seed."""
+    # The worker must not handle the signals of the real process.
+    with patch.object(life_cycle, "stopping_on_sigterm", lambda *_: nullcontext()):
+        return report(_TurnsRun(seed))
+
+
+class _TurnsRun(StoreRun):
+    prefixes = (PREFIX, "queues/")
+
+    def __init__(self, seed: int) -> None:
+        super().__init__(seed, HistoryPlan(archives=(0,), joins=seed % 2 == 1))
+        self._queues = QueueModel(self.world)
+        self._observe(self._queues.note_changes)
+
+    async def story(self) -> None:
+        if self.plan.joins:
+            await self._separate_queues()
+        token = str((await self._until_served(self._create_token)).token) if self.is_secured else ""
+        async with self._connect(token) as client:
+            producer = Producer(client, self._queues, self.clusters)
+            backlog = [await producer.put_now("mail", _PATIENCE_S) for _ in range(_BACKLOG)]
+            functions = dict.fromkeys(("images", "mail"), self._work_on)
+            working = asyncio.create_task(client.work(functions, concurrency=2))
+            await asyncio.sleep(2 * _WORK_S)
+            single = await producer.put_now("images", _PATIENCE_S)
+            while not single.end:
+                single.require(not backlog[-1].deliveries, "starves behind the backlog of another queue")
+                await asyncio.sleep(_WORK_S)
+        await working
+
+    async def _separate_queues(self) -> None:
+        await self.operators.join()
+        home = self._group_of(b"{mail}")
+        mover = self.clusters.start_task(self._move_shards([b"{images}"], 2.0))
+        while home.serving[shard_of(b"{images}")]:  # noqa: ASYNC110 - the time is virtual
+            await asyncio.sleep(_WORK_S)
+        mover.cancel()
+
+    async def _work_on(self, taken: AsyncJob) -> None:
+        _, delivery = self._queues.note_arrival(taken, 0.0)
+        await asyncio.sleep(_WORK_S)
+        delivery.is_finished = True
