@@ -65,6 +65,6 @@ def _run(name: str, target: Any, run: raftkv.Run) -> None:
         if not hasattr(target, "enqueue"):
             target()
         elif hasattr(backend := target.get_backend(), "enqueue_once"):
-            backend.enqueue_once(target, f"{name} {run.due.timestamp()}")
+            backend.enqueue_once(target, name, run.due)
         else:
             target.enqueue()

@@ -32,7 +32,7 @@ def misbehave(how: str) -> object:
     client.increment("runs")
     if how == "exit":
         sys.exit(3)
-    return {"large": "x" * (1 << 20), "no JSON": {1}}[how]
+    return {"large": "x" * (1 << 20), "bulky": "x" * 100_000, "no JSON": {1}}[how]
 
 
 @task(takes_context=True)

@@ -34,6 +34,7 @@ from raftkv.contrib.django.tasks import GivenUp, TaskBackend
 from raftkv.launcher import free_ports
 from raftkv.testing import LocalCluster
 from tests.support.cli.local import running
+from tests.support.client.recording import record_calls
 from tests.support.django_site import PATIENT, managing, set_up, tasks_with
 from tests.support.waiting import block_until
 
@@ -171,11 +172,12 @@ def test_a_dead_letter_has_failed_until_it_is_retried(monkeypatch: pytest.Monkey
         work()
     assert (refreshed(result).status, result.attempts) == ("FAILED", 2)
     assert result.errors[0].exception_class is GivenUp
+    assert result.last_attempted_at == result.finished_at
     (letter,) = client.queue(QUEUE).dead_letters()
     client.queue(QUEUE).retry_dead_letter(letter.id)
     assert (refreshed(result).status, result.errors) == ("READY", [])
     work()
-    assert (refreshed(result).status, result.attempts) == ("SUCCESSFUL", 3)
+    assert (refreshed(result).status, result.attempts) == ("SUCCESSFUL", 1)
 
 
 def test_ctrl_c_gives_a_task_back(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -251,16 +253,86 @@ def test_a_result_expires() -> None:
 
 
 def test_a_revoked_lease_of_results_repeats_no_task() -> None:
+    tasks.echo.enqueue()
     result = run(tasks.revoke_leases)
     assert (result.status, result.attempts) == ("SUCCESSFUL", 1)
 
 
-def test_an_occasion_has_one_run() -> None:
-    for _ in range(2):
-        for occasion in ("monday", "monday", "tuesday"):
-            task_backends["default"].enqueue_once(tasks.count, occasion)
-        work()
+@pytest.mark.parametrize("has_results", [True, False])
+def test_an_occasion_has_one_run(has_results: bool) -> None:
+    with override_settings(TASKS=tasks_with(RESULTS=has_results)):
+        for day in (1, 1, 2, 1, 2):
+            task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, day, tzinfo=UTC))
+            work()
     assert counts("ticks/") == ["1", "1"]
+
+
+def test_a_scheduler_that_was_overtaken_adds_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    def enqueue() -> None:
+        task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, 1, tzinfo=UTC))
+
+    def overtake(_: object) -> None:
+        patch.undo()
+        enqueue()
+        work()
+
+    with monkeypatch.context() as patch:
+        patch.setattr(task_backends["default"], "validate_task", overtake)
+        enqueue()
+    work()
+    assert counts("ticks/") == ["1"]
+
+
+def test_a_task_of_a_backlog_takes_one_request(monkeypatch: pytest.MonkeyPatch) -> None:
+    results = [tasks.echo.enqueue() for _ in range(10)]
+    calls = record_calls(monkeypatch, current_client()._inner)
+    work("default", "--max-tasks", "10")
+    assert [calls.count(each) for each in ("txn", "take", "ack")] == [1, 1, 10]
+    assert not any(each.id.rpartition(".")[2] in call for each in results for call in calls)
+    assert {refreshed(each).status for each in results} == {"SUCCESSFUL"}
+
+
+def test_a_receiver_finds_the_result_and_holds_the_next_task_until_the_time_limit() -> None:
+    seen = []
+
+    def receiver(task_result: Any, **_: object) -> None:
+        block_until(lambda: not client.queue(QUEUE).stats().running, "the next task is given back")
+        seen.append((refreshed(task_result).status, task_result.attempts))
+
+    for _ in range(2):
+        tasks.echo.enqueue()
+    task_finished.connect(receiver)
+    try:
+        with override_settings(TASKS=tasks_with(TIME_LIMIT=2)):
+            work("default")
+    finally:
+        task_finished.disconnect(receiver)
+    assert seen == [("SUCCESSFUL", 1)] * 2
+
+
+def test_a_running_task_has_its_attempts_and_the_time_of_the_last() -> None:
+    result, queue = tasks.echo.enqueue(), client.queue(QUEUE, ttl="1h")
+    queue.get().retry(0)
+    with queue.get() as job:
+        assert (refreshed(result).status, result.attempts, result.errors) == ("RUNNING", 2, [])
+        assert result.last_attempted_at == max(result.enqueued_at, queue.job(job.id).started)
+
+
+def test_results_can_be_turned_off() -> None:
+    with override_settings(TASKS=tasks_with(RESULTS=False)):
+        result = tasks.count.enqueue()
+        work()
+        assert (counts("ticks/"), counts("django-tasks/"), counts("queues/")) == (["1"], [], [])
+        with pytest.raises(NotImplementedError, match="RESULTS"):
+            result.refresh()
+
+
+def test_a_task_whose_result_is_refused_runs_once(caplog: pytest.LogCaptureFixture) -> None:
+    with LocalCluster(1, options=["--quota-bytes", "50000"]) as cluster, using(cluster.endpoints):
+        tasks.misbehave.enqueue("bulky")
+        work()
+        assert (counts("runs"), counts("django-tasks/"), counts("queues/")) == (["1"], [], [])
+        assert "The status SUCCESSFUL of <job" in caplog.text
 
 
 def test_a_repeated_run_of_a_schedule_adds_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
