@@ -22,8 +22,8 @@ NAMED_FROM = ("", "raftkv", "tests/unit/scripts")  # pages name files relative t
 # Law 1. The core imports what holds data or computes on it; all else comes in as an argument.
 # fmt: off
 PURE_STANDARD_LIBRARY = frozenset({
-    "__future__", "abc", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools", "heapq",
-    "itertools", "math", "operator", "struct", "types", "typing",
+    "__future__", "abc", "array", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools",
+    "heapq", "itertools", "math", "operator", "struct", "types", "typing",
 })
 PURE_LIBRARIES = {"consensus": frozenset({"msgspec"}), "kv": frozenset({"msgpack", "msgspec", "zlib"})}
 # fmt: on
