@@ -378,3 +378,23 @@ def test_a_signal_handler_may_make_calls_and_ctrl_c_ends_a_wait(node: RestNode) 
         assert seen == ["2"] * 4
         """
     run(node, program)
+
+
+def test_each_call_of_a_full_lane_gets_a_socket(node: RestNode) -> None:
+    program = """
+        from raftkv.client.http.admission import MAX_CALLS
+        from raftkv.client.requests import Request
+
+        warm_up()
+        (known,) = client._caller.sockets._known.values()
+        busy = []
+        for _ in range(20 * MAX_CALLS):
+            if call := known.sockets.send(Request("GET", "/v1/kv/k"), "/v1/kv/k", {}):
+                busy.append(call)
+            if len(busy) == MAX_CALLS:
+                break
+            client.get("k")
+        assert len(busy) == MAX_CALLS, len(busy)
+        client.close()
+        """
+    run(node, program)

@@ -14,8 +14,8 @@ from weakref import WeakSet, finalize
 
 from raftkv.base.socket_messages import Call
 from raftkv.client.forks import notify_after_fork
+from raftkv.client.http.admission import MAX_CALLS
 from raftkv.client.http.connecting import CONNECT_S
-from raftkv.client.http.limits import MAX_REQUESTS
 from raftkv.client.http.sockets import Connection
 from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
 from raftkv.client.http.websocket.protocol import WebSocket
@@ -23,8 +23,9 @@ from raftkv.client.http.websocket.socket_calls import REFUSED_S, TICK_S, Handsha
 from raftkv.client.requests import Reply, Request
 from raftkv.client.runtime.threads import current_waiter
 
-# These limits are for each endpoint.
-MAX_SOCKETS = MAX_REQUESTS["ordinary"]
+# These limits are for each endpoint. Each call of a full lane needs a socket: REST takes several times the
+# CPU time, so the client would be slowest when it has a backlog.
+MAX_SOCKETS = MAX_CALLS
 _MAX_OPENING = 8
 
 # A server that keeps sending without being asked must not hold up a call.
