@@ -162,6 +162,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }} fail."
+      - alert: RaftkvScheduleLate
+        expr: max by (job, schedule) (raftkv_schedule_late_seconds and on (job, instance) raftkv_has_leader == 1) > 60
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: A run of the schedule {{ $labels.schedule }} has been due for {{ $value | humanizeDuration }}.
+      - alert: RaftkvScheduleFailed
+        expr: max by (job, schedule) (raftkv_schedule_failed and on (job, instance) raftkv_has_leader == 1) > 0
+        for: 30s
+        labels: {severity: warning}
+        annotations:
+          summary: The last run of the schedule {{ $labels.schedule }} failed or was interrupted.
       - alert: RaftkvQueueStuck
         expr: >-
           max by (job, queue) (

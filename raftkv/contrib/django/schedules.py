@@ -30,8 +30,9 @@ def _schedule(name: str, entry: dict[str, Any]) -> Callable[[], None]:
         raise ImproperlyConfigured(f"{where} needs the options CALL and CRON")
     if not isinstance(options["call"], str) or not isinstance(options["cron"], str):
         raise ImproperlyConfigured(f"CALL and CRON of {where} must be text, like 'app.f' and '0 3 * * *'")
+    path = options.pop("call")
     try:
-        target = import_string(options.pop("call"))
+        target = import_string(path)
     except ImportError as error:
         raise ImproperlyConfigured(f"The CALL of {where} can't be imported: {error}") from error
     is_function = callable(target) and not iscoroutinefunction(target)
@@ -43,7 +44,7 @@ def _schedule(name: str, entry: dict[str, Any]) -> Callable[[], None]:
         raftkv.check_schedule(**{option: value for option, value in options.items() if option != "retry"})
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"{where} is invalid: {error}") from error
-    return lambda: client.schedule(full_name(name), function=partial(_run, name, target), **options)
+    return lambda: client.schedule(full_name(name), function=partial(_run, name, path, target), **options)
 
 
 def _needs_arguments(target: Any) -> bool:
@@ -60,11 +61,11 @@ def _needs_arguments(target: Any) -> bool:
     return False
 
 
-def _run(name: str, target: Any, run: raftkv.Run) -> None:
+def _run(name: str, path: str, target: Any, run: raftkv.Run) -> None:
     with fresh_connections():
         if not hasattr(target, "enqueue"):
             target()
         elif hasattr(backend := target.get_backend(), "enqueue_once"):
-            backend.enqueue_once(target, name, run.due)
+            run.enqueued(path, backend.enqueue_once(target, name, run.due))
         else:
-            target.enqueue()
+            run.enqueued(path, str(getattr(target.enqueue(), "id", "")))

@@ -206,6 +206,7 @@ OF_ALL_SHARDS = [
     "/v1/elections",
     "/v1/services",
     "/v1/queues",
+    "/v1/schedules",
     "/v1/prometheus/services",
     "/v1/leases",
 ]
