@@ -336,15 +336,21 @@ def test_a_task_whose_result_is_refused_runs_once(caplog: pytest.LogCaptureFixtu
 
 
 def test_a_repeated_run_of_a_schedule_adds_no_task(monkeypatch: pytest.MonkeyPatch) -> None:
+    named = []
+
+    def enqueued(task: str, task_id: str) -> None:
+        named.append((task, tasks.count.get_result(task_id).status))
+
     def schedule(name: str, function: Any, *, retry: bool, **_: object) -> None:
         assert retry
         for day in (1, 1, 2):
-            function(SimpleNamespace(due=datetime(2030, 1, day, tzinfo=UTC)))
+            function(SimpleNamespace(due=datetime(2030, 1, day, tzinfo=UTC), enqueued=enqueued))
             work()
 
     monkeypatch.setattr(current_client(), "schedule", schedule)
     with override_settings(RAFTKV_SCHEDULES={"daily": {"CALL": COUNT, "CRON": "0 0 * * *"}}):
         schedules()["daily"]()
+    assert named == [(COUNT, "READY"), (COUNT, "SUCCESSFUL"), (COUNT, "READY")]
     assert counts("ticks/") == ["1", "1"]
 
 

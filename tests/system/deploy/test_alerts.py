@@ -20,8 +20,10 @@ from typing import NamedTuple
 
 import pytest
 
+from raftkv import AsyncClient
 from raftkv.launcher import free_ports
 from tests.support.api.accounts import ROOT_TOKEN
+from tests.support.api.schedules import schedule_keys
 from tests.support.cluster.access import TOKEN_VARIABLE, credentials
 from tests.support.cluster.disks import damage_log
 from tests.support.cluster.harness import Cluster, Node, running
@@ -571,4 +573,30 @@ async def test_a_backup_that_loses_objects_runs_out_of_space_lags_and_stops(tmp_
         await prometheus.scrape()
         prometheus.hold(minutes=61)
         prometheus.expect(warning={"RaftkvBackupLags": 1})
+    prometheus.check(tmp_path)
+
+
+async def test_late_and_failed_runs_raise_alerts_without_a_scheduler(tmp_path: Path) -> None:
+    async def fail(_: object) -> None:
+        scheduler.stop()
+        raise ConnectionError("the mail server is down")
+
+    async with running(tmp_path, 1) as cluster, AsyncClient(cluster.nodes[0].url, token=ROOT_TOKEN) as client:
+        prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
+
+        async def expect(warnings: dict[str, int], minutes: int) -> None:
+            await prometheus.scrape()
+            prometheus.hold(minutes=minutes)
+            prometheus.expect(warning=warnings)
+
+        async with AsyncClient(client.endpoints, token=ROOT_TOKEN) as scheduler:
+            await scheduler.schedule("mail", "* * * * * *", fail)
+        await expect({"RaftkvScheduleFailed": 1}, minutes=3)
+        await until_positive(cluster.nodes[0], 'raftkv_schedule_late_seconds{schedule="mail"}')
+        await client.delete_schedule("mail")
+        for key, value in schedule_keys("yearly", "succeeded").items():
+            await client.put(key, value)
+        await expect({"RaftkvScheduleLate": 1}, minutes=10)
+        await client.delete_schedule("yearly")
+        await expect({}, minutes=10)
     prometheus.check(tmp_path)

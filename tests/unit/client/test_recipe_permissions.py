@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Permission, PermissionDenied
+from tests.support.api.schedules import schedule_keys
 from tests.support.client.account import Account
 
 Recipe = Callable[[AsyncClient, AsyncClient], Awaitable[object]]
@@ -137,3 +138,16 @@ async def test_a_node_never_names_a_single_key_of_a_recipe(account: Account, key
         with pytest.raises(PermissionDenied) as denied:
             await user.put(key, "")
     assert denied.value.extra["permission"] == f"write:{named}"
+
+
+async def test_a_user_lists_and_deletes_only_its_own_schedules(account: Account) -> None:
+    for key, value in (schedule_keys("django.a") | schedule_keys("other", "failed")).items():
+        await account.admin.put(key, value)
+    permissions = ["read,write,watch:schedules/{django.*", "read:schedules/{other}/state"]
+    await account.admin.roles.set("shop", list(map(parsed, permissions)))
+    async with account.client() as user:
+        assert list(await user.schedules()) == ["django.a"]
+        assert await user.delete_schedule("django.a")
+        with pytest.raises(PermissionDenied):
+            await user.delete_schedule("other")
+    assert list(await account.admin.schedules()) == ["other"]

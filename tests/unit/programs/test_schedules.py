@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import time
 from datetime import datetime
 
 import pytest
 
-from raftkv import Run
+from raftkv import LockHeld, Run
 from raftkv.client.recipes.cron import Cron
 from raftkv.client.recipes.schedule import Missed
 from raftkv.testing import Sim, simulate
@@ -133,3 +134,60 @@ async def test_one_of_two_replicas_runs_each_instant(sim: Sim) -> None:
     due = await until_due(-5)
     one, other = await asyncio.gather(run_for(sim, 130), run_for(sim, 130))
     assert sorted(one + other) == [due, due + 120]
+
+
+@pytest.mark.parametrize("missed", ["once", "all", "skip"])
+@without_faults
+async def test_a_schedule_is_late_until_a_scheduler_returns(sim: Sim, missed: Missed) -> None:
+    async def listed() -> tuple[float, bool]:
+        found = (await sim.client().schedules())["report"]
+        return found.next_run.timestamp(), found.late
+
+    due = await until_due(-5)
+    await run_for(sim, 2)
+    assert await listed() == (due, False)
+    await asyncio.sleep(200)
+    assert await listed() == (due, True)
+    await run_for(sim, 5, missed=missed)
+    assert await listed() == (due + 240, False)
+
+
+@without_faults
+async def test_a_scheduler_of_0_2_0_causes_no_false_alert(sim: Sim) -> None:
+    """It advances ``last``, and keeps the fields that it doesn't know."""
+    client, key, due = sim.client(), "schedules/{report}/state", await until_due(-5)
+    await run_for(sim, 2)
+    await asyncio.sleep(90)
+    await client.put(key, json.dumps((await client.get(key)).json() | {"last": due}))
+    found = (await client.schedules())["report"]
+    assert (found.next_run, found.late) == (None, False)
+    assert await run_for(sim, 2) == []
+    assert (await client.schedules())["report"].next_run.timestamp() == due + 120
+
+
+@without_faults
+async def test_a_run_names_the_task_that_it_has_enqueued(sim: Sim) -> None:
+    async def enqueue(run: Run) -> None:
+        run.enqueued("shop.report", "7")
+        scheduler.stop()
+
+    scheduler, client = sim.client(), sim.client()
+    await scheduler.schedule("report", "* * * * * *", enqueue, retry=True)
+    (run,) = await client.schedule_runs("report")
+    assert (run.status, run.task, run.task_id) == ("enqueued", "shop.report", "7")
+    assert (await client.schedules())["report"].last_run == run
+
+    # A scheduler of 0.2.0 would repeat the run if any other status were stored.
+    assert [each.json()["status"] async for each in client.scan("schedules/{report}/runs/")] == ["succeeded"]
+
+
+@without_faults
+async def test_a_schedule_is_only_deleted_without_a_scheduler(sim: Sim) -> None:
+    await until_due(-5)
+    client, scheduler = sim.client(), asyncio.create_task(run_for(sim, 10))
+    await asyncio.sleep(7)
+    with pytest.raises(LockHeld, match="Stop its schedulers"):
+        await client.delete_schedule("report")
+    await scheduler
+    assert [await client.delete_schedule("report") for _ in range(2)] == [True, False]
+    assert (await client.schedules(), await client.schedule_runs("report")) == ({}, ())

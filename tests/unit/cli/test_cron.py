@@ -1,0 +1,36 @@
+"""``raftkv cron`` lists, shows and deletes schedules."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from tests.support.api.node import RestNode
+from tests.support.api.schedules import LONG_AGO, schedule_keys
+from tests.support.cli.run_commands import run
+
+
+def test_schedules_are_listed_until_they_are_deleted(node: RestNode) -> None:
+    for key, value in (schedule_keys("new") | schedule_keys("nightly", "succeeded")).items():
+        run(node, "put", key, json.dumps(json.loads(value) | {"task": "shop.report", "task_id": "default.1"}))
+    *_, new, nightly = run(node, "cron", "--list").stdout.splitlines()
+    assert "never" in new
+    assert "enqueued shop.report" in nightly
+    assert f"{LONG_AGO}, late, no scheduler" in nightly
+    assert {"enqueued", "shop.report", "default.1"} <= {
+        *run(node, "cron", "nightly", "--show").stdout.split()
+    }
+    for option in ("--show", "--delete"):
+        assert run(node, "cron", "new", option).exit_code == 0
+    for option in ("--show", "--delete"):
+        result = run(node, "cron", "new", option)
+        assert result.exit_code != 0
+        assert "no schedule 'new'" in result.stderr
+    (left,) = json.loads(run(node, "cron", "--list", "--output", "json").stdout)["schedules"]
+    assert (left["name"], left["last_run"]["task_id"]) == ("nightly", "default.1")
+
+
+@pytest.mark.parametrize("line", ["", "--delete", "a --list", "a --show --delete", "a @daily --delete"])
+def test_it_does_exactly_one_thing(node: RestNode, line: str) -> None:
+    assert run(node, "cron", *line.split()).exit_code == 2
