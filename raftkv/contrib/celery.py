@@ -3,7 +3,8 @@
 There is no leader. Each beat has the entries in its own configuration, and only their state is shared, under
 ``celery-beat/{NAME}/``. ``last/ENTRY`` has the time and the number of an entry's last run. The beat that
 advances it also writes the note ``unsent/ENTRY/NUMBER``, sends the task, and deletes the note. Any beat sends
-the task of a note that has stayed for too long.
+the task of a note that has stayed for too long. Runs that failed to be sent, or are overdue, become one: only
+the newest of their notes is kept.
 """
 
 from __future__ import annotations
@@ -13,9 +14,10 @@ import logging
 from collections import defaultdict
 from datetime import datetime, timedelta, timezone
 from hashlib import sha256
+from typing import Any
 from uuid import uuid4
 
-from celery.beat import ScheduleEntry, Scheduler, SchedulingError
+from celery.beat import ScheduleEntry, Scheduler
 from celery.schedules import schedule as interval
 
 import raftkv
@@ -23,8 +25,6 @@ import raftkv
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
-# While the broker is down, only so many runs of an entry pile up.
-_MAX_UNSENT_RUNS = 10
 # Celery names an entry after its arguments, which may be too long for a key.
 _MAX_NAME_BYTES = 200
 
@@ -43,6 +43,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
     max_interval = 5.0
 
     _own_client: raftkv.Client | None = None
+    _has_send_failed = False
 
     def setup_schedule(self) -> None:
         # NB: In the other order, the merge would remove Celery's own entries.
@@ -75,16 +76,22 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
                 notes[key.rpartition("/")[0]].append(item)
             for entry in list(self.schedule.values()):
                 unsent = notes[f"{self._prefix}unsent/{_name(entry)}"]
-                for note in unsent:
-                    self._take_over(entry, note)
-                if len(unsent) < _MAX_UNSENT_RUNS:
-                    waits_s.append(self._run_if_due(entry, items.get(f"{self._prefix}last/{_name(entry)}")))
+                self._take_over(entry, unsent)
+                last = items.get(f"{self._prefix}last/{_name(entry)}")
+                waits_s.append(self._run_if_due(entry, last, unsent))
         except raftkv.RaftkvError as error:
             logger.warning("Can't use raftkv, so due tasks wait until the next attempt: %s", error)
             return _RETRY_S
         return min(waits_s)
 
-    def _run_if_due(self, entry: ScheduleEntry, last: raftkv.Item | None) -> float:
+    def apply_async(self, *args: Any, **kwargs: Any) -> Any:
+        """Sends a task, and remembers a failure, which Celery's ``apply_entry`` only logs."""
+        self._has_send_failed = True
+        result = super().apply_async(*args, **kwargs)
+        self._has_send_failed = False
+        return result
+
+    def _run_if_due(self, entry: ScheduleEntry, last: raftkv.Item | None, unsent: list[raftkv.Item]) -> float:
         """Returns the seconds until the entry is to be checked again."""
         key = f"{self._prefix}last/{_name(entry)}"
         now = self._client.now()
@@ -100,8 +107,8 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             task_id = entry.options.get("task_id") or str(uuid4())
             txn = self._client.txn().when(raftkv.ModRevision(key) == last.mod_revision)
             txn.then(raftkv.Put(key, _last_run(now, count)), raftkv.Put(note_key, _note(now, task_id)))
-            if txn.commit().succeeded:
-                self._send(entry, note_key, task_id)
+            if txn.commit().succeeded and not self._send(entry, note_key, task_id):
+                self._drop(unsent)
         return float(self.max_interval if wait_s is None else wait_s)
 
     def _is_due_at(self, entry: ScheduleEntry, last: datetime, now: datetime) -> tuple[bool, float | None]:
@@ -123,33 +130,49 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             schedule.nowfun = own_nowfun
         return is_due, wait_s
 
-    def _take_over(self, entry: ScheduleEntry, note: raftkv.Item) -> None:
-        now = self._client.now()
-        age = now - datetime.fromisoformat(note.json()["at"])
-        if age.total_seconds() < self._takeover_s:
+    def _take_over(self, entry: ScheduleEntry, unsent: list[raftkv.Item]) -> None:
+        """Sends one run for all of the entry's notes that have stayed for too long."""
+        if not unsent:
             return
+        now = self._client.now()
+        overdue = [note for note in unsent if _age_s(note, now) >= self._takeover_s]
+        if not overdue:
+            return
+        *older, note = sorted(overdue, key=lambda note: int(note.key.rpartition("/")[2]))
+        self._drop(older)
         task_id = note.json()["task_id"]
         txn = self._client.txn().when(raftkv.ModRevision(note.key) == note.mod_revision)
         if txn.then(raftkv.Put(note.key, _note(now, task_id))).commit().succeeded:
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)
             self._send(entry, note.key, task_id)
 
-    def _send(self, entry: ScheduleEntry, note_key: str, task_id: str) -> None:
-        logger.info("Sending due task %s (%s) as %s", entry.name, entry.task, task_id)
+    def _drop(self, notes: list[raftkv.Item]) -> None:
+        for note in notes:
+            self._client.delete(note.key)
+
+    def _send(self, entry: ScheduleEntry, note_key: str, task_id: str) -> bool:
+        """Sends a run, and deletes its note. Returns False if the run is still to be sent."""
+        logger.info("Claimed a run of %s (%s) as %s", entry.name, entry.task, task_id)
         run = self.Entry(**dict(entry, options=entry.options | {"task_id": task_id}))
-        try:
-            # NB: ``apply_entry`` would hide a failure.
-            self.apply_async(run, producer=self.producer, advance=False)
-        except SchedulingError as error:
-            logger.error("%s. A beat will try again in %g s", error, self._takeover_s)
-        else:
-            self._client.delete(note_key)
+        self._has_send_failed = False
+
+        # Monitors such as Sentry's wrap this method, and expect the producer as a keyword.
+        self.apply_entry(run, producer=self.producer)
+        if self._has_send_failed:
+            logger.warning("Sending %s failed. A beat will try again in %g s", entry.name, self._takeover_s)
+            return False
+        self._client.delete(note_key)
+        return True
 
 
 def _name(entry: ScheduleEntry) -> str:
     """Returns the entry's name in keys."""
     name = str(entry.name)
     return name if len(name.encode()) <= _MAX_NAME_BYTES else sha256(name.encode()).hexdigest()[:32]
+
+
+def _age_s(note: raftkv.Item, now: datetime) -> float:
+    return (now - datetime.fromisoformat(note.json()["at"])).total_seconds()
 
 
 def _last_run(at: datetime, count: int) -> str:

@@ -9,7 +9,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 from celery import Celery
-from celery.beat import Service
+from celery.beat import Scheduler, Service
 from celery.schedules import crontab
 
 from raftkv import Client, Permission, Unreachable
@@ -114,14 +114,47 @@ def test_a_failed_send_is_taken_over(beats: Beats) -> None:
     assert len(beats.sent) == 1
 
 
-def test_only_ten_runs_wait_for_the_broker(beats: Beats) -> None:
+def test_runs_that_could_not_be_sent_become_one(beats: Beats) -> None:
     beat = beats.start(SECOND)
     beats.is_broker_down = True
     for seconds in range(1, 15):
         beats.tick(seconds * SECOND, beat)
     beats.is_broker_down = False
+    repaired = beats.start(DAY)
+    for seconds in range(15, 50):
+        beats.tick(seconds * SECOND, repaired)
+    assert len(beats.sent) == 1
+
+
+def test_an_unsent_run_does_not_delay_the_next_one(beats: Beats) -> None:
+    beat = beats.start(SECOND)
+    beats.is_broker_down = True
+    beats.tick(SECOND, beat)
+    beats.is_broker_down = False
+    beats.tick(2 * SECOND, beat)
+    assert len(beats.sent) == 1
+
+
+def test_the_unsent_runs_of_an_older_release_become_one(beats: Beats) -> None:
+    beat = beats.start()
+    for count in range(1, 11):
+        beats.client.put(f"{PREFIX}unsent/report/{count}", {"at": START.isoformat(), "task_id": str(count)})
     beats.tick(HOUR, beat, beat)
-    assert len(set(beats.sent)) == len(beats.sent) == 10 + 1
+    assert beats.sent == ["10"]
+
+
+def test_a_monitor_that_wraps_celerys_scheduler_sees_each_run(
+    beats: Beats, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    seen, apply_entry = [], Scheduler.apply_entry
+
+    def monitored(scheduler: Any, entry: Any, **options: object) -> None:
+        seen.append((entry.name, entry.options["task_id"]))
+        apply_entry(scheduler, entry, **options)
+
+    monkeypatch.setattr(Scheduler, "apply_entry", monitored)
+    beats.tick(DAY, beats.start(), beats.start())
+    assert seen == [("report", *beats.sent)]
 
 
 @pytest.mark.parametrize("options", [{}, {"task_id": "mine"}])

@@ -127,7 +127,7 @@ async def test_celery(site: Site) -> None:
     elapsed = datetime.fromisoformat(last["at"]) - datetime.fromisoformat(first["at"])
     assert last["count"] - first["count"] <= elapsed.total_seconds() / 0.5
 
-    sending = r"Sending due task tick \(tick\) as (\S+)"
+    sending = r"Claimed a run of tick \(tick\) as (\S+)"
     claimed = await until(lambda: len(ids := set(logged(sending))) >= last["count"] and ids, "all are sent")
     await until(lambda: claimed <= set(ran()), "all runs, also that of the killed beat")
     repeated = {task_id for task_id, times in ran().items() if times > 1}

@@ -12,7 +12,7 @@ from tests.support.waiting import until
 pytestmark = [pytest.mark.deep, needs("redis-server")]
 
 GREETING = r"Greeting (\d+): (\w+)"
-SENDING = r"Sending due task greet \S+ as (\S+)"
+SENDING = r"Claimed a run of greet \S+ as (\S+)"
 
 
 async def test_a_worker_and_two_beats(site: Site) -> None:
