@@ -1,6 +1,5 @@
 """``manage.py raftkv_scheduler``."""
 
-import signal
 from concurrent.futures import ThreadPoolExecutor, as_completed
 from typing import Any
 
@@ -9,6 +8,7 @@ from django.core.management.base import BaseCommand, CommandError
 import raftkv
 from raftkv.contrib.django.conf import client
 from raftkv.contrib.django.schedules import schedules
+from raftkv.contrib.django.stopping import stop_on_signals
 
 
 class Command(BaseCommand):
@@ -17,8 +17,7 @@ class Command(BaseCommand):
     def handle(self, *_: Any, **options: Any) -> None:
         if not (found := schedules()):
             raise CommandError("There is nothing to run. Add a schedule to the setting RAFTKV_SCHEDULES")
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda *_: client.stop())
+        stop_on_signals(client.stop)
         if options["verbosity"]:
             self.stdout.write(f"Running the schedules: {', '.join(found)}")
         with ThreadPoolExecutor(len(found)) as threads:
