@@ -1,6 +1,6 @@
 """The app for Django: a client from the settings, a rate limit, tasks, schedules and system checks.
 
-See docs/guide/django.md. Only ``tasks.py`` needs Django 6, so no other module imports it at its top.
+See docs/guide/django.md. Only tasks need Django 6, and every module can be imported without it.
 """
 
 from raftkv.contrib.django.conf import client

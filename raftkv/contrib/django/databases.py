@@ -1,9 +1,15 @@
-"""Treats the database connections of background work as Django treats those of a request."""
+"""The project's database connections, as tasks and schedules see them."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from django.db import connections
+from django.db import DEFAULT_DB_ALIAS, connections
+
+
+def is_in_transaction() -> bool:
+    """Whether this thread is in an ``atomic`` block of the default database. It opens no connection."""
+    used = connections.all(initialized_only=True)
+    return any(each.alias == DEFAULT_DB_ALIAS and each.in_atomic_block for each in used)
 
 
 @contextmanager

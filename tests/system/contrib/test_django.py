@@ -4,17 +4,21 @@ from __future__ import annotations
 
 import asyncio
 import os
+import pkgutil
+import signal
 import subprocess
 import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from importlib import import_module
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import django
 import pytest
+from django.apps import apps
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
@@ -219,7 +223,24 @@ def test_tasks_say_that_they_need_django_6() -> None:
     with pytest.raises(CommandError, match="need Django 6"):
         call_command("raftkv_worker")
     with pytest.raises(ImproperlyConfigured, match="need Django 6"):
-        import_string(BACKEND)
+        import_string(BACKEND)("default", {})
+
+
+def test_tools_that_search_the_installed_apps_can_import_every_module() -> None:
+    app = apps.get_app_config("raftkv")
+    names = [each.name for each in pkgutil.walk_packages([app.path], f"{app.name}.")]
+    assert f"{app.name}.tasks" in names
+    for name in names:
+        import_module(name)
+
+
+def test_sigterm_ends_the_children_of_a_scheduled_function(tmp_path: Path, raftkv_endpoints: str) -> None:
+    schedules = {"fork": {"CALL": COUNT.replace("count", "end_children"), "CRON": "* * * * * *", "TTL": "1h"}}
+    more = {"RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints}, "RAFTKV_SCHEDULES": schedules}
+    with managing(tmp_path, "raftkv_scheduler", **more) as (scheduler,):
+        block_until(lambda: client.get("exit codes"), "the end of the children")
+        asyncio.run(scheduler.stop())
+    assert set(client.get("exit codes").json()) == {-signal.SIGTERM}
 
 
 def test_a_scheduler_calls_a_function_until_sigterm(tmp_path: Path, raftkv_endpoints: str) -> None:

@@ -20,11 +20,11 @@ pytest.importorskip("django.tasks", reason="Not applicable: tasks need Django 6"
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.tasks import task_backends
 from django.tasks.exceptions import TaskResultDoesNotExist
 from django.tasks.signals import task_enqueued, task_finished, task_started
-from django.test import RequestFactory, override_settings
+from django.test import RequestFactory, TestCase, override_settings
 
 import raftkv
 from raftkv.contrib.django import client, rate_limit, records
@@ -361,8 +361,61 @@ def test_old_connections_are_closed_but_not_that_of_a_test(monkeypatch: pytest.M
     run(tasks.query)
     assert closed_at == [[], ["1"]]
     with transaction.atomic():
-        run(tasks.query)
+        with TestCase.captureOnCommitCallbacks(execute=True):
+            tasks.query.enqueue()
+        work()
+    assert counts("runs") == ["2"]
     assert len(closed_at) == 2
+
+
+def test_a_task_is_serialized_at_once_and_added_at_the_commit(caplog: pytest.LogCaptureFixture) -> None:
+    caplog.set_level("DEBUG", "django.tasks")
+    pages = [1]
+    with transaction.atomic():
+        with transaction.atomic():
+            result = tasks.echo.enqueue(pages)
+        pages.append(2)
+        with pytest.raises(TypeError):
+            tasks.echo.enqueue(object())
+        with pytest.raises(TaskResultDoesNotExist):
+            result.refresh()
+
+        # Django logs the signal ``task_enqueued``.
+        assert result.id not in caplog.text
+    assert result.id in caplog.text
+    work()
+    assert refreshed(result).return_value == [[[1]], {}]
+
+
+def test_a_rollback_drops_only_the_tasks_of_its_block() -> None:
+    with transaction.atomic():
+        kept = tasks.echo.enqueue()
+        with transaction.atomic():
+            dropped = tasks.echo.enqueue()
+            transaction.set_rollback(True)
+    assert refreshed(kept).status == "READY"
+    with pytest.raises(TaskResultDoesNotExist):
+        dropped.refresh()
+
+
+def test_a_put_that_fails_at_the_commit_is_logged_and_raised(caplog: pytest.LogCaptureFixture) -> None:
+    nowhere = f"http://127.0.0.1:{free_ports(1)[0]}"
+    with using(nowhere, TIMEOUT=0.1), pytest.raises(raftkv.Unreachable), transaction.atomic():
+        result = tasks.count.enqueue()
+    assert f"enqueuing {COUNT} ({result.id}) failed" in caplog.text
+
+
+def test_outside_a_transaction_enqueue_does_not_touch_the_database() -> None:
+    with ThreadPoolExecutor(1) as thread:
+        assert refreshed(thread.submit(tasks.echo.enqueue).result()).status == "READY"
+        assert thread.submit(connections.all, initialized_only=True).result() == []
+
+
+def test_waiting_for_the_commit_can_be_turned_off() -> None:
+    with override_settings(TASKS=tasks_with(ENQUEUE_ON_COMMIT=False)), transaction.atomic():
+        assert refreshed(tasks.echo.enqueue()).status == "READY"
+    with pytest.raises(ImproperlyConfigured, match="True or False"):
+        TaskBackend("default", tasks_with(ENQUEUE_ON_COMMIT="no")["default"])
 
 
 def test_a_backend_sends_nothing_until_it_is_used() -> None:
