@@ -21,6 +21,7 @@ import pytest
 from raftkv import AsyncClient, Holder
 from raftkv.launcher import free_ports
 from tests.support.cluster.harness import Cluster
+from tests.support.pages import ROOT
 from tests.support.waiting import DEADLINE_S, until
 
 EXAMPLES = Path(__file__).parents[3] / "examples"
@@ -108,7 +109,7 @@ class Site:
             (cluster.directory / example.name).write_text(patient(example))
         self._environment = {
             "PATH": PATH,
-            "PYTHONPATH": str(cluster.directory),
+            "PYTHONPATH": f"{cluster.directory}:{ROOT}",
             "PYTHONFAULTHANDLER": "1",
             "HOME": str(cluster.directory),  # for gunicorn's control socket
             "RAFTKV_ENDPOINTS": endpoints,
