@@ -1,4 +1,4 @@
-"""The log of both clients. The program's ``logging`` decides what is shown; by default, nothing is.
+"""The log of both clients. It has no handler, so by default Python prints its warnings and errors.
 
 Messages may name endpoints, prefixes and locks, but never values or credentials.
 """
@@ -6,4 +6,3 @@ Messages may name endpoints, prefixes and locks, but never values or credentials
 import logging
 
 logger = logging.getLogger("raftkv.client")
-logger.addHandler(logging.NullHandler())

@@ -238,9 +238,9 @@ class AsyncQueue:
         Args:
             function: It gets the job, and may end it itself: with ``ack``, ``retry`` or ``release``.
             time_limit: After so many seconds, the attempt has failed. A coroutine is cancelled. A blocking
-                function goes on, but its job is ``lost``. None means the queue's.
-            grace: How long the function may go on after an orderly stop has begun, in seconds. Then it is
-                treated as at its time limit, but the attempt doesn't count. None means no limit.
+                function goes on, but its job is ``lost``, and a dead letter. None means the queue's.
+            grace: How long the function may go on after an orderly stop has begun, in seconds. Then a
+                coroutine is cancelled, and the job is released. None means no limit.
             until_empty: Whether to return as soon as no job is due.
             max_jobs: Return after so many deliveries. None means no limit.
 
@@ -382,7 +382,10 @@ class AsyncQueue:
             The dead letters, ordered by their ids.
         """
         found = [each async for each in self.jobs("dead", timeout=timeout)]
-        return tuple(DeadLetter(each.id, each.value, each.error, each.time, each.attempts) for each in found)
+        return tuple(
+            DeadLetter(each.id, each.value, each.error, each.time, each.attempts, each.traceback)
+            for each in found
+        )
 
     async def retry_dead_letter(
         self, id: str, *, idempotency_key: str | None = None, timeout: Duration | None = None
@@ -422,7 +425,7 @@ class AsyncQueue:
                 while True:
                     async with slot.next_job() as job:
                         assert job is not None
-                        async with slot.activity.watching(job._take_away, self._time_limit_s):
+                        async with slot.activity.watching(job._abandon, self._time_limit_s):
                             try:
                                 yield job
                             except GeneratorExit:
@@ -440,12 +443,13 @@ async def work_on(
     functions: Mapping[AsyncQueue, Function],
     *,
     concurrency: int = 1,
-    time_limit: Duration | None,
-    grace: Duration | None,
-    until_empty: bool,
-    max_jobs: int | None,
+    time_limit: Duration | None = None,
+    grace: Duration | None = GRACE_S,
+    until_empty: bool = False,
+    max_jobs: int | None = None,
+    on_stuck: Callable[[], object] | None = None,
 ) -> None:
-    """Runs a worker for several queues. See ``AsyncClient.work``."""
+    """Runs a worker for several queues. See ``AsyncClient.work``, and ``Worker`` for ``on_stuck``."""
     if not functions:
         raise ValueError("a worker needs at least one queue, with its function")
     handlers = []
@@ -456,7 +460,7 @@ async def work_on(
     if len({each.source.life for each in handlers}) > 1:
         raise ValueError("the queues of a worker must be from one client")
     most = None if max_jobs is None else whole_number("max_jobs", max_jobs, _MAX_JOBS)
-    worker = Worker(handlers, grace=grace, until_empty=until_empty, max_jobs=most)
+    worker = Worker(handlers, grace=grace, until_empty=until_empty, max_jobs=most, on_stuck=on_stuck)
     await worker.run(whole_number("concurrency", concurrency, _MAX_CONCURRENCY))
 
 

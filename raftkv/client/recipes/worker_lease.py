@@ -10,10 +10,13 @@ memory snapshot would share it, and release each other's jobs. Threads share a l
 
 from __future__ import annotations
 
+import os
+import socket
 import time
 from contextlib import suppress
 from math import inf
 
+from raftkv.base.queues import encodable
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls
 from raftkv.client.calls.queues import QueueCalls
 from raftkv.client.forks import SNAPSHOT_S
@@ -27,6 +30,11 @@ CHECK_S = 2.0
 _PAUSE = Pause(CHECK_S, inf, "worker leases")
 
 
+def worker_name() -> str:
+    """Returns ``host:pid`` of this process."""
+    return f"{encodable(socket.gethostname())[:50]}:{os.getpid()}"
+
+
 class WorkerLease:
     """One lease and its deliveries. It ends by itself when nothing uses it."""
 
@@ -34,6 +42,9 @@ class WorkerLease:
         self.kept = kept
         self._owner = owner
         self._calls = owner.calls
+
+        # Requests for jobs have these fields, until a node of 0.2.0 rejects them.
+        self.naming = {"worker": worker_name()}
 
         # Each request for a job, and each job, is a user.
         self._users: set[object] = set()

@@ -15,6 +15,9 @@ from raftkv.kv.store.store import Store
 
 _JOBS_SHARE = 0.95
 
+# Short errors may exceed the quota by this much. Most of the reserve for claims remains (``exemptions.py``).
+_SHORT_ERRORS_BYTES = 128 << 10
+
 
 class JobAdmission:
     """The room for the new jobs of one node. It can't count the puts in progress at other nodes."""
@@ -29,6 +32,10 @@ class JobAdmission:
 
     def admits(self, adds_bytes: int) -> bool:
         return self._used_bytes + self._pending_bytes + adds_bytes <= _JOBS_SHARE * self._quota.limit_bytes
+
+    @property
+    def admits_short_error(self) -> bool:
+        return self._used_bytes <= self._quota.limit_bytes + _SHORT_ERRORS_BYTES
 
     def refusal(self) -> QuotaExceeded:
         """The error for a put that isn't admitted."""

@@ -8,7 +8,9 @@
 | ``ids/ID`` | the rest of the job's key after ``jobs/`` |
 | ``later/DUE-ID`` | the priority of a delayed job, unless that is 0 |
 | ``dead/ID`` | a job that has used up its attempts |
-| ``errors/ID`` | JSON with the ``error``, ``time``, ``attempts`` and ``priority`` of that dead letter |
+| ``errors/ID`` | the last failure of that dead letter (``failures.py``) |
+| ``failures/ID`` | the last failure of a job that isn't dead. A node of 0.2.0 leaves it behind |
+| ``workers/LEASE`` | the name of a worker, attached to its lease. The lease's first claim writes it |
 | ``paused`` | empty. It exists while the queue is paused |
 | ``jobs/waiting/...``, ``jobs/handed/...`` | ignored. Data that 0.1.0 has written may have them |
 
@@ -104,6 +106,7 @@ class QueueKeys:
         self.later = prefix + b"later/"
         self.dead = prefix + b"dead/"
         self.errors = prefix + b"errors/"
+        self.failures = prefix + b"failures/"
         self.paused = prefix + b"paused"
 
     def at(self, due: int) -> bytes:
@@ -118,6 +121,9 @@ class QueueKeys:
         """Returns the ranges of the jobs that are due, in the order in which they are delivered."""
         low = self.low
         return (self.jobs, low[0]), (low[1], self.at(now_us)), low
+
+    def worker_of(self, lease: int) -> bytes:
+        return b"%bworkers/%d" % (self.prefix, lease)
 
     def later_of(self, job: JobKey) -> bytes:
         return b"%b%017d-%b" % (self.later, job.due, job.id)

@@ -1,0 +1,64 @@
+"""The record of a job's last failure, which is stored as JSON."""
+
+from __future__ import annotations
+
+import json
+import re
+from datetime import datetime
+from typing import NamedTuple
+
+from raftkv.base.queues import MAX_PRIORITY, encodable
+from raftkv.kv.commands.operations import MAX_NUMBER
+
+# JSON needs several bytes for each of these characters.
+_ESCAPED = re.compile(r'[^ -~]|["\\]')
+
+
+class FailureRecord(NamedTuple):
+    """Why an attempt has failed, and where and since when it ran. Times are in ISO 8601.
+
+    Only a dead letter has ``time``, ``attempts`` and ``priority``.
+    """
+
+    error: str = ""
+    traceback: str = ""
+    worker: str = ""
+    started: str = ""
+    time: str = ""
+    attempts: int = 0
+    priority: int = 0
+
+    def __bytes__(self) -> bytes:
+        # Nodes of 0.2.0 need the error, even if it is empty.
+        fields = {name: value for name, value in self._asdict().items() if value or name == "error"}
+        return json.dumps(fields).encode()
+
+    @property
+    def size_bytes(self) -> int:
+        return len(self.error) + len(self.traceback) + len(self.worker)
+
+    def cut_to(self, error_bytes: int) -> FailureRecord:
+        """Returns the record without its details, and with only the start of its error."""
+        error = _ESCAPED.sub("?", self.error[:error_bytes])
+        return self._replace(error=error, traceback="", worker="", started="")
+
+    @staticmethod
+    def parse(value: bytes) -> FailureRecord:
+        """Reads a record. An invalid one is empty."""
+        try:
+            fields = FailureRecord()._asdict() | json.loads(value)
+            return FailureRecord(
+                encodable(str(fields["error"])),
+                encodable(str(fields["traceback"])),
+                encodable(str(fields["worker"])),
+                _checked_time(fields["started"]),
+                _checked_time(fields["time"]),
+                max(0, min(MAX_NUMBER, int(fields["attempts"]))),
+                max(-MAX_PRIORITY, min(MAX_PRIORITY, int(fields["priority"]))),
+            )
+        except (ValueError, TypeError, OverflowError, RecursionError):
+            return FailureRecord()
+
+
+def _checked_time(text: str) -> str:
+    return datetime.fromisoformat(text).isoformat() if text else ""
