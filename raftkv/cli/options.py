@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import logging
 import os
 from collections.abc import Callable, Sequence
 from math import inf
@@ -21,6 +22,9 @@ from raftkv.client import encoding
 from raftkv.client.encoding import key_text, moment_text
 from raftkv.client.http.credentials import TOKEN_FILE_VARIABLE, TOKEN_VARIABLE
 from raftkv.client.http.endpoints import DEFAULT_ENDPOINTS, Endpoints
+
+# Commands report their own errors. Those that run for long also show the client's log (``client_log.py``).
+logging.getLogger("raftkv.client").addHandler(logging.NullHandler())
 
 MAX_DURATION_S = 365 * 86_400.0
 MAX_TIMEOUT_S = 3600.0

@@ -198,6 +198,9 @@ class QueueUpgrade:
                 early_s = jobs[each["id"]]["due_s"] - each["began_s"]
                 assert early_s < CLOCK_ERROR_S, f"{worker.name} has begun a job {early_s:.1f} s too early"
         left = [item.key async for item in self._admin.scan(PREFIX)]
+
+        # A node of 0.2.0 doesn't know these keys, so it leaves them behind.
+        left = [key for key in left if not key.startswith(f"{PREFIX}failures/")]
         assert not left, f"the empty queue has keys: {left}"
 
 

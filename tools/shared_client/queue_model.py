@@ -1,10 +1,11 @@
 """What queues promise. The model sees each change of the store, and is told what the clients do and get.
 
-It only knows the keys that 0.1.0 has, and ``paused``. Each job has an id that no other job of the run has.
+It knows neither ``later/`` nor ``workers/``. Each job has an id that no other job of the run has.
 """
 
 from __future__ import annotations
 
+import json
 import re
 from dataclasses import dataclass, field
 from itertools import groupby
@@ -27,7 +28,9 @@ LONGEST_DELAY_S = 10.0
 _CLOCK_ERROR_S = 0.02
 
 _JOB = re.compile(r"queues/\{\w+\}/jobs/(?P<due>\d{17})-(?P<id>\w+)-[\d.]+(?P<claim>/claim)?")
-_OTHER = re.compile(r"(?:queues/|app/)\{(?P<queue>\w+)\}/(?P<kind>ids|dead|put|done|paused)/?(?P<id>\w*)")
+_OTHER = re.compile(
+    r"(?:queues/|app/)\{(?P<queue>\w+)\}/(?P<kind>ids|dead|errors|failures|put|done|paused)/?(?P<id>\w*)"
+)
 
 
 @dataclass(slots=True)
@@ -44,6 +47,10 @@ class Delivery:
     # The worker has asked for an acknowledgement, and for a write with it.
     is_finished: bool = False
     writes: bool = False
+
+    # The worker has reported a failure whose error has this text, and may have given the job up with it.
+    error: str = ""
+    gives_up: bool = False
 
 
 @dataclass(slots=True)
@@ -117,7 +124,7 @@ class QueueModel:
 
     def _note_change(self, job: Job, revision: int, changed: dict[str, bytes | None]) -> None:
         """Checks what one transaction has done with ``job``."""
-        if job.end == "dead" and job.may_be_cancelled and changed == {"dead": None}:
+        if job.end == "dead" and job.may_be_cancelled and changed == {"dead": None, "errors": None}:
             job.end = "cancelled"
             return
         job.require(not job.end, f"was {job.end}, but comes back with {sorted(changed)}")
@@ -128,6 +135,8 @@ class QueueModel:
             job.require(changed.get("ids") and changed.get("due"), f"is added as {sorted(changed)}")
             job.require(job.may_be_added, "is added, although its producer was told otherwise")
             job.is_added = True
+        if record := changed.get("failures") or changed.get("errors"):
+            self._check_failure(job, json.loads(record))
         if has_left:
             self._note_end(job, changed)
         elif changed.get("claim") is not None:
@@ -135,6 +144,12 @@ class QueueModel:
         elif is_new or "claim" in changed:
             due_s = int(changed.get("due") or 0) / 1e6 - EPOCH_MS / 1000
             job.running, job.waits_since_s = None, max(self.now_s, due_s + _CLOCK_ERROR_S)
+
+    def _check_failure(self, job: Job, record: dict[str, str]) -> None:
+        job.require(job.running, "gets an error while it doesn't run")
+        if job.running is not None and job.running.error:
+            job.require(job.running.error in record["error"], f"has the error of another attempt: {record}")
+            job.require(record.get("worker"), "has failed without the name of its worker")
 
     def _note_claim(self, job: Job, token: int) -> None:
         now_s, last = self.now_s, job.deliveries[-1].token if job.deliveries else 0
@@ -156,7 +171,8 @@ class QueueModel:
         if "dead" in changed:
             job.end = "dead"
             job.require(changed["dead"] == job.value, "has another value as a dead letter")
-            job.require(len(job.deliveries) >= MAX_ATTEMPTS, "is given up before its last attempt")
+            is_last = len(job.deliveries) >= MAX_ATTEMPTS or (delivery is not None and delivery.gives_up)
+            job.require(is_last, "is given up before its last attempt")
         elif delivery is not None and delivery.is_finished and delivery.writes == (written is not None):
             job.end = "acknowledged"
             job.require(written in (None, b"%d" % delivery.token), "has the write of another delivery")

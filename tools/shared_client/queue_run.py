@@ -220,6 +220,7 @@ class QueueRun(StoreRun):
             dead = [job.id for job in self._queues.jobs.values() if (job.queue, job.end) == (name, "dead")]
             prefix = f"queues/{{{name}}}/"
             keys = {each.key.removeprefix(prefix) for each in (await client.page(prefix=prefix)).items}
+            keys = {each for each in keys if not each.startswith("workers/")}
             if keys - {"paused"} != {f"{kind}/{each}" for kind in ("dead", "errors") for each in dead}:
                 raise InvariantBroken(
                     f"the queue {name} has the keys {sorted(keys)}, and the dead jobs {dead}"

@@ -10,7 +10,7 @@ from datetime import UTC, datetime
 from functools import partial
 from typing import Any
 
-from raftkv import AsyncClient, AsyncJob, AsyncQueue, Put, absent, exists
+from raftkv import AsyncClient, AsyncJob, AsyncQueue, Increment, NotANumber, Put, absent, exists
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import ConditionFailed, JobLost, NoSuchLease, Outcome, RaftkvError
 from raftkv.kv.commands.results import MAX_KEPT_BYTES
@@ -220,8 +220,17 @@ class WorkerProcess:
     async def _end(self, taken: AsyncJob, job: Job, delivery: Delivery) -> None:
         draw = self._random.random()
         if job.value == _FAILS or draw < 0.05:
-            raise _Failed
-        if draw < 0.15:
+            delivery.error = f"failure {delivery.token}"
+            raise _Failed(delivery.error)
+        if draw < 0.07:
+            delivery.error, delivery.gives_up = f"no use {delivery.token}", True
+            await taken.give_up(delivery.error)
+            job.require(job.end, "stays in its queue, although it was given up")
+        elif draw < 0.09:
+            delivery.error = NotANumber.__name__
+            with suppress(NotANumber):
+                await taken.ack(Put(job.key("done"), "text"), Increment(job.key("done")))
+        elif draw < 0.15:
             delay_s = self._random.choice(_DELAYS_S)
             until_s = self._model.now_s + delay_s
             await taken.retry(delay_s)

@@ -1,5 +1,6 @@
 """The tasks of the tests."""
 
+import asyncio
 import os
 import sys
 import threading
@@ -62,4 +63,12 @@ def hang_at_first(context: TaskContext) -> int:
     if context.attempt == 1:
         client.put("hanging", str(os.getpid()))
         threading.Event().wait()
+    return context.attempt
+
+
+@task(takes_context=True)
+async def sleep_at_first(context: TaskContext) -> int:
+    if context.attempt == 1:
+        await asyncio.to_thread(client.put, "hanging", str(os.getpid()))
+        await asyncio.Event().wait()
     return context.attempt

@@ -21,12 +21,11 @@ TTL_S = 3600
 
 
 @pytest.mark.parametrize("is_loop", [False, True])
-def test_the_job_of_a_blocking_function_that_hangs_is_delivered_again(client: Client, is_loop: bool) -> None:
-    queue, attempts = client.queue("q", ttl=TTL_S, backoff=0, time_limit=0.05), []
+def test_the_job_of_a_blocking_function_that_hangs_is_a_dead_letter(client: Client, is_loop: bool) -> None:
+    queue = client.queue("q", ttl=TTL_S, backoff=0, time_limit=0.05)
 
     def hang(job: Job) -> None:
-        with queue.get() as again:
-            attempts.append(again.attempt)
+        block_until(queue.dead_letters)
         with pytest.raises(JobLost, match="time limit"):
             job.ack()
         client.stop()
@@ -37,7 +36,8 @@ def test_the_job_of_a_blocking_function_that_hangs_is_delivered_again(client: Cl
             hang(job)
     else:
         queue.work(hang)
-    assert attempts == [2]
+    (letter,) = queue.dead_letters()
+    assert (letter.attempts, "may still run" in letter.error) == (1, True)
 
 
 @pytest.mark.parametrize(
@@ -229,3 +229,16 @@ def test_a_job_whose_coroutine_is_never_awaited_is_not_done(client: Client) -> N
     queue.work(lambda job: client.stop() if job.text == "stop" else send(job))
     (letter,) = queue.dead_letters()
     assert "use AsyncClient" in letter.error
+
+
+def test_a_failure_is_printed_without_any_setting(client: Client) -> None:
+    client.queue("q").put("a")
+    program = f"""
+import raftkv, raftkv.base.logs
+with raftkv.Client({list(client.endpoints)!r}) as client:
+    client.queue("q", ttl="1h").work(lambda job: 1 / 0, max_jobs=1)
+"""
+    done = subprocess.run(
+        [sys.executable, "-c", program], capture_output=True, timeout=DEADLINE_S, check=True
+    )
+    assert b"in <lambda>" in done.stderr

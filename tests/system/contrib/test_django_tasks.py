@@ -27,6 +27,7 @@ from django.tasks.signals import task_enqueued, task_finished, task_started
 from django.test import RequestFactory, TestCase, override_settings
 
 import raftkv
+from raftkv.client.recipes.worker_lease import worker_name
 from raftkv.contrib.django import client, rate_limit, records
 from raftkv.contrib.django.conf import current_client
 from raftkv.contrib.django.schedules import schedules
@@ -36,7 +37,7 @@ from raftkv.testing import LocalCluster
 from tests.support.cli.local import running
 from tests.support.client.recording import record_calls
 from tests.support.django_site import PATIENT, managing, set_up, tasks_with
-from tests.support.waiting import block_until
+from tests.support.waiting import DEADLINE_S, block_until
 
 set_up()
 
@@ -138,9 +139,87 @@ def test_a_task_that_fails_runs_once_and_django_logs_why(
 ) -> None:
     result = run(tasks.misbehave, how)
     assert (result.status, [each.exception_class for each in result.errors]) == ("FAILED", [error])
-    assert "Traceback" in result.errors[0].traceback
+    assert error.__name__ in result.errors[0].traceback
+    assert client.queue(QUEUE).stats().dead == 1
     assert counts("runs") == ["1"]
     assert [each.exc_info[0] for each in caplog.records if each.name == "django.tasks"] == [error]
+
+
+def test_with_retry_a_task_finishes_with_its_last_attempt(caplog: pytest.LogCaptureFixture) -> None:
+    with override_settings(TASKS=tasks_with(RETRY=True, MAX_ATTEMPTS=2)):
+        result = tasks.misbehave.enqueue("raise")
+        for status in ("READY", "FAILED"):
+            work("--max-tasks", "1")
+            assert (refreshed(result).status, result.errors[0].exception_class) == (status, KeyError)
+            assert "in misbehave" in result.errors[0].traceback
+    assert result.worker_ids == ["", worker_name()]
+    assert [each.name for each in caplog.records if each.exc_info] == [
+        "raftkv.contrib.django",
+        "django.tasks",
+    ]
+
+
+def test_a_time_limit_cancels_an_async_task() -> None:
+    with override_settings(TASKS=tasks_with(RETRY=True, TIME_LIMIT=1)):
+        result = tasks.sleep_at_first.enqueue()
+        work("--max-tasks", "1")
+    assert refreshed(result).status == "READY"
+    assert issubclass(result.errors[0].exception_class, TimeoutError)
+    assert "in sleep_at_first" in result.errors[0].traceback
+
+
+def test_an_async_task_is_cancelled_with_its_lease() -> None:
+    with override_settings(TASKS=tasks_with(TTL=3)), ThreadPoolExecutor(1) as threads:
+        result = tasks.sleep_at_first.enqueue()
+        worker = threads.submit(work)
+        block_until(lambda: client.get("hanging"))
+        expire_claim(result)
+        worker.result(DEADLINE_S)
+    assert refreshed(result).return_value == 2
+
+
+def test_a_worker_exits_when_all_its_threads_hang(tmp_path: Path, raftkv_endpoints: str) -> None:
+    more = {
+        "RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints},
+        "TASKS": tasks_with(TIME_LIMIT=1, RETRY=True),
+    }
+    with managing(tmp_path, "raftkv_worker --concurrency 2", **more) as (worker,):
+        result = tasks.hang_at_first.enqueue()
+        block_until(lambda: refreshed(result).status == "FAILED")
+        assert re.search(r"(?s)in hang_at_first.*may still run", result.errors[0].traceback)
+        tasks.hang_at_first.enqueue()
+        assert worker.process.wait(DEADLINE_S) == 1
+        assert "supervisor" in worker.log
+    assert [each.attempts for each in client.queue(QUEUE).dead_letters()] == [1, 1]
+
+
+@pytest.mark.parametrize("task", [tasks.hang_at_first, tasks.sleep_at_first])
+def test_after_the_grace_a_worker_gives_its_task_back(
+    task: Any, tmp_path: Path, raftkv_endpoints: str
+) -> None:
+    result, options = task.enqueue(), PATIENT | {"ENDPOINTS": raftkv_endpoints}
+    with managing(tmp_path, "raftkv_worker --concurrency 2 --grace 100ms", RAFTKV=options) as (worker,):
+        block_until(lambda: client.get("hanging"))
+        worker.process.terminate()
+        assert worker.process.wait(DEADLINE_S) == 0
+    assert (refreshed(result).status, result.attempts) == ("READY", 0)
+
+
+@pytest.mark.parametrize(
+    ("more", "times"),
+    [({}, 1), ({"DEBUG": True}, 1), ({"LOGGING": {"version": 1, "loggers": {"django.tasks": {}}}}, 0)],
+)
+def test_a_failure_is_printed_unless_the_project_decides(
+    more: dict[str, object], times: int, tmp_path: Path, raftkv_endpoints: str
+) -> None:
+    tasks.misbehave.enqueue("raise")
+    usual = {
+        "RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints},
+        "LOGGING_CONFIG": "logging.config.dictConfig",
+    }
+    with managing(tmp_path, "raftkv_worker --until-empty", SECRET_KEY="test", **usual, **more) as (worker,):
+        assert worker.process.wait(DEADLINE_S) == 0
+        assert worker.log.count("in misbehave") == times
 
 
 def test_signals_come_from_the_class_and_a_receiver_changes_no_result() -> None:
@@ -162,7 +241,7 @@ def test_signals_come_from_the_class_and_a_receiver_changes_no_result() -> None:
 
 
 def test_a_dead_letter_has_failed_until_it_is_retried(monkeypatch: pytest.MonkeyPatch) -> None:
-    def die(_: object) -> None:
+    def die(*_: object) -> None:
         expire_claim(result)
 
     result = tasks.count.enqueue()
@@ -181,7 +260,7 @@ def test_a_dead_letter_has_failed_until_it_is_retried(monkeypatch: pytest.Monkey
 
 
 def test_ctrl_c_gives_a_task_back(monkeypatch: pytest.MonkeyPatch) -> None:
-    def interrupt(_: object) -> None:
+    def interrupt(*_: object) -> None:
         raise KeyboardInterrupt
 
     result = tasks.count.enqueue()
@@ -314,7 +393,8 @@ def test_a_running_task_has_its_attempts_and_the_time_of_the_last() -> None:
     result, queue = tasks.echo.enqueue(), client.queue(QUEUE, ttl="1h")
     queue.get().retry(0)
     with queue.get() as job:
-        assert (refreshed(result).status, result.attempts, result.errors) == ("RUNNING", 2, [])
+        assert (refreshed(result).status, result.attempts, len(result.errors)) == ("RUNNING", 2, 1)
+        assert result.worker_ids == ["", worker_name()]
         assert result.last_attempted_at == max(result.enqueued_at, queue.job(job.id).started)
 
 

@@ -40,7 +40,11 @@ def send(job: Job) -> None:
     report(id=job.id, began_s=time.time(), revision=job.fencing_token)
     time.sleep(_WORK_S)
     if job.json()["fails"] and job.attempt == 1:
-        job.retry(0.1)
+        # The error is raised, so that it has a traceback.
+        try:
+            raise ConnectionError("the mail server is down")
+        except ConnectionError as error:
+            job.retry(0.1, error=error)
     else:
         job.ack(Increment(COUNTERS + job.id))
 

@@ -1,0 +1,121 @@
+"""A job says where it runs and why it has failed."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv import AsyncClient, AsyncJob, Increment, NotANumber, Put, QuotaExceeded
+from raftkv.api.rest import queues as routes
+from raftkv.client.recipes.worker_lease import worker_name
+from raftkv.errors import BadRequest
+from tests.support.api.node import RestNode
+
+
+async def charge(job: AsyncJob) -> None:
+    card = job.text
+    raise KeyError(len(card))
+
+
+@pytest.mark.parametrize(("max_attempts", "state"), [(1, "dead"), (2, "delayed")])
+async def test_a_job_keeps_its_last_failure(client: AsyncClient, max_attempts: int, state: str) -> None:
+    queue = client.queue("q", max_attempts=max_attempts)
+    await queue.put("secret", id="a")
+    await queue.work(charge, until_empty=True)
+    job = await queue.job("a")
+    assert (job.state, job.error, job.worker) == (state, "KeyError(6)", worker_name())
+    assert job.traceback.splitlines()[1].endswith("in charge")
+    assert "secret" not in job.traceback
+
+
+async def test_a_running_job_names_its_worker_without_a_further_write(
+    client: AsyncClient, node: RestNode
+) -> None:
+    queue = client.queue("q")
+    await queue.put("", id="a")
+    revision = node.store.revision
+    async with await queue.get():
+        assert ((await queue.job("a")).worker, node.store.revision) == (worker_name(), revision + 1)
+
+
+@pytest.mark.parametrize("end", ["ack", "give_up", "cancel", "clear"])
+async def test_a_failure_leaves_with_its_job(client: AsyncClient, end: str) -> None:
+    queue = client.queue("q")
+    await queue.put("", id="a")
+    await (await queue.get()).retry(0, error="two\nlines")
+    await (await queue.get()).release()
+    assert (await queue.job("a")).error == "two lines"
+    if end in ("cancel", "clear"):
+        await (queue.cancel("a") if end == "cancel" else queue.clear())
+    else:
+        job = await queue.get()
+        await (job.ack() if end == "ack" else job.give_up("no use"))
+    assert await client.get("queues/{q}/failures/a") is None
+    assert [each.error for each in await queue.dead_letters()] == ["no use"] * (end == "give_up")
+
+
+async def test_a_new_job_does_not_inherit_a_failure_that_was_left_behind(client: AsyncClient) -> None:
+    await client.put("queues/{q}/failures/a", {"error": "old"})
+    await client.queue("q").put("", id="a")
+    assert not (await client.queue("q").job("a")).error
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2])
+@pytest.mark.parametrize("used", [0.96, 1.01])
+async def test_a_full_store_keeps_only_the_error(
+    client: AsyncClient, node: RestNode, max_attempts: int, used: float
+) -> None:
+    queue = client.queue("q", max_attempts=max_attempts)
+    node.store.put(b"ballast", bytes(100_000), None)
+    job_id = await queue.put("")
+    node.service.database.quota.limit_bytes = round(node.store.size_bytes / used)
+    await queue.work(charge, until_empty=True)
+    job = await queue.job(job_id)
+    assert (job.error, job.traceback, job.attempts) == ("KeyError(0)", "", 1)
+
+
+async def test_errors_leave_the_reserve_of_a_full_store_to_claims(
+    client: AsyncClient, node: RestNode
+) -> None:
+    queue = client.queue("q")
+    job_id = await queue.put("")
+    node.store.put(b"ballast", bytes(200_000), None)
+    node.service.database.quota.limit_bytes = 1000
+    await queue.work(charge, until_empty=True)
+    job = await queue.job(job_id)
+    assert (job.state, job.error) == ("delayed", "")
+
+
+@pytest.mark.parametrize("error", [NotANumber, QuotaExceeded])
+async def test_a_rejected_ack_is_an_ordinary_failure(
+    client: AsyncClient, node: RestNode, error: type[Exception]
+) -> None:
+    queue = client.queue("q")
+    job_id = await queue.put("")
+    await client.put("text", "x")
+    node.service.database.quota.limit_bytes = node.store.size_bytes
+    with pytest.raises(error):
+        await (await queue.get()).ack(Increment("text") if error is NotANumber else Put("k", "v" * 2000))
+    job = await queue.job(job_id)
+    assert (job.state, job.attempts) == ("delayed", 1)
+    assert error.__name__ in job.error
+
+
+async def test_a_worker_leaves_out_what_an_older_node_rejects(
+    client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    read, rejected = routes.Request.document, []
+
+    async def document(*arguments: object) -> object:
+        body = await read(*arguments)
+        for name in ("worker", "traceback"):
+            if getattr(body, name, ""):
+                rejected.append(name)
+                raise BadRequest(f"the body is invalid: Object contains unknown field `{name}`")
+        return body
+
+    monkeypatch.setattr(routes.Request, "document", document)
+    queue = client.queue("q", max_attempts=1)
+    await queue.put("")
+    await queue.work(charge, until_empty=True)
+    assert [each.error for each in await queue.dead_letters()] == ["KeyError(0)"]
+    assert rejected == ["worker", "traceback"]
