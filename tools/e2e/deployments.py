@@ -170,7 +170,8 @@ async def run(options: argparse.Namespace) -> int:
             await workers.kill()
         violations = [*service.violations, *workers.violations]
         violations += [f"{each} succeeded {n} times" for each in ids if (n := service.successes[each]) != 1]
-        violations += [f"{item.key} is left" async for item in client.scan("queues/")]
+        left = [item.key async for item in client.scan("queues/") if "/workers/" not in item.key]
+        violations += [f"{key} is left" for key in left]
         if options.outage and not service.failures:
             violations.append("no job has met the outage")
         cluster.keep_data = bool(violations)

@@ -257,7 +257,7 @@ def test_copies_from_a_snapshot_take_jobs_with_leases_of_their_own(url: str) -> 
         {LATER}
         for _ in range(2):
             from_snapshot(lambda: wait(jobs.get()))
-        leases = [item.lease for item in wait(client.page(prefix="queues/")).items if item.lease]
+        leases = [item.lease for item in wait(client.page(prefix="queues/")).items if "claim" in item.key]
         assert len(leases) == len(set(leases)) == 2
         """
     run(url, program)

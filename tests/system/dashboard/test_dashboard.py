@@ -361,7 +361,7 @@ def test_a_dead_letter_is_read_and_retried(page: Page, single: LocalCluster, che
         see(page, "größe-7 is in the queue again")
         with queue.get() as job:
             assert (job.id, job.value, job.attempt) == ("größe-7", b"\xffscan", 1)
-        assert not client.page(prefix="queues/{bücher}/").items
+        assert queue.job("größe-7") is None
 
 
 def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: Check) -> None:

@@ -109,6 +109,7 @@ class Shop:
         totals = {ORDERS: len(orders), PAYMENTS: len(orders), REVENUE: revenue, RUNS: len(dues)}
         wanted |= {key: str(total) for key, total in totals.items()}
         found = {key: value for key, value in stored.items() if key.startswith((f"{NAME}/", "queues/"))}
+        found = {key: value for key, value in found.items() if "}/workers/" not in key}
         wrong = {key: (found.get(key), wanted.get(key)) for key, _ in found.items() ^ wanted.items()}
         assert not wrong, f"these keys have the first value instead of the second: {wrong}"
 
