@@ -183,7 +183,10 @@ def test_a_worker_exits_when_all_its_threads_hang(tmp_path: Path, raftkv_endpoin
         "RAFTKV": PATIENT | {"ENDPOINTS": raftkv_endpoints},
         "TASKS": tasks_with(TIME_LIMIT=1, RETRY=True),
     }
-    with managing(tmp_path, "raftkv_worker --concurrency 2", **more) as (worker,):
+
+    # The package of the tasks is imported at the start, because that may take longer than the limit.
+    apps = ["raftkv.contrib.django", "tests.support.django_site"]
+    with managing(tmp_path, "raftkv_worker --concurrency 2", INSTALLED_APPS=apps, **more) as (worker,):
         result = tasks.hang_at_first.enqueue()
         block_until(lambda: refreshed(result).status == "FAILED")
         assert re.search(r"(?s)in hang_at_first.*may still run", result.errors[0].traceback)

@@ -128,8 +128,8 @@ async def held(client: AsyncClient) -> list[object]:
     lock = await client.lock_info("name")
     leaders = [await client.leader(each) for each in ("name", "schedules/{name}/leader")]
     entries = filter(None, [lock.holder, lock.waiters, *leaders, *await client.instances("name")])
-    # The window of a rate limiter is meant to stay.
-    return [*entries, *(key for key in keys if not key.endswith("/window"))]
+    # The window of a rate limiter is meant to stay. The name of a worker holds nothing.
+    return [*entries, *(key for key in keys if not key.endswith("/window") and "/workers/" not in key)]
 
 
 async def with_own_client(node: RestNode, program: Program) -> None:

@@ -228,7 +228,7 @@ async def test_a_worker_that_lost_its_job_gets_an_error_and_then_the_next(client
     await queue.put("a")
     await queue.put("b")
     lost = await queue.get()
-    (claim,) = [item async for item in client.scan(f"queues/{{{NAME}}}/") if item.lease]
+    (claim,) = [item async for item in client.scan(f"queues/{{{NAME}}}/jobs/") if item.lease]
     await client.revoke(claim.lease)
     again = await queue.get()
     assert (again.id, again.attempt) == (lost.id, 2)
