@@ -241,7 +241,7 @@ def test_a_view_starts_again_in_the_child(url: str) -> None:
     run(
         url,
         """
-        import queue
+        import logging, queue
         client = raftkv.Client(URL, timeout=600)
         used, unused, seen = client.view("fork/"), client.view("fork/"), queue.SimpleQueue()
         client.view("fork/").on_change(lambda items: seen.put((os.getpid(), len(items))))
@@ -263,6 +263,7 @@ def test_a_view_starts_again_in_the_child(url: str) -> None:
             async def fail(**_):
                 raise raftkv.NoQuorum("down")
 
+            logging.disable(logging.WARNING)
             client._inner.page = fail
             return len(used), used.is_current
 

@@ -254,9 +254,8 @@ async def test_a_job_that_kills_its_workers_is_given_up(client: AsyncClient) -> 
     queue = client.queue(NAME, max_attempts=1)
     await queue.put("poison")
     for _ in range(2):  # for all that others know, the first worker may have died before it got the job
-        job = await queue.get()
-        with pytest.raises(BadRequest):
-            await job.ack(Put("", "an invalid key"))  # which ends the delivery, as a crash would
+        await queue.get()
+        await client.revoke((await client.leases())[0].lease)
     assert await queue.get(wait=0) is None
     assert len(await queue.dead_letters()) == 1
 
