@@ -309,7 +309,7 @@ class AsyncQueue:
             return None
 
     async def jobs(
-        self, state: JobState | None = None, *, timeout: Duration | None = None
+        self, state: JobState | Literal["retrying"] | None = None, *, timeout: Duration | None = None
     ) -> AsyncIterator[JobInfo]:
         """List jobs in the order of their delivery, without taking them.
 
@@ -317,6 +317,8 @@ class AsyncQueue:
 
         Args:
             state: ``waiting``, ``delayed``, ``running`` or ``dead``. None means all that aren't dead.
+                ``retrying`` lists the delayed and then the waiting jobs that have had an attempt. Nodes of
+                0.2.0 reject it.
             timeout: The time limit for each request, in seconds. None means the client's.
 
         Yields:
