@@ -2,6 +2,7 @@
 
 import { coordinationView } from "./coordination.js";
 import { faultsView } from "./faults.js";
+import { jobsView } from "./jobs.js";
 import { keysView } from "./keys.js";
 import { operationsView } from "./operations.js";
 import { start } from "./shell.js";
@@ -13,6 +14,7 @@ start({
   stories: { title: "Stories", show: storiesView, isIndependent: true },
   traces: { title: "Traces", show: tracesView, isIndependent: true, isRecorded: true },
   keys: { title: "Keys", show: keysView },
+  jobs: { title: "Jobs", show: jobsView },
   coordination: { title: "Coordination", show: coordinationView },
   operations: {
     title: "Operations",

@@ -258,10 +258,7 @@ def test_a_lock_queue(page: Page, single: LocalCluster, check_access: Check) -> 
         expect(queue).to_contain_text(["holderbob"])
 
 
-def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, check_access: Check) -> None:
-    def stop(run: object) -> None:
-        raise KeyboardInterrupt
-
+def test_semaphores_and_rate_limiters(page: Page, single: LocalCluster, check_access: Check) -> None:
     with (
         single.client(timeout=DEADLINE_S) as client,
         client.semaphore("pool", 3, ttl=3600),
@@ -271,14 +268,6 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
         Server(single.nodes[0].port).call("/v1/locks/doc", shared=True, ttl="1h")
         for _ in range(2):
             client.rate_limiter("api", rate=5, per=3600).acquire()
-        queue = client.queue("mail", ttl=3600)
-        for text in "abc":
-            queue.put(text)
-        queue.get()
-        client.queue("sms").put("later", delay=3600)
-        client.queue("sms").pause()
-        with pytest.raises(KeyboardInterrupt):
-            client.schedule("report", "* * * * * *", stop)
         page.goto(f"{single.nodes[0].url}/ui#coordination")
         for name, texts in (
             (
@@ -286,15 +275,11 @@ def test_semaphores_job_queues_and_schedules(page: Page, single: LocalCluster, c
                 ["docshared lockholder", "joblockholder", *["poolsemaphore, 2 of 3 taken"] * 2],
             ),
             ("Current windows", ["api3,600 s2"]),
-            ("Jobs", ["mail2010", "sms paused0100"]),
-            ("Last runs", ["report* * * * * * (UTC)"]),
         ):
             expect(page.get_by_role("group", name=name, exact=True).locator("tbody tr")).to_contain_text(
                 texts
             )
         check_access()
-        page.get_by_role("row", name="report").get_by_role("link").last.click()
-        expect(page.get_by_role("heading", name="schedules/{report}/runs/")).to_be_visible()
 
 
 # This returns the long numbers that are broken across lines, or reach beyond their card or scrolling area.
@@ -346,22 +331,6 @@ def test_the_long_numbers_of_a_restored_cluster_are_whole(page: Page, single: Lo
             page.set_viewport_size({"width": width, "height": 800})
             assert not page.evaluate(CUT_NUMBERS), (view, width)
         assert not re.search("group|shard", page.inner_text("body"), re.IGNORECASE)
-
-
-def test_a_dead_letter_is_read_and_retried(page: Page, single: LocalCluster, check_access: Check) -> None:
-    with single.client(timeout=DEADLINE_S) as client:
-        queue = client.queue("bücher", ttl=3600, max_attempts=1)
-        queue.put(b"\xffscan", id="größe-7")
-        queue.get().retry(error=OSError("no scanner"))
-        page.goto(f"{single.nodes[0].url}/ui#coordination")
-        page.get_by_role("row", name="bücher").get_by_role("link").click()
-        see(page, "OSError('no scanner')")
-        check_access()
-        page.get_by_role("button", name="Retry größe-7").click()
-        see(page, "größe-7 is in the queue again")
-        with queue.get() as job:
-            assert (job.id, job.value, job.attempt) == ("größe-7", b"\xffscan", 1)
-        assert queue.job("größe-7") is None
 
 
 def test_operations_ask_first(page: Page, cluster: LocalCluster, check_access: Check) -> None:

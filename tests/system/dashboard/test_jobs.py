@@ -1,0 +1,183 @@
+"""The view of queues, jobs and schedules."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from collections.abc import Callable, Iterator
+from pathlib import Path
+
+import pytest
+from playwright.sync_api import Locator, Page, expect
+
+from raftkv import Client, Job, Permission
+from raftkv.testing import LocalCluster
+from tests.support.dashboard.browser import click, see
+from tests.support.waiting import DEADLINE_S
+
+pytestmark = pytest.mark.deep
+
+Check = Callable[[], None]
+
+ROOT_TOKEN = "0123456789abcdef0123"
+TASK_ID = "37801e" * 4
+MARKUP = "<b>bold</b>"
+
+
+@pytest.fixture
+def client(tmp_path: Path) -> Iterator[Client]:
+    (tmp_path / "token").write_text(ROOT_TOKEN)
+    with (
+        LocalCluster(1, directory=tmp_path, options=[f"--root-token-file={tmp_path / 'token'}"]) as cluster,
+        cluster.client(token=ROOT_TOKEN, timeout=DEADLINE_S) as client,
+    ):
+        yield client
+
+
+def visit(page: Page, client: Client, token: str = ROOT_TOKEN) -> None:
+    page.add_init_script(f"sessionStorage.setItem('authorization', 'Bearer {token}')")
+    page.goto(f"{client.endpoints[0]}/ui")
+    click(page, "Jobs")
+
+
+def rows(page: Page, table: str) -> Locator:
+    return page.get_by_role("group", name=table, exact=True).locator("tbody tr")
+
+
+def confirm(page: Page, name: str, result: str) -> None:
+    click(page, name)
+    click(page, "Confirm")
+    see(page, result)
+
+
+def reject(job: Job) -> None:
+    raise OSError(MARKUP)
+
+
+def add_dead_letters(client: Client, name: str, jobs: dict[str, object]) -> None:
+    queue = client.queue(name, ttl=3600, max_attempts=1)
+    queue.put_many(jobs)
+    queue.work(reject, max_jobs=len(jobs))
+
+
+def test_a_failed_task_is_read_and_retried(page: Page, client: Client, check_access: Check) -> None:
+    task = {"task": "shop.send", "args": [2**63 - 1], "kwargs": {"to": MARKUP}}
+    add_dead_letters(client, "django.default", {TASK_ID: task})
+    visit(page, client)
+    click(page, "1 failed in django.default")
+    for text in (f'{2**63 - 1}, to="{MARKUP}"', "OSError", f":{os.getpid()}"):
+        expect(rows(page, "Failed jobs")).to_contain_text(text)
+    assert not page.locator("b").count()
+    check_access()
+    click(page, "shop.send")
+    see(page, "raise OSError(MARKUP)")
+    assert not page.locator("b").count()
+    check_access()
+
+    click(page, "django.default")
+    page.get_by_label("Id of a job").fill(f"default.{TASK_ID}")
+    click(page, "Find")
+    see(page, "Last error")
+    click(page, f"Retry {TASK_ID}")
+    see(page, "is in the queue again")
+    with client.queue("django.default").get() as job:
+        assert (job.json(), job.attempt) == (task, 1)
+    see(page, "This job isn't in the queue")
+
+
+def test_each_state_has_its_list(page: Page, client: Client) -> None:
+    queue = client.queue("bücher/neu", ttl=3600)
+    queue.put_many({"again": "null", "hangs": '{"task": 1}', "größe/7": b"\xffscan"})
+    queue.put("x", id="later", delay="3.5h")
+    queue.get().retry(delay="2.5h", error="no scanner")
+    queue.get()
+    visit(page, client)
+    expect(rows(page, "Queues")).to_contain_text("bücher/neu1210")
+    click(page, "bücher/neu")
+    expect(rows(page, "Running jobs")).to_have_text(re.compile(rf"hangs.*:{os.getpid()}\d+ \w+ ago"))
+    click(page, "Retrying")
+    expect(rows(page, "Retrying jobs")).to_have_text(re.compile("againnullno scanner.*in 2 h"))
+    click(page, "Delayed 2")
+    expect(rows(page, "Delayed jobs")).to_contain_text(["again", "laterxin 3 h"])
+    click(page, "Waiting 1")
+    see(page, "größe/7\\xffscan")
+    confirm(page, "Cancel größe/7", "Cancelled größe/7.")
+    assert queue.job("größe/7") is None
+    for name, is_paused in (("Pause", True), ("Resume", False)):
+        click(page, f"{name} bücher/neu")
+        see(page, f"{name}d bücher/neu.")
+        assert queue.stats().paused == is_paused
+
+
+@pytest.mark.parametrize(
+    ("name", "result", "waiting"),
+    [("Retry all", "Retried 59 of 60 jobs.", 60), ("Delete all", "Deleted 60 jobs.", 1)],
+)
+def test_all_pages_of_dead_letters(page: Page, client: Client, name: str, result: str, waiting: int) -> None:
+    ids = [f"job-{number:02}" for number in range(61)]
+    add_dead_letters(client, "mail", dict.fromkeys(ids, "x"))
+    client.queue("mail").put("a new job", id="job-01")
+    visit(page, client)
+    click(page, "mail")
+    for start, link in ((0, "Next page"), (25, "Next page"), (50, "First page")):
+        expect(rows(page, "Failed jobs").get_by_role("link")).to_have_text(ids[start : start + 25])
+        click(page, link)
+    click(page, name)
+    click(page, "Cancel")
+    confirm(page, "Delete job-01", "a job with this id is waiting now")
+    confirm(page, "Delete job-00", "Deleted job-00.")
+    confirm(page, name, result)
+    assert client.queue("mail").stats().waiting == waiting
+
+
+def test_a_refused_retry_says_how_far_it_got(page: Page, client: Client) -> None:
+    add_dead_letters(client, "mail", dict.fromkeys("abc", "x"))
+    page.route("**/b/retry?*", lambda route: route.fulfill(status=507, json={"detail": "the store is full"}))
+    visit(page, client)
+    click(page, "mail")
+    confirm(page, "Retry all", "Stopped after 2 jobs. The store is full.")
+
+
+def test_a_reader_sees_its_queues_and_no_buttons(page: Page, client: Client) -> None:
+    for name in ("mail", "secret"):
+        add_dead_letters(client, name, {"a": "x"})
+    client.roles.set("reader", [Permission(("read",), prefix="queues/{mail}/")])
+    client.users.set("ada", roles=["reader"])
+    visit(page, client, client.tokens.create("ada").token)
+    expect(rows(page, "Queues")).to_have_text(["mail0001"])
+    click(page, "mail")
+    see(page, "OSError")
+    expect(page.locator("section button")).to_have_count(0)
+    page.goto(f"{client.endpoints[0]}/ui#jobs?queue=secret&job=a")
+    expect(page.locator("section .notice.bad")).to_be_visible()
+
+
+def test_schedules(page: Page, client: Client, check_access: Check) -> None:
+    def fail(run: object) -> None:
+        scheduler.stop()
+        raise OSError(MARKUP)
+
+    with Client(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
+        scheduler.schedule("report", "* * * * * *", fail)
+
+    # A scheduler has left these keys long ago.
+    due = "2020-01-01T03:00:00+00:00"
+    state = {"cron": "0 3 * * *", "timezone": "UTC", "last": 1, "runs": 1, "next": {"after": 1, "due": due}}
+    run = {"due": due, "started": due, "status": "succeeded", "process": "host:1"}
+    task = {"task": "shop.send", "task_id": f"default.{TASK_ID}"}
+    client.put("schedules/{django.nightly}/state", json.dumps(state))
+    client.put("schedules/{django.nightly}/runs/000000000001", json.dumps(run | task))
+    add_dead_letters(client, "django.default", {TASK_ID: "x"})
+
+    visit(page, client)
+    expected = (
+        "django.nightly no scheduler0 3.*enqueued shop.send.*days ago late",
+        f"report.*failed.*{MARKUP}",
+    )
+    expect(rows(page, "Schedules")).to_have_text(list(map(re.compile, expected)))
+    check_access()
+    confirm(page, "Delete report", "Deleted the schedule report.")
+    expect(rows(page, "Schedules")).to_have_count(1)
+    click(page, "shop.send")
+    see(page, "raise OSError(MARKUP)")
