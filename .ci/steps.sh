@@ -60,6 +60,7 @@ provide() {
     ip) from_debian ip iproute2 ;;
     mkfs.ext4) from_debian mkfs.ext4 e2fsprogs ;;
     mkfs.xfs) from_debian mkfs.xfs xfsprogs ;;
+    postgresql) compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || from_debian initdb postgresql ;;
     promtool) from_debian promtool prometheus ;;
     systemd-analyze) from_debian systemd-analyze systemd ;;
     *) from_debian "$1" "$1" ;;

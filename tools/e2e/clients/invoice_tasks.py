@@ -1,0 +1,16 @@
+"""The tasks of the project in ``failed_tasks.py``."""
+
+import time
+
+from django.db import connection
+from django.tasks import task
+
+# A task takes this long, so that the outage begins amid the backlog.
+SENDING_S = 0.1
+
+
+@task  # type: ignore[untyped-decorator]
+def send_invoice(number: int, *, to: str) -> None:
+    time.sleep(SENDING_S)
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO sent VALUES (%s, %s) ON CONFLICT DO NOTHING", [number, to])

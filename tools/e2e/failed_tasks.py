@@ -1,0 +1,229 @@
+"""Stop PostgreSQL for 10 s amid 300 tasks of a new Django project, and repair that as its team would.
+
+The worker must print the failures, and an alert must fire on the nodes' metrics. In Chromium, the test reads
+a traceback and retries all failed tasks. In a second round, automatic retries make all that unnecessary.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import signal
+import sys
+import time
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+
+from raftkv.launcher import free_ports
+from raftkv.testing import LocalCluster
+from tests.support.cluster.prometheus import Prometheus
+from tests.support.dashboard.browser import CHROMIUM, chromium, click, see
+from tests.support.waiting import DEADLINE_S, block_until
+from tools.bench.common.harness import RunError, finish, make_directory, make_parser, run_main, say
+from tools.e2e.patroni import ACCOUNT, postgres_directory
+from tools.e2e.programs import Program, Programs
+
+ROOT = Path(__file__).parents[2]
+TASKS, OUTAGE_S = 300, 10
+QUEUE = "django.default"
+
+# With these timeouts, a busy browser causes no elections, which would raise other alerts.
+STEADY = ("--election-timeout-min=2s", "--election-timeout-max=3s")
+
+SETTINGS = """
+DEBUG = False
+ALLOWED_HOSTS = ["localhost"]
+INSTALLED_APPS += ["raftkv.contrib.django"]
+DATABASES = {{"default": {database!r}}}
+RAFTKV = {{"ENDPOINTS": {endpoints!r}}}
+TASKS = {{"default": {{"BACKEND": "raftkv.contrib.django.tasks.TaskBackend"}}}}
+"""
+WITH_RETRIES = 'TASKS["default"]["OPTIONS"] = {"RETRY": True}\n'
+
+
+class Postgres:
+    """A new server, with the table ``sent``."""
+
+    def __init__(self, programs: Programs) -> None:
+        self._programs, self._bin = programs, postgres_directory()
+        self.port = free_ports(1)[0]
+        (data := programs.directory / "postgres").mkdir()
+        if ACCOUNT:
+            programs.directory.chmod(0o755)
+            shutil.chown(data, "postgres")
+        initdb = self._start("initdb", "--no-sync", "--auth=trust", "--username=postgres")
+        assert initdb.process.wait(DEADLINE_S) == 0, initdb.output()
+        self.start()
+        self.query("CREATE TABLE sent (number integer PRIMARY KEY, address text)")
+
+    def start(self) -> None:
+        (self._programs.directory / "postgres.log").unlink(missing_ok=True)
+        self._server = self._start(
+            "postgres", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", "--lc-messages=C"
+        )
+        self._programs.callback(self.stop)
+        block_until(lambda: "ready to accept connections" in self._server.output(), "PostgreSQL")
+
+    def stop(self) -> None:
+        self._server.process.send_signal(signal.SIGINT)
+        self._server.process.wait(DEADLINE_S)
+
+    def query(self, sql: str) -> str:
+        url = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
+        return self._programs.run(str(self._bin / "psql"), "-XAtqc", sql, url)
+
+    def sent(self) -> int:
+        return int(self.query("SELECT count(*) FROM sent"))
+
+    def _start(self, name: str, *options: str) -> Program:
+        return self._programs.start(name, str(self._bin / name), "-D", "postgres", *options, **ACCOUNT)
+
+
+class Project:
+    """A project from ``startproject``, in an environment of its own that has only raftkv's client."""
+
+    def __init__(self, programs: Programs, python: str, endpoints: str, database_port: int) -> None:
+        self._programs, self._python = programs, str(programs.directory / "venv/bin/python")
+        uv = sys.executable, "-m", "uv", "--quiet"
+        programs.run(*uv, "venv", "--python", python, "venv")
+        packages = f"--constraints={ROOT}/requirements.lock", f"--editable={ROOT}[django]", "psycopg==3.3.11"
+        programs.run(*uv, "pip", "install", "--python", self._python, *packages)
+        programs.run(self._python, "-m", "django", "startproject", "shop", ".")
+        shutil.copy(Path(__file__).parent / "clients/invoice_tasks.py", programs.directory / "shop/tasks.py")
+        database = {
+            "ENGINE": "django.db.backends.postgresql",
+            "HOST": "127.0.0.1",
+            "PORT": database_port,
+            "NAME": "postgres",
+            "USER": "postgres",
+        }
+        self.configure(SETTINGS.format(database=database, endpoints=endpoints))
+
+    def configure(self, lines: str) -> None:
+        with (self._programs.directory / "shop/settings.py").open("a") as settings:
+            settings.write(lines)
+
+    def enqueue(self) -> list[str]:
+        """Adds the tasks, and returns their ids."""
+        return self._evaluate(f"[task.enqueue(n, to=f'user{{n}}@example.com').id for n in range({TASKS})]")
+
+    def statuses(self, ids: list[str]) -> Counter[str]:
+        return Counter(self._evaluate(f"[task.get_result(each).status for each in {ids}]"))
+
+    def start_worker(self, name: str) -> Program:
+        return self._programs.start(name, self._python, "manage.py", "raftkv_worker", "--concurrency=4")
+
+    def _evaluate(self, expression: str) -> list[str]:
+        code = f"import json; from shop.tasks import send_invoice as task; print(json.dumps({expression}))"
+        return list(json.loads(self._programs.run(self._python, "manage.py", "shell", "-v0", "-c", code)))
+
+
+class Scenario:
+    """The two rounds, on one cluster and one project."""
+
+    def __init__(self, programs: Programs, cluster: LocalCluster, python: str) -> None:
+        self._cluster = cluster
+        self._queue = programs.enter_context(cluster.client(timeout=DEADLINE_S)).queue(QUEUE)
+        self._database = Postgres(programs)
+        endpoints = ",".join(node.url for node in cluster.nodes)
+        self._project = Project(programs, python, endpoints, self._database.port)
+        self._prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"))
+
+    def run(self, pictures: Path) -> None:
+        self._check_alerts()
+        with self._outage("manual-retries") as ids:
+            failed = self._queue.stats().dead
+            assert 0 < failed < TASKS, f"{failed} of {TASKS} tasks are dead letters"
+            self._check_statuses(ids, FAILED=failed, SUCCESSFUL=TASKS - failed)
+            self._check_alerts(RaftkvDeadLetters=1)
+            repair_in_browser(self._cluster.nodes[0].url, failed, pictures)
+        self._project.configure(WITH_RETRIES)
+        with self._outage("automatic-retries"):
+            assert not self._queue.stats().dead, "tasks were given up in spite of retries"
+
+    @contextmanager
+    def _outage(self, name: str) -> Iterator[list[str]]:
+        """Runs tasks through an outage, and yields their ids. After the block, all must succeed."""
+        say(f"{name}: PostgreSQL stops for {OUTAGE_S} s")
+        self._database.query("TRUNCATE sent")
+        ids, worker = self._project.enqueue(), self._project.start_worker(name)
+        block_until(lambda: self._database.sent() >= 10, "the first tasks")
+        self._database.stop()
+        time.sleep(OUTAGE_S)
+        self._database.start()
+        block_until(self._is_idle, "the end of the backlog")
+        for text in ("Traceback", "in send_invoice", "OperationalError"):
+            assert text in worker.output(), f"the worker hasn't printed {text!r}"
+        yield ids
+        block_until(self._is_idle, "the end of the retries")
+        self._check_statuses(ids, SUCCESSFUL=TASKS)
+        assert self._database.sent() == TASKS, "the database lacks invoices"
+        self._check_alerts()
+        worker.process.terminate()
+        assert worker.process.wait(DEADLINE_S) == 0, worker.output()
+
+    def _is_idle(self) -> bool:
+        stats = self._queue.stats()
+        return not (stats.waiting or stats.delayed or stats.running)
+
+    def _check_statuses(self, ids: list[str], **expected: int) -> None:
+        found = self._project.statuses(ids)
+        assert found == expected, f"Django reports {found}, instead of {expected}"
+        say(f"  tasks: {expected}")
+
+    def _check_alerts(self, **warnings: int) -> None:
+        """Checks that exactly these alerts fire if the metrics stay as they are now."""
+        asyncio.run(self._prometheus.scrape())
+        self._prometheus.hold(minutes=6)
+        self._prometheus.expect(warning=warnings)
+        self._prometheus.check(self._cluster.directory)
+        say(f"  alerts: {', '.join(warnings) or 'none'}")
+
+
+def repair_in_browser(url: str, failed: int, pictures: Path) -> None:
+    def photograph(name: str) -> None:
+        for suffix, width, height in (("-narrow", 360, 1100), ("", 1280, 700)):
+            page.set_viewport_size({"width": width, "height": height})
+            page.screenshot(path=pictures / f"{name}{suffix}.png")
+            assert page.evaluate("document.documentElement.scrollWidth") <= width, f"{name} is too wide"
+
+    with chromium() as browser:
+        page = browser.new_page()
+        page.set_default_timeout(DEADLINE_S * 1000)
+        page.goto(f"{url}/ui")
+        click(page, "Jobs")
+        click(page, f"{failed} failed in {QUEUE}")
+        see(page, "@example.com")
+        photograph("jobs")
+        page.get_by_role("link", name="shop.tasks.send_invoice").first.click()
+        see(page, "in send_invoice")
+        see(page, "django.db.utils.OperationalError")
+        photograph("job")
+        click(page, QUEUE)
+        click(page, "Retry all")
+        click(page, "Confirm")
+        see(page, f"Retried {failed} of {failed} jobs.")
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("e2e failed-tasks", "Stop PostgreSQL amid Django's tasks, and retry them.")
+    parser.add_argument("--python", default=">=3.12", help="the project's Python: a version or a program")
+    parser.add_argument("--screenshots", type=Path, metavar="DIR", help="keep pictures of the dashboard here")
+    options = parser.parse_args(arguments)
+    if CHROMIUM is None or shutil.which("promtool") is None:
+        raise RunError("Chromium or promtool isn't installed. Debian: apt install chromium prometheus")
+    directory = make_directory(options.directory)
+    try:
+        with LocalCluster(directory=directory, options=STEADY) as cluster, Programs(directory) as programs:
+            Scenario(programs, cluster, options.python).run(options.screenshots or directory)
+    except AssertionError as error:
+        return finish("failed-tasks", [str(error)], [directory])
+    shutil.rmtree(directory)
+    return finish("failed-tasks", [])
+
+
+if __name__ == "__main__":
+    run_main(main)
