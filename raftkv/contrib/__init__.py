@@ -1,1 +1,1 @@
-"""Plug-ins for other projects. Each needs its extra, and uses only the public client."""
+"""Plug-ins for other projects. Each needs its extra. All but Django's tasks use only the public client."""

@@ -19,7 +19,9 @@ import raftkv
 
 PACKAGE = Path(raftkv.__file__).parent
 EXEMPT = PACKAGE / "sim/world/internals.py"
-DOCUMENTED = {"_asdict", "_exit", "_fields", "_getframe", "_make", "_replace", "_thread"}  # by Python
+
+# Python documents these names.
+DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_make", "_replace", "_thread"}
 # APScheduler's ``BaseJobStore`` demands that a store sets these on its jobs, from its own attributes. And no
 # public call tells whether a scheduler has a job's executor, without which it deletes the job.
 DEMANDED = {
