@@ -5,6 +5,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from django.conf import settings
+from django.utils.log import AdminEmailHandler, RequireDebugTrue
 
 
 @contextmanager
@@ -14,7 +15,7 @@ def failures_printed() -> Iterator[None]:
     handler.setLevel(logging.WARNING)
     handler.setFormatter(logging.Formatter("%(asctime)s %(levelname)s %(message)s"))
     loggers = map(logging.getLogger, ("raftkv.client", "raftkv.contrib.django", "django.tasks"))
-    silent = [each for each in loggers if not each.hasHandlers() or _is_silenced_by_django(each)]
+    silent = [each for each in loggers if all(map(_keeps_no_log, _handlers_of(each)))]
     for logger in silent:
         logger.addHandler(handler)
     try:
@@ -24,9 +25,13 @@ def failures_printed() -> Iterator[None]:
             logger.removeHandler(handler)
 
 
-def _is_silenced_by_django(logger: logging.Logger) -> bool:
-    """Whether the logger has only Django's default handlers, which print nothing without ``DEBUG``."""
-    if not logger.name.startswith("django.") or settings.DEBUG or not settings.LOGGING_CONFIG:
-        return False
-    configured = settings.LOGGING.get("loggers", ()) if isinstance(settings.LOGGING, dict) else ["django"]
-    return not (logger.handlers or logging.root.handlers or {"django", logger.name} & set(configured))
+def _handlers_of(logger: logging.Logger) -> Iterator[logging.Handler]:
+    yield from logger.handlers
+    if logger.propagate and logger.parent is not None:
+        yield from _handlers_of(logger.parent)
+
+
+def _keeps_no_log(handler: logging.Handler) -> bool:
+    """Whether the handler only sends mail, or is off without ``DEBUG``, as Django's default handlers are."""
+    needs_debug = any(isinstance(each, RequireDebugTrue) for each in handler.filters)
+    return isinstance(handler, AdminEmailHandler) or (needs_debug and not settings.DEBUG)

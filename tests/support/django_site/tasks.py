@@ -33,6 +33,8 @@ def misbehave(how: str) -> object:
     client.increment("runs")
     if how == "exit":
         sys.exit(3)
+    if how == "huge":
+        return "x" * (40 << 20)
     return {"large": "x" * (1 << 20), "bulky": "x" * 100_000, "no JSON": {1}}[how]
 
 

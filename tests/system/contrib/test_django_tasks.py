@@ -132,7 +132,7 @@ def test_times_are_local_without_use_tz() -> None:
 
 @pytest.mark.parametrize(
     ("how", "error"),
-    [("raise", KeyError), ("exit", SystemExit), ("no JSON", TypeError), ("large", raftkv.TooLarge)],
+    [("raise", KeyError), ("exit", SystemExit), ("no JSON", TypeError)],
 )
 def test_a_task_that_fails_runs_once_and_django_logs_why(
     how: str, error: type[BaseException], caplog: pytest.LogCaptureFixture
@@ -157,6 +157,20 @@ def test_with_retry_a_task_finishes_with_its_last_attempt(caplog: pytest.LogCapt
         "raftkv.contrib.django",
         "django.tasks",
     ]
+
+
+def test_with_retry_a_task_that_returns_no_json_runs_once() -> None:
+    with override_settings(TASKS=tasks_with(RETRY=True)):
+        assert (run(tasks.misbehave, "no JSON").status, counts("runs")) == ("FAILED", ["1"])
+
+
+@pytest.mark.parametrize("how", ["large", "huge"])
+def test_a_task_whose_result_is_too_large_runs_once(how: str, caplog: pytest.LogCaptureFixture) -> None:
+    with override_settings(TASKS=tasks_with(RETRY=True)):
+        tasks.misbehave.enqueue(how)
+        work()
+    assert (counts("runs"), counts("django-tasks/"), counts("queues/")) == (["1"], [], [])
+    assert "The status SUCCESSFUL of <job" in caplog.text
 
 
 def test_a_time_limit_cancels_an_async_task() -> None:
@@ -208,9 +222,23 @@ def test_after_the_grace_a_worker_gives_its_task_back(
     assert (refreshed(result).status, result.attempts) == ("READY", 0)
 
 
+def logging_with(logger: str, *classes: str) -> dict[str, object]:
+    """Returns settings in which ``logger`` has a level, and handlers of these classes."""
+    handlers = {each: {"class": each} for each in classes}
+    loggers = {logger: {"level": "INFO", "handlers": classes}}
+    return {"LOGGING": {"version": 1, "handlers": handlers, "loggers": loggers}}
+
+
 @pytest.mark.parametrize(
     ("more", "times"),
-    [({}, 1), ({"DEBUG": True}, 1), ({"LOGGING": {"version": 1, "loggers": {"django.tasks": {}}}}, 0)],
+    [
+        ({}, 1),
+        ({"DEBUG": True}, 1),
+        (logging_with("django.tasks"), 1),
+        (logging_with("django", "django.utils.log.AdminEmailHandler"), 1),
+        (logging_with("", "logging.StreamHandler"), 1),
+        (logging_with("django", "logging.NullHandler"), 0),
+    ],
 )
 def test_a_failure_is_printed_unless_the_project_decides(
     more: dict[str, object], times: int, tmp_path: Path, raftkv_endpoints: str
