@@ -307,6 +307,9 @@ class Activity:
         error = None if task.cancelled() else task.result()
         if error is not None and not is_failure(error):
             raise error
+        if reason is not None and error is not None:
+            # The traceback of the cancellation shows where the function has waited.
+            return reason.with_traceback(error.__traceback__)
         return reason or task.result()
 
     @asynccontextmanager

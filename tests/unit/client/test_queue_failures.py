@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+
 import pytest
 
 from raftkv import AsyncClient, AsyncJob, Increment, NotANumber, Put, QuotaExceeded
@@ -25,6 +27,19 @@ async def test_a_job_keeps_its_last_failure(client: AsyncClient, max_attempts: i
     assert (job.state, job.error, job.worker) == (state, "KeyError(6)", worker_name())
     assert job.traceback.splitlines()[1].endswith("in charge")
     assert "secret" not in job.traceback
+
+
+async def test_a_time_limit_shows_where_a_coroutine_has_waited(
+    client: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def hang(_: AsyncJob) -> None:
+        await asyncio.Event().wait()
+
+    queue = client.queue("q", time_limit=0.1)
+    job_id = await queue.put("")
+    await queue.work(hang, max_jobs=1)
+    assert "in hang" in (await queue.job(job_id)).traceback
+    assert "in hang" in caplog.text
 
 
 async def test_a_running_job_names_its_worker_without_a_further_write(
