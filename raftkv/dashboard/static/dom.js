@@ -25,7 +25,10 @@ export function h(tag, attributes = {}, ...children) {
 /** Replaces the content of `parent`. */
 export const fill = (parent, ...children) => parent.replaceChildren(...nodesOf(children));
 
-/** Like `fill`, but changes only what differs, so that focus, selection and scrolling stay. */
+/**
+ * Like `fill`, but changes only what differs, so that focus, selection and scrolling stay. An element isn't
+ * reused for another `data-subject`, so a button that has the focus keeps its target when rows move.
+ */
 export function update(parent, ...children) {
   const wanted = nodesOf(children);
   while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
@@ -33,7 +36,8 @@ export function update(parent, ...children) {
     const old = parent.childNodes[index];
     // An option is cloned, so that it isn't selected.
     if (!old) return parent.append(next instanceof HTMLOptionElement ? next.cloneNode(true) : next);
-    if (old.nodeName !== next.nodeName) return old.replaceWith(next);
+    if (old.nodeName !== next.nodeName || old.dataset?.subject !== next.dataset?.subject)
+      return old.replaceWith(next);
     if (old instanceof Text) return old.data === next.data || (old.data = next.data);
     for (const name of old.getAttributeNames()) if (!next.hasAttribute(name)) old.removeAttribute(name);
     for (const { name, value } of next.attributes)

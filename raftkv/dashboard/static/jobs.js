@@ -44,7 +44,7 @@ export function jobsView(place, signal, { queue: name, state, job, cursor, sched
   function action(label, subject, work) {
     const onProgress = (text) => fill(outcome, notice("", text));
     const onclick = () => report(outcome, () => work(onProgress));
-    return button(label, onclick, { "aria-label": subject && `${label} ${subject}` });
+    return button(label, onclick, { "aria-label": subject && `${label} ${subject}`, "data-subject": subject });
   }
 
   if (!name) {

@@ -131,6 +131,18 @@ def test_all_pages_of_dead_letters(page: Page, client: Client, name: str, result
     assert client.queue("mail").stats().waiting == waiting
 
 
+def test_the_focus_never_passes_to_another_job(page: Page, client: Client) -> None:
+    add_dead_letters(client, "mail", {"b": "x"})
+    visit(page, client)
+    click(page, "mail")
+    page.get_by_label("Retry b", exact=True).focus()
+    add_dead_letters(client, "mail", {"a": "x"})
+    expect(page.get_by_label("Retry a", exact=True)).to_be_visible()
+    assert page.evaluate("document.activeElement.ariaLabel") != "Retry a"
+    click(page, "Pause mail")
+    expect(page.get_by_label("Resume mail")).to_be_focused()
+
+
 def test_a_refused_retry_says_how_far_it_got(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", dict.fromkeys("abc", "x"))
     page.route("**/b/retry?*", lambda route: route.fulfill(status=507, json={"detail": "the store is full"}))
