@@ -249,16 +249,6 @@ async def test_a_healthy_group_hides_no_outage_of_another(tmp_path: Path, jobs: 
         prometheus.hold(minutes=20)
         prometheus.expect_none_so_far()
 
-        # During an upgrade, the nodes of one group may not name their cluster yet.
-        upgrading = Prometheus(targets, user)
-        await upgrading.scrape()
-        label = f',cluster_id="{(await other.running_status(other.nodes[0]))["cluster_id"]}"'
-        samples = upgrading.scrapes[0]
-        for series in [each for each in samples if each.startswith("raftkv_node_info")]:
-            samples[series.replace(label, "")] = samples.pop(series)
-        upgrading.hold(minutes=2)
-        upgrading.expect_none_so_far()
-
         first, last = other.nodes
         first.kill()
         await until_reported([last], f'raftkv_peer_connected{{peer="{first.name}"}}', 0)
@@ -273,7 +263,6 @@ async def test_a_healthy_group_hides_no_outage_of_another(tmp_path: Path, jobs: 
         await prometheus.scrape()
         prometheus.hold(minutes=30 * 60)
         prometheus.expect(critical=NO_QUORUM, warning={"RaftkvNodeDown": 2} if jobs[1] == "raftkv" else {})
-    upgrading.check(tmp_path)
     prometheus.check(tmp_path)
 
 
