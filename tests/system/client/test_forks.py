@@ -776,7 +776,7 @@ def test_a_child_does_not_wait_for_the_calls_of_its_parent(url: str) -> None:
         """
         from raftkv.client.http import admission, caller
 
-        admission.MIN_CALLS = 1
+        admission.INITIAL_CALLS = 1
         admitted, forked, reply_to = threading.Event(), threading.Event(), caller.reply_to
 
         def held(*arguments):
@@ -808,7 +808,7 @@ def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: s
         from concurrent.futures import ThreadPoolExecutor
         from raftkv.client.http import admission
 
-        admission.MIN_CALLS = admission.MAX_CALLS = 2
+        admission.INITIAL_CALLS = admission.MAX_CALLS = 2
         with raftkv.Client(URL, learn=False) as client, ThreadPoolExecutor(20) as pool:
             heard = []
             client.on_state_change(lambda state: heard.append(client.get("absent")))

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv.client.http import admission
-from raftkv.client.http.admission import MIN_CALLS, Lane
+from raftkv.client.http.admission import INITIAL_CALLS, Lane
 from raftkv.client.requests import Request
 from raftkv.client.runtime.threads import ThreadRuntime
 from tests.support.waiting import DEADLINE_S, block_until
@@ -20,8 +20,8 @@ from tests.support.waiting import DEADLINE_S, block_until
 @pytest.mark.parametrize("stop_at", range(12))
 def test_a_stopped_thread_holds_up_no_other_and_loses_no_place(stop_at: int) -> None:
     runtime = ThreadRuntime()
-    lane, lines = Lane(runtime, MIN_CALLS), 0
-    assert all(lane.try_enter(ticket) for ticket in range(MIN_CALLS))
+    lane, lines = Lane(runtime, INITIAL_CALLS), 0
+    assert all(lane.try_enter(ticket) for ticket in range(INITIAL_CALLS))
 
     def call() -> None:
         with suppress(RuntimeError):
