@@ -25,6 +25,9 @@ Kind = Literal["ordinary", "urgent", "release", "poll", "slow"]
 # This many calls of a client may wait at a node.
 MAX_LONG_POLLS = 64
 
+# This is the largest size of a lane (``admission.py``) whose calls each need a connection.
+MAX_CALLS = 64
+
 # These limits are for each endpoint. Long polls leave room for the calls that only ask.
 MAX_REQUESTS: dict[Kind, int] = {
     "ordinary": 32,

@@ -14,8 +14,8 @@ from weakref import WeakSet, finalize
 
 from raftkv.base.socket_messages import Call
 from raftkv.client.forks import notify_after_fork
-from raftkv.client.http.admission import MAX_CALLS
 from raftkv.client.http.connecting import CONNECT_S
+from raftkv.client.http.limits import MAX_CALLS
 from raftkv.client.http.sockets import Connection
 from raftkv.client.http.transport import CLOSED, MAX_IDLE_S, NoReply, NotSent, Stale
 from raftkv.client.http.websocket.protocol import WebSocket
