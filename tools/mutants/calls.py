@@ -9,9 +9,10 @@ from typing import Any
 from raftkv.api.http import call_socket
 from raftkv.api.http.admission import Admission
 from raftkv.api.http.call_socket import CallExchange, CallSocket
+from raftkv.base.socket_messages import Call
 from raftkv.client.http.websocket import loop_websockets
 from raftkv.client.http.websocket.loop_websockets import LoopWebSockets
-from raftkv.client.http.websocket.socket_calls import IDEMPOTENCY_KEY
+from raftkv.client.http.websocket.socket_calls import IDEMPOTENCY_KEY, TICK_S, NeedsRest
 from raftkv.client.requests import Request
 from raftkv.database.authorized import UserDatabase
 from tools.mutants.mutant import Mutant, Patch
@@ -74,6 +75,28 @@ def _permissions_skipped() -> Patch:
     return Admission, "admit", admit
 
 
+def _no_overflow_to_rest() -> Patch:
+    """A call waits for room on a full socket, instead of using REST."""
+    original = loop_websockets._Socket.add
+
+    def add(self: Any, request: Request, target: str, headers: Mapping[str, str]) -> object:
+        waiting = loop_websockets._LoopCall(self, Call(0, "GET", target, {}, b""), polls=request.polls)
+
+        def check() -> None:
+            if waiting.result is None:
+                is_full = self.transport is not None and self._unanswered >= self._websocket.max_calls
+                if not is_full:
+                    waiting.end(NeedsRest())
+                self.loop.call_later(TICK_S, check)
+
+        if (sent := original(self, request, target, headers)) is not None:
+            return sent
+        self.loop.call_later(TICK_S, check)
+        return waiting
+
+    return loop_websockets._Socket, "add", add
+
+
 _PATCHES: dict[str, tuple[Patch, ...]] = {
     "a call on a socket has no idempotency key": (_key_left_out(),),
     "an answer on a socket goes to another call": (_answers_mixed_up(),),
@@ -81,6 +104,6 @@ _PATCHES: dict[str, tuple[Patch, ...]] = {
     "credentials are only checked when a socket opens": (_credentials_checked_once(),),
     "calls on a socket need no permissions": (_permissions_skipped(),),
     "the cancellation of a call on a socket is ignored": ((CallExchange, "abandon", lambda self: None),),
-    "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1),),
+    "a call that waits holds up its socket": ((call_socket, "MAX_CALLS", 1), _no_overflow_to_rest()),
 }
 ALL = tuple(Mutant(name, patches, scenario=play) for name, patches in _PATCHES.items())
