@@ -45,9 +45,11 @@ class Handler(BaseHTTPRequestHandler):
         self._begin(404, 0)
 
     def do_GET(self) -> None:
-        self._begin(200, len(self.server.content))
-        self.wfile.write(self.server.content[: 10 if self.server.breaks else None])
+        # This is counted first, because the test goes on as soon as it has the response.
+        body = self.server.content[: 10 if self.server.breaks else None]
         self.server.breaks = max(0, self.server.breaks - 1)
+        self._begin(200, len(self.server.content))
+        self.wfile.write(body)
 
     def _begin(self, status: int, size_bytes: int) -> None:
         if self.server.is_dead:
