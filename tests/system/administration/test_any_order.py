@@ -8,7 +8,7 @@ from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
-from hypothesis import Phase
+from hypothesis import Phase, seed
 from hypothesis.stateful import run_state_machine_as_test
 
 from raftkv.launcher import PROGRAM
@@ -17,15 +17,23 @@ from tests.support.administration.model import GUEST, TAGS
 from tests.support.scale import examples
 
 
-# One test runs ten stories here, each with up to a dozen real nodes.
+# On a busy machine, a long story takes a minute, so they are divided among tests.
+# NB: Hypothesis begins each test with the same, simplest story. Only the others depend on the seed.
 @pytest.mark.timeout(540)
-@pytest.mark.parametrize(("stories", "steps"), [(2, 6), pytest.param(10, 20, marks=pytest.mark.deep)])
-def test_commands_in_any_order(tmp_path: Path, stories: int, steps: int) -> None:
+@pytest.mark.parametrize(
+    ("stories", "steps", "part"),
+    [(2, 6, None), *(pytest.param(6, 20, part, marks=pytest.mark.deep) for part in range(2))],
+)
+def test_commands_in_any_order(tmp_path: Path, stories: int, steps: int, part: int | None) -> None:
+    def new_operator() -> Operator:
+        return Operator(tmp_path)
+
     # NB: without shrinking, which would run hundreds of stories.
     settings = examples(
         stories, stateful_step_count=steps, phases=[Phase.generate], report_multiple_bugs=False
     )
-    run_state_machine_as_test(lambda: Operator(tmp_path), settings=settings)
+    has_seed = part is not None and settings.derandomize
+    run_state_machine_as_test(seed(part)(new_operator) if has_seed else new_operator, settings=settings)
 
 
 @contextmanager
