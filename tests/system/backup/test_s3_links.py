@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import socket
 import ssl
 from collections.abc import Iterator
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
@@ -27,6 +28,11 @@ class Server(ThreadingHTTPServer):
         self.breaks = self.checks_before_upload = 0
         self.is_dead = False
         self.checked, self.closed = Event(), Event()
+        self.tls: ssl.SSLContext | None = None
+
+    def get_request(self) -> tuple[socket.socket, object]:
+        accepted, address = super().get_request()
+        return self.tls.wrap_socket(accepted, server_side=True) if self.tls else accepted, address
 
 
 class Handler(BaseHTTPRequestHandler):
@@ -112,7 +118,7 @@ def test_a_private_ca_is_explained_and_can_be_trusted(
 ) -> None:
     files, context = node_files(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(files.certificate, files.key)
-    server.socket = context.wrap_socket(server.socket, server_side=True)
+    server.tls = context
     monkeypatch.setenv("AWS_ENDPOINT_URL", f"https://127.0.0.1:{server.server_port}")
     with pytest.raises(BackupError, match=r"isn't trusted\. Set AWS_CA_BUNDLE"):
         Bucket.at("s3://a/b").sizes()

@@ -786,7 +786,7 @@ def test_a_child_does_not_wait_for_the_calls_of_its_parent(url: str) -> None:
             return reply_to(*arguments)
 
         caller.reply_to = held
-        client = raftkv.Client(URL, learn=False)
+        client = raftkv.Client(URL, timeout=600, learn=False)
         thread = threading.Thread(target=client.get, args=["absent"])
         thread.start()
         admitted.wait()
@@ -809,7 +809,7 @@ def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: s
         from raftkv.client.http import admission
 
         admission.INITIAL_CALLS = admission.MAX_CALLS = 2
-        with raftkv.Client(URL, learn=False) as client, ThreadPoolExecutor(20) as pool:
+        with raftkv.Client(URL, timeout=600, learn=False) as client, ThreadPoolExecutor(20) as pool:
             heard = []
             client.on_state_change(lambda state: heard.append(client.get("absent")))
             assert list(pool.map(client.get, ["absent"] * 100)) == [None] * 100

@@ -235,7 +235,7 @@ def test_a_failure_is_printed_without_any_setting(client: Client) -> None:
     client.queue("q").put("a")
     program = f"""
 import raftkv, raftkv.base.logs
-with raftkv.Client({list(client.endpoints)!r}) as client:
+with raftkv.Client({list(client.endpoints)!r}, timeout={DEADLINE_S}) as client:
     client.queue("q", ttl="1h").work(lambda job: 1 / 0, max_jobs=1)
 """
     done = subprocess.run(

@@ -570,7 +570,10 @@ async def test_late_and_failed_runs_raise_alerts_without_a_scheduler(tmp_path: P
         scheduler.stop()
         raise ConnectionError("the mail server is down")
 
-    async with running(tmp_path, 1) as cluster, AsyncClient(cluster.nodes[0].url, token=ROOT_TOKEN) as client:
+    async with (
+        running(tmp_path, 1) as cluster,
+        AsyncClient(cluster.nodes[0].url, token=ROOT_TOKEN, timeout=DEADLINE_S) as client,
+    ):
         prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"), await monitoring_user(cluster))
 
         async def expect(warnings: dict[str, int], minutes: int) -> None:
@@ -578,7 +581,7 @@ async def test_late_and_failed_runs_raise_alerts_without_a_scheduler(tmp_path: P
             prometheus.hold(minutes=minutes)
             prometheus.expect(warning=warnings)
 
-        async with AsyncClient(client.endpoints, token=ROOT_TOKEN) as scheduler:
+        async with AsyncClient(client.endpoints, token=ROOT_TOKEN, timeout=DEADLINE_S) as scheduler:
             await scheduler.schedule("mail", "* * * * * *", fail)
         await expect({"RaftkvScheduleFailed": 1}, minutes=3)
         await until_positive(cluster.nodes[0], 'raftkv_schedule_late_seconds{schedule="mail"}')
