@@ -13,7 +13,7 @@ from tools.bench.common.harness import RunError, say
 
 REPOSITORY = Path(__file__).resolve().parents[3]
 BUILD_DEADLINE_S = 600.0
-EXTRAS = ("server", "etcd", "backup")
+EXTRAS = ("server", "etcd", "backup", "pydantic")
 
 
 def cached_build(revision: str) -> Path:

@@ -26,7 +26,7 @@ from tools.e2e.builds import Build, check_logs
 from tools.e2e.clients.shop_program import ARTICLES, NAME, ORDERS, PRICE
 from tools.e2e.programs import Programs
 from tools.e2e.soak.samples import Cycle, Ending, Event, Sample, append, connected_ports, usage_of
-from tools.e2e.soak.shop import BACKUP, DEPLOYED, LASTING, Shop
+from tools.e2e.soak.shop import BACKUP, DEPLOYED, LASTING, QUEUE, Shop
 from tools.e2e.soak.site import Site
 from tools.e2e.web_servers import CALLS, metric
 
@@ -153,6 +153,9 @@ class Soak:
             await self._until_working()
         await self._until(has_new_level, f"the feature level {FEATURE_LEVEL} on all nodes")
         await self._until_working()
+
+        # If a job has failed at a new node and ended at a node of 0.2.0, its failure has stayed behind.
+        await self._admin.delete_prefix(f"{QUEUE}failures/")
 
         self._announce("upgrade of the clients")
         for names in (LASTING, DEPLOYED):
@@ -389,8 +392,15 @@ class Soak:
 
 
 async def _items_of(cluster: Cluster) -> dict[str, dict[str, Any]]:
-    """Return all items, which must be the same on all nodes."""
-    first, *others = [await cluster.items(node, "") for node in cluster.nodes]
+    """Return all items, which must be the same on all nodes.
+
+    The names of workers are left out, because their leases may expire at any time.
+    """
+    found = [await cluster.items(node, "") for node in cluster.nodes]
+    first, *others = [
+        {key: item for key, item in items.items() if not key.startswith(f"{QUEUE}workers/")}
+        for items in found
+    ]
     assert all(each == first for each in others), "the nodes have different items"
     return first
 

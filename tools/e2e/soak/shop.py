@@ -32,6 +32,8 @@ LASTING = tuple(f"{role}-1" for role in ROLES)
 DEPLOYED = tuple(f"{role}-2" for role in ROLES)
 BACKUP = "backup"
 
+QUEUE = f"queues/{{{NAME}}}/"
+
 Report = dict[str, Any]
 
 
@@ -49,7 +51,7 @@ class Shop:
 
     async def create_users(self, admin: AsyncClient) -> None:
         """Only the backup is an administrator."""
-        prefixes = (shop_program.SETTINGS, f"{NAME}/", f"queues/{{{NAME}}}/", f"schedules/{{{NAME}}}/")
+        prefixes = (shop_program.SETTINGS, f"{NAME}/", QUEUE, f"schedules/{{{NAME}}}/")
         permissions = [Permission(("read", "write", "watch"), prefix=each) for each in prefixes]
         permissions.append(Permission(("read", "write", "watch"), key=NAME))
         for user, granted in ((NAME, permissions), (BACKUP, [Permission(("admin",))])):
@@ -109,7 +111,6 @@ class Shop:
         totals = {ORDERS: len(orders), PAYMENTS: len(orders), REVENUE: revenue, RUNS: len(dues)}
         wanted |= {key: str(total) for key, total in totals.items()}
         found = {key: value for key, value in stored.items() if key.startswith((f"{NAME}/", "queues/"))}
-        found = {key: value for key, value in found.items() if "}/workers/" not in key}
         wrong = {key: (found.get(key), wanted.get(key)) for key, _ in found.items() ^ wanted.items()}
         assert not wrong, f"these keys have the first value instead of the second: {wrong}"
 
