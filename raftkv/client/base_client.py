@@ -11,9 +11,7 @@ from typing import Any, Self
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.caller import Caller
 from raftkv.client.recipes.life_cycle import LifeCycle
-from raftkv.client.requests import (
-    Request,
-)
+from raftkv.client.requests import Request
 from raftkv.client.setbacks import Setbacks
 from raftkv.errors import RaftkvError
 

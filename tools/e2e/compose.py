@@ -100,9 +100,8 @@ class Project:
 
             def are_voters() -> bool:
                 members = client.members().members
-                return [each.healthy and each.role in ("leader", "voter") for each in members] == [
-                    True
-                ] * count
+                voters = [each for each in members if each.healthy and each.role in ("leader", "voter")]
+                return len(voters) == len(members) == count
 
             until(are_voters, f"the node at {port} has {count} voters")
             for key in KEYS:

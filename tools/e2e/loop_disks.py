@@ -40,7 +40,7 @@ class LoopDisk:
 
     def cut_power(self) -> None:
         """Shut the file system down, without writing its journal or the page cache."""
-        # Otherwise, this would shut down the machine's own file system.
+        # Without a mounted disk, the call would shut down the machine's own file system.
         if not self.path.is_mount():
             raise RunError(f"The power wasn't cut, because no disk is mounted at {self.path}")
         descriptor = os.open(self.path, os.O_RDONLY)

@@ -262,9 +262,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         machine = examine_machine(root, options.network)
         for line in machine.not_tested:
             say(f"NOT TESTED: {line}")
-        if (options.no_skips and machine.not_tested) or (
-            options.network == "netns" and not machine.namespaces
-        ):
+        lacks_namespaces = options.network == "netns" and not machine.namespaces
+        if lacks_namespaces or (options.no_skips and machine.not_tested):
             return 2
         return (self_test if options.self_test else run_all)(options, root, machine)
     except KeyboardInterrupt:

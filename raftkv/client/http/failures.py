@@ -4,8 +4,8 @@ This module is pure. Rules:
 
 - An error that every node would return (400, 404, 409, 412 ...) is raised at once.
 - A response that isn't from a node is a failure of its endpoint, whatever its status.
-- An error's outcome is ``unknown`` if any node may have received the write, unless it is the result of all
-  attempts, as one that is recorded for the idempotency key.
+- An error's outcome is ``unknown`` if any node may have received the write, unless the error holds for all
+  attempts. A result that is recorded for the idempotency key does.
 - An error with the outcome ``applied`` is raised at once, whatever other attempts have reported.
 """
 
@@ -99,7 +99,7 @@ class Failures:
             self._answered = error
 
     def note_reasons(self, endpoints: Endpoints, *, is_late_and_short: bool) -> None:
-        """Keeps the reasons why the endpoints have failed, in case that no node answers."""
+        """Keeps the reasons why the endpoints have failed, for the error if no node answers."""
         # A late and short attempt may just have had no time, so it doesn't replace the earlier reasons.
         if not (is_late_and_short and self._reasons):
             self._reasons = endpoints.failures

@@ -1,6 +1,6 @@
 """Makes one attempt at one node, over REST or a WebSocket, and learns from the response.
 
-Whether another attempt follows is decided above, in ``retries``.
+Whether another attempt follows is decided in ``retries``.
 """
 
 from __future__ import annotations

@@ -5,7 +5,7 @@ Rules:
 - The node never ends a stream cleanly: clients would take that as final, and not resume.
 - Many clients never resume. So a stream outlasts outages, and is paused while its client doesn't read.
 - A message without events promises that all events up to its revision were sent.
-- What only this node lacks never changes an event. The watch waits for it, or ends with an error.
+- An event is the same on all nodes. If this node lacks history, the watch waits for it, or fails.
 - Each event is encoded once for all streams (``EtcdServer.events``).
 """
 

@@ -1,4 +1,4 @@
-"""About when the recent revisions were made, for display. This isn't replicated, and needs no archive."""
+"""The approximate times of recent revisions, for display. They aren't replicated, and need no archive."""
 
 from __future__ import annotations
 

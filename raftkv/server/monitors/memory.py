@@ -33,9 +33,8 @@ from raftkv.server.snapshots.snapshots import Snapshots
 logger = get_logger(__name__)
 
 
-# These are fields of a node's status report (``MemoryReport``).
+# This is a field of a node's status report (``MemoryReport``).
 _AT_LIMIT: Final = "log_at_limit"
-_HOLDS_WRITES: Final = "log_full"
 
 # A report that is older than this is from a member that hangs.
 _RECENT_MS = 2_000.0
@@ -122,7 +121,7 @@ class MemoryMonitor:
         if self._is_full:
             report[_AT_LIMIT] = True
         if self._holds_writes:
-            report[_HOLDS_WRITES] = True
+            report["log_full"] = True
         return report
 
     def status(self) -> MemoryStatus:
