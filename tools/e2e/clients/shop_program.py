@@ -34,8 +34,11 @@ DEADLINE_S = 60.0
 _ORDER_PAUSE_S = 0.7
 _HEALTH_PAUSE_S = 1.0
 
-# One of this many jobs is delayed, and another one fails once.
+# One of this many jobs is delayed, another one fails once, and a third one is slow.
 _UNUSUAL = 10
+
+# A worker that waits at the producers' node may get all jobs. During a slow job, the other worker gets some.
+_SLOW_JOB_S = 2 * _ORDER_PAUSE_S
 
 
 def report(kind: str, **fields: object) -> None:
@@ -95,6 +98,8 @@ def web(client: Client) -> None:
 
 def pay(job: Job) -> None:
     order = job.json()
+    if order["number"] % _UNUSUAL == 2:
+        time.sleep(_SLOW_JOB_S)
     if order["number"] % _UNUSUAL == 1 and job.attempt == 1:
         job.retry(0.1)
     else:
