@@ -21,7 +21,7 @@ from raftkv import (
     Put,
     RateLimited,
 )
-from raftkv.client.operations import Claim
+from raftkv.client.requests import json_bytes
 from tests.support.api.node import RestNode
 from tests.support.waiting import until
 
@@ -310,7 +310,8 @@ async def test_idle_workers_of_the_first_release_that_have_died_cost_no_attempt(
     queue, dead = client.queue(NAME, max_attempts=2), []
     for place in "123":
         dead.append((await client.grant(600)).lease)
-        await client.txn().then(Claim(dead[-1], prefix=f"queues/{{{NAME}}}/jobs/", waiter=place)).commit()
+        claim = {"lease": dead[-1], "prefix": f"queues/{{{NAME}}}/jobs/", "waiter": place}
+        assert (await client.batch(json_bytes({"ops": [{"claim": claim}]}))).results == (None,)
     living = asyncio.create_task(queue.get())
     job_id = await queue.put("a")
     for lease in dead[:2]:

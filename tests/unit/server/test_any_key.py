@@ -29,8 +29,7 @@ from raftkv import (
 from raftkv.api.http.cursors import Cursor
 from raftkv.backup.parts import read_keys
 from raftkv.client.encoding import key_bytes
-from raftkv.client.operations import Claim
-from raftkv.client.requests import Request
+from raftkv.client.requests import Request, json_bytes
 from raftkv.database.history.reading import KeyQuestion, PageQuestion
 from raftkv.kv.commands.commands import encode
 from raftkv.kv.commands.etcd import BeginImport, EtcdImport, ImportChanges
@@ -141,7 +140,9 @@ async def check_operations(client: AsyncClient) -> None:
         await client.put(key, "", lease=lease)
         assert (await client.lease(lease)).keys == (key,)
         assert (await client.txn().when(Version(prefix, prefix + "z") == 1).commit()).succeeded
-        one, many, claimed = (await client.batch([Get(key), GetRange(prefix), Claim(lease, prefix)])).results
+        one, many = (await client.batch([Get(key), GetRange(prefix)])).results
+        claim = {"lease": lease, "prefix": prefix}
+        [claimed] = (await client.batch(json_bytes({"ops": [{"claim": claim}]}))).results
         assert [one.key, many.items[0].key, claimed.key] == [key] * 3
         await client.revoke(lease)
         assert sorted([(await anext(events)).key for _ in range(5)]) == [key] * 3 + [key + "/claim"] * 2
