@@ -1,10 +1,10 @@
-"""Waits for jobs and takes them, for all idle slots of a worker. So requests follow jobs, and not slots.
+"""Waits for jobs and takes them, for all idle slots of a worker. So more idle slots cause no more requests.
 
 Rules:
 
 - Each request for a job is made for one idle slot, in that slot's task. So no job waits in the process.
 - The queues are asked in turn.
-- A queue gets one request at a time. After several jobs in a row, it gets as many at once.
+- A queue gets one request at a time. Once N requests in a row have returned a job, it gets N at a time.
 - With one queue, the request for a job waits at the node. Several such requests could bring more jobs than
   there are slots. So with several queues, a task *watches* each empty one, which isn't asked meanwhile.
 - A queue that fails is watched until it answers again, so it doesn't hold up the others.
@@ -107,7 +107,7 @@ class _Feed:
             # A request that doesn't wait shows at once that the worker has started, or an error has passed.
             job = await self._source.take(inf if waits and self._setbacks.is_well else -inf)
         finally:
-            # Jobs that are taken together with one that runs alone must be given back.
+            # A job that runs alone resets the count: jobs from parallel requests would only be released.
             self._jobs_in_a_row = 0 if job is None or job._runs_alone else self._jobs_in_a_row + 1
         self._setbacks.succeeded()
         return job

@@ -1,4 +1,4 @@
-"""A worker's place for one job at a time.
+"""A slot runs one job at a time. A worker has as many slots as its concurrency.
 
 Rules:
 
@@ -40,14 +40,16 @@ class Slot:
         # This stands for the slot's latest acquisition of the workers' lock.
         self._holder = object()
 
-        # This job came with the last acknowledgement. The slot keeps the workers' lock for it.
+        # The last acknowledgement has taken this job *ahead*. The slot keeps the workers' lock for it.
         self._ahead: AsyncJob | None = None
 
     @asynccontextmanager
-    async def next_job(self, goes_on: Callable[[], bool] = lambda: False) -> AsyncIterator[AsyncJob | None]:
+    async def next_job(
+        self, wants_next: Callable[[], bool] = lambda: False
+    ) -> AsyncIterator[AsyncJob | None]:
         """Takes a job, which holds the workers' lock until it or the block ends. Raises ``Stopped``.
 
-        It yields None if the fetcher has no more jobs. ``goes_on`` is asked at the job's end, and says
+        It yields None if the fetcher has no more jobs. ``wants_next`` is asked at the job's end, and says
         whether the caller will certainly come for another job.
         """
         job = None
@@ -55,7 +57,7 @@ class Slot:
             if (job := await self._next()) is not None:
                 self._turn_jobs += 1
                 job._on_end = partial(self._lock.release, self._holder)
-                job._wants_next = lambda: self._may_run_ahead and self._is_in_turn and goes_on()
+                job._wants_next = lambda: self._may_take_ahead and self._is_in_turn and wants_next()
             yield job
         finally:
             if job is not None:
@@ -64,13 +66,13 @@ class Slot:
                 self._lock.release(self._holder)
 
     async def close(self) -> None:
-        """Gives back what the slot still has. The leases end, unless others use them."""
+        """Releases the job that was taken ahead, if any, and ends the leases that nothing uses."""
         await self._release_ahead()
         for source in self._fetcher.sources:
             await source.leases.end_unused()
 
     @property
-    def _may_run_ahead(self) -> bool:
+    def _may_take_ahead(self) -> bool:
         return self._lock.is_shared and not self.activity.is_stopping
 
     @property
@@ -79,7 +81,7 @@ class Slot:
         return is_short or len(self._fetcher.sources) == 1
 
     async def _next(self) -> AsyncJob | None:
-        if self._ahead is not None and (self._ahead.lost or not self._may_run_ahead):
+        if self._ahead is not None and (self._ahead.lost or not self._may_take_ahead):
             await self._release_ahead()
         ahead, self._ahead = self._ahead, None
         job = ahead or await self._begin_turn()
@@ -129,7 +131,8 @@ async def open_slot(fetcher: Fetcher, grace: Duration | None, max_jobs: float = 
             with suppress(Stopped):
                 yield slot
         except GeneratorExit:
-            # A loop that was left has no job ahead, and may be closed where nothing can wait.
+            # The program has left its loop over the jobs. The garbage collector may be closing that
+            # generator, so nothing can be awaited here. Such a loop never takes a job ahead.
             raise
         except BaseException:
             await runtime.clean_up(slot.close())

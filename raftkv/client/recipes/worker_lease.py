@@ -43,8 +43,8 @@ class WorkerLease:
         self._owner = owner
         self._calls = owner.calls
 
-        # Requests for jobs have these fields, until a node of 0.2.0 rejects them.
-        self.naming = {"worker": worker_name()}
+        # Requests for jobs include the worker's name, until a node of 0.2.0 rejects that field.
+        self.name_field = {"worker": worker_name()}
 
         # Each request for a job, and each job, is a user.
         self._users: set[object] = set()
