@@ -1,1 +1,1 @@
-"""Locks, elections, services, partitions and views, built on the clients' public calls."""
+"""Locks, elections, queues, services, partitions and views, built on the clients' public calls."""

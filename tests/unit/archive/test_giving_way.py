@@ -175,7 +175,7 @@ def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
 
 
 def test_all_recipes_give_way() -> None:
-    sources = "".join(each.read_text() for each in Path(raftkv.client.recipes.__file__).parent.glob("*.py"))
+    sources = "".join(each.read_text() for each in Path(raftkv.client.recipes.__file__).parent.rglob("*.py"))
     assert {b"%s/{" % each.encode() for each in re.findall(r"prefix_of\(\W([\w-]+)", sources)} == {
         *RECIPE_PREFIXES
     }

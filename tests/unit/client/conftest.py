@@ -10,7 +10,8 @@ import pytest
 from raftkv import AsyncClient
 from raftkv.client.calls import leases
 from raftkv.client.recipes import clock as cluster_clock
-from raftkv.client.recipes import partitions, schedule, spare_leases, worker_lease
+from raftkv.client.recipes import partitions, schedule, spare_leases
+from raftkv.client.recipes.queues import worker_lease
 from raftkv.client.runtime import suspends
 from tests.support.api.node import RestNode
 from tests.support.client.account import account  # noqa: F401

@@ -8,7 +8,7 @@ import pytest
 
 from raftkv import AsyncClient, AsyncJob, Increment, NotANumber, Put, QuotaExceeded
 from raftkv.api.rest import queues as routes
-from raftkv.client.recipes.worker_lease import worker_name
+from raftkv.client.recipes.queues.worker_lease import worker_name
 from raftkv.errors import BadRequest
 from tests.support.api.node import RestNode
 
