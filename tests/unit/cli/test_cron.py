@@ -34,3 +34,10 @@ def test_schedules_are_listed_until_they_are_deleted(node: RestNode) -> None:
 @pytest.mark.parametrize("line", ["", "--delete", "a --list", "a --show --delete", "a @daily --delete"])
 def test_it_does_exactly_one_thing(node: RestNode, line: str) -> None:
     assert run(node, "cron", *line.split()).exit_code == 2
+
+
+def test_a_run_without_a_scheduler_is_shown_as_interrupted(node: RestNode) -> None:
+    for key, value in schedule_keys("nightly", "running").items():
+        run(node, "put", key, value.decode())
+    assert "interrupted" in run(node, "cron", "--list").stdout
+    assert "interrupted" in run(node, "cron", "nightly", "--show").stdout
