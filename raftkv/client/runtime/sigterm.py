@@ -20,7 +20,7 @@ class _Handler:
         self._process = os.getpid()
 
     def __call__(self, *_: object) -> None:
-        # A forked child has the handler, but not the activities.
+        # A child that C code has forked has the handler, but not the activities.
         if self.is_inherited:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             _terminate()
@@ -77,3 +77,14 @@ def _own_handler() -> _Handler | None:
 
 def _terminate() -> None:
     signal.raise_signal(signal.SIGTERM)
+
+
+def _remove_inherited_handler() -> None:
+    """Lets SIGTERM end a forked child at once. A handler would only run after a long call of C code."""
+    if isinstance(signal.getsignal(signal.SIGTERM), _Handler):
+        signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
+
+# Windows has no forks.
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_remove_inherited_handler)

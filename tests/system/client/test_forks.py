@@ -817,3 +817,26 @@ def test_threads_take_turns_and_a_listener_may_call_meanwhile(url: str, patch: s
         """,
         patch + BEGINNING,
     )
+
+
+def test_a_child_of_a_job_has_no_handler_that_a_call_of_c_code_could_delay(url: str) -> None:
+    run(
+        url,
+        """
+        import multiprocessing, signal
+
+        def work(job):
+            with multiprocessing.get_context("fork").Pool(1) as pool:
+                seen.extend([has_handler(), pool.apply(has_handler)])
+
+        def has_handler():
+            return signal.getsignal(signal.SIGTERM) is not signal.SIG_DFL
+
+        seen = []
+        with raftkv.Client(URL, timeout=600, learn=False) as client:
+            queue = client.queue("pool", ttl=3600)
+            queue.put("")
+            queue.work(work, max_jobs=1)
+        assert seen == [True, False], seen
+        """,
+    )
