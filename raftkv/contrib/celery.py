@@ -126,6 +126,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         schedule.nowfun = lambda: now.astimezone(zone)
         try:
             is_due, wait_s = self.is_due(entry)
+        except Exception:
+            # As in the scheduler of Celery 5.7, the other entries go on.
+            logger.exception("Can't calculate the next run of %s. Correct its schedule", entry.name)
+            return False, None
         finally:
             schedule.nowfun = own_nowfun
         return is_due, wait_s

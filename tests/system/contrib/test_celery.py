@@ -234,3 +234,13 @@ def test_a_name_may_be_longer_than_a_key(beats: Beats) -> None:
     both = [beats.start(name="report" * 1000 + end) for end in "ab"]
     beats.tick(DAY, *both)
     assert len(beats.sent) == 2
+
+
+def test_an_entry_that_is_never_due_does_not_stop_the_others(
+    beats: Beats, caplog: pytest.LogCaptureFixture
+) -> None:
+    schedules = {"typo": crontab(0, 0, day_of_month=31, month_of_year=4), "report": DAY}
+    entries = {name: {"task": name, "schedule": each} for name, each in schedules.items()}
+    beats.tick(DAY, beats.start(beat_schedule=entries))
+    assert len(beats.sent) == 1
+    assert "next run of typo" in caplog.text
