@@ -371,9 +371,24 @@ def test_a_revoked_lease_of_results_repeats_no_task() -> None:
 @pytest.mark.parametrize("has_results", [True, False])
 def test_an_occasion_has_one_run(has_results: bool) -> None:
     with override_settings(TASKS=tasks_with(RESULTS=has_results)):
-        for day in (1, 1, 2, 1, 2):
+        for day in (1, 1, 2, 2):
             task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, day, tzinfo=UTC))
             work()
+    assert counts("ticks/") == ["1", "1"]
+
+
+def test_a_run_before_the_last_one_fails_and_names_the_remedy() -> None:
+    def enqueue(day: int) -> None:
+        task_backends["default"].enqueue_once(tasks.count, "daily", datetime(2030, 1, day, tzinfo=UTC))
+
+    enqueue(2)
+    with pytest.raises(RuntimeError, match="for a later time") as raised:
+        enqueue(1)
+    work()
+    assert counts("ticks/") == ["1"]
+    client.delete(str(raised.value).split()[-1])
+    enqueue(1)
+    work()
     assert counts("ticks/") == ["1", "1"]
 
 
