@@ -80,7 +80,7 @@ def test_a_failed_task_is_read_and_retried(page: Page, client: Client, check_acc
     click(page, "Find")
     see(page, "Last error")
     click(page, f"Retry {TASK_ID}")
-    see(page, "is in the queue again")
+    see(page, "was put back in the queue")
     with client.queue("django.default").get() as job:
         assert (job.json(), job.attempt) == (task, 1)
     see(page, "This job isn't in the queue")
