@@ -7,9 +7,11 @@ import shutil
 import subprocess
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from datetime import timedelta
 from pathlib import Path
 
 import pytest
+from pydantic import BaseModel
 
 from raftkv import Client, Permission, PermissionDenied, backup
 from raftkv.archive.file import ArchiveFile
@@ -18,10 +20,18 @@ from raftkv.cli.data.changes import is_message
 from raftkv.client.recipes.view_cache import ViewCache
 from raftkv.kv.store.row import item_of
 from raftkv.launcher import PROGRAM
+from raftkv.settings import LiveSettings
 from raftkv.testing import LocalCluster
 from tests.support.releases import expected, is_from, stores
 from tests.support.waiting import DEADLINE_S
-from tools.release_files import celery_beat, describe_keys, paused_apscheduler
+from tools.release_files import (
+    DJANGO_RUN,
+    TRACEBACK,
+    celery_beat,
+    describe_keys,
+    maybe_enqueue_for_django,
+    paused_apscheduler,
+)
 
 backups = pytest.mark.parametrize("name", ["backup.snap", "continuous"])
 
@@ -53,6 +63,44 @@ def check_store(client: Client, store: Path) -> None:
         check_paused_queue(client)
         check_schedulers(client)
         assert is_message(client.get("synced/"))
+    if is_from(store, "0.3.0"):
+        check_failures_and_workers(client)
+        check_enqueued_runs(client)
+        check_types_of_settings(client)
+
+
+def check_failures_and_workers(client: Client) -> None:
+    for state in ("dead", "delayed"):
+        (job,) = client.queue("bills").jobs(state)
+        assert (job.error, job.traceback, job.attempts) == ("OSError: no bank", TRACEBACK, 1)
+        assert job.worker.startswith("example:")
+        assert job.started is not None
+    (job,) = client.queue("videos").jobs("running")
+    assert job.worker.startswith("example:")
+
+
+def check_enqueued_runs(client: Client) -> None:
+    schedule = client.schedules()["billing"]
+    run = schedule.last_run
+    assert (run.status, run.task, run.task_id) == ("enqueued", "shop.bill", "task-1")
+    assert schedule.next_run == run.due + timedelta(seconds=1)
+    assert not maybe_enqueue_for_django(client, DJANGO_RUN)
+    assert maybe_enqueue_for_django(client, DJANGO_RUN + timedelta(seconds=1))
+
+
+def check_types_of_settings(client: Client) -> None:
+    class Untyped(BaseModel, extra="allow"):
+        pass
+
+    found = LiveSettings(Untyped, client, "synced/").current.model_dump()
+    assert found == {
+        "open": False,
+        "limit": 10,
+        "owner": None,
+        "sizes": [1, 2],
+        "label": "[1]",
+        "salt": b"abc",
+    }
 
 
 def check_paused_queue(client: Client) -> None:
