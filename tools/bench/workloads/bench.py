@@ -16,10 +16,11 @@ from pathlib import Path
 
 import raftkv
 from tools.bench.common.document import environment, write_section
+from tools.bench.common.etcd import find_etcd
 from tools.bench.common.harness import RunError, finish, make_parser, run_main, say
 from tools.bench.common.old_build import cached_build, run_step
 from tools.bench.workloads import client, etcd_api, rest
-from tools.bench.workloads.store import ETCD, NEW, OLD, find_etcd, running_store
+from tools.bench.workloads.store import ETCD, NEW, OLD, running_store
 from tools.bench.workloads.table import head
 
 # The number of nodes, and the rows.

@@ -1,0 +1,28 @@
+"""The benchmarks use the etcd that the user names."""
+
+import sysconfig
+from pathlib import Path
+
+import pytest
+
+from tools.bench.common.etcd import find_etcd, running_etcd_cluster
+from tools.bench.common.harness import Host, RunError
+
+
+@pytest.mark.parametrize("is_named", [False, True])
+def test_the_variable_wins_over_the_path_and_both_over_the_etcd_of_the_tests(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_named: bool
+) -> None:
+    on_path, named = tmp_path / "etcd", tmp_path / "newer"
+    on_path.touch(0o755)
+    named.touch(0o755)
+    monkeypatch.setenv("PATH", f"{sysconfig.get_path('scripts')}:{tmp_path}")
+    monkeypatch.setenv("ETCD", str(named) if is_named else "")
+    assert find_etcd() == (named if is_named else on_path)
+
+
+async def test_no_other_etcd_replaces_a_missing_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("ETCD", "/missing/etcd")
+    with pytest.raises(RunError, match="no program /missing/etcd"):
+        async with running_etcd_cluster(tmp_path, [Host()]):
+            pass
