@@ -7,118 +7,30 @@ a traceback and retries all failed tasks. In a second round, automatic retries m
 from __future__ import annotations
 
 import asyncio
-import json
 import shutil
-import signal
-import sys
 import time
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-from raftkv.launcher import free_ports
 from raftkv.testing import LocalCluster
 from tests.support.cluster.prometheus import Prometheus
 from tests.support.dashboard.browser import CHROMIUM, chromium, click, see
 from tests.support.waiting import DEADLINE_S, block_until
 from tools.bench.common.harness import RunError, finish, make_directory, make_parser, run_main, say
-from tools.e2e.patroni import ACCOUNT, postgres_directory
-from tools.e2e.programs import Program, Programs
+from tools.e2e.django_project import Project
+from tools.e2e.postgres import Postgres
+from tools.e2e.programs import Programs
 
-ROOT = Path(__file__).parents[2]
+MODULE = Path(__file__).parent / "clients/invoice_tasks.py"
 TASKS, OUTAGE_S = 300, 10
 QUEUE = "django.default"
 
 # With these timeouts, a busy browser causes no elections, which would raise other alerts.
 STEADY = ("--election-timeout-min=2s", "--election-timeout-max=3s")
 
-SETTINGS = """
-DEBUG = False
-ALLOWED_HOSTS = ["localhost"]
-INSTALLED_APPS += ["raftkv.contrib.django"]
-DATABASES = {{"default": {database!r}}}
-RAFTKV = {{"ENDPOINTS": {endpoints!r}}}
-TASKS = {{"default": {{"BACKEND": "raftkv.contrib.django.tasks.TaskBackend"}}}}
-"""
 WITH_RETRIES = 'TASKS["default"]["OPTIONS"] = {"RETRY": True}\n'
-
-
-class Postgres:
-    """A new server, with the table ``sent``."""
-
-    def __init__(self, programs: Programs) -> None:
-        self._programs, self._bin = programs, postgres_directory()
-        self.port = free_ports(1)[0]
-        (data := programs.directory / "postgres").mkdir()
-        if ACCOUNT:
-            programs.directory.chmod(0o755)
-            shutil.chown(data, "postgres")
-        initdb = self._start("initdb", "--no-sync", "--auth=trust", "--username=postgres")
-        assert initdb.process.wait(DEADLINE_S) == 0, initdb.output()
-        self.start()
-        self.query("CREATE TABLE sent (number integer PRIMARY KEY, address text)")
-
-    def start(self) -> None:
-        (self._programs.directory / "postgres.log").unlink(missing_ok=True)
-        self._server = self._start(
-            "postgres", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", "--lc-messages=C"
-        )
-        self._programs.callback(self.stop)
-        block_until(lambda: "ready to accept connections" in self._server.output(), "PostgreSQL")
-
-    def stop(self) -> None:
-        self._server.process.send_signal(signal.SIGINT)
-        self._server.process.wait(DEADLINE_S)
-
-    def query(self, sql: str) -> str:
-        url = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
-        return self._programs.run(str(self._bin / "psql"), "-XAtqc", sql, url)
-
-    def sent(self) -> int:
-        return int(self.query("SELECT count(*) FROM sent"))
-
-    def _start(self, name: str, *options: str) -> Program:
-        return self._programs.start(name, str(self._bin / name), "-D", "postgres", *options, **ACCOUNT)
-
-
-class Project:
-    """A project from ``startproject``, in an environment of its own that has only raftkv's client."""
-
-    def __init__(self, programs: Programs, python: str, endpoints: str, database_port: int) -> None:
-        self._programs, self._python = programs, str(programs.directory / "venv/bin/python")
-        uv = sys.executable, "-m", "uv", "--quiet"
-        programs.run(*uv, "venv", "--python", python, "venv")
-        packages = f"--constraints={ROOT}/requirements.lock", f"--editable={ROOT}[django]", "psycopg==3.3.11"
-        programs.run(*uv, "pip", "install", "--python", self._python, *packages)
-        programs.run(self._python, "-m", "django", "startproject", "shop", ".")
-        shutil.copy(Path(__file__).parent / "clients/invoice_tasks.py", programs.directory / "shop/tasks.py")
-        database = {
-            "ENGINE": "django.db.backends.postgresql",
-            "HOST": "127.0.0.1",
-            "PORT": database_port,
-            "NAME": "postgres",
-            "USER": "postgres",
-        }
-        self.configure(SETTINGS.format(database=database, endpoints=endpoints))
-
-    def configure(self, lines: str) -> None:
-        with (self._programs.directory / "shop/settings.py").open("a") as settings:
-            settings.write(lines)
-
-    def enqueue(self) -> list[str]:
-        """Adds the tasks, and returns their ids."""
-        return self._evaluate(f"[task.enqueue(n, to=f'user{{n}}@example.com').id for n in range({TASKS})]")
-
-    def statuses(self, ids: list[str]) -> Counter[str]:
-        return Counter(self._evaluate(f"[task.get_result(each).status for each in {ids}]"))
-
-    def start_worker(self, name: str) -> Program:
-        return self._programs.start(name, self._python, "manage.py", "raftkv_worker", "--concurrency=4")
-
-    def _evaluate(self, expression: str) -> list[str]:
-        code = f"import json; from shop.tasks import send_invoice as task; print(json.dumps({expression}))"
-        return list(json.loads(self._programs.run(self._python, "manage.py", "shell", "-v0", "-c", code)))
 
 
 class Scenario:
@@ -128,8 +40,9 @@ class Scenario:
         self._cluster = cluster
         self._queue = programs.enter_context(cluster.client(timeout=DEADLINE_S)).queue(QUEUE)
         self._database = Postgres(programs)
+        self._database.query("CREATE TABLE sent (number integer PRIMARY KEY, address text)")
         endpoints = ",".join(node.url for node in cluster.nodes)
-        self._project = Project(programs, python, endpoints, self._database.port)
+        self._project = Project(programs, python, endpoints, self._database.port, MODULE)
         self._prometheus = Prometheus(dict.fromkeys(cluster.nodes, "raftkv"))
 
     def run(self, pictures: Path) -> None:
@@ -149,8 +62,11 @@ class Scenario:
         """Runs tasks through an outage, and yields their ids. After the block, all must succeed."""
         say(f"{name}: PostgreSQL stops for {OUTAGE_S} s")
         self._database.query("TRUNCATE sent")
-        ids, worker = self._project.enqueue(), self._project.start_worker(name)
-        block_until(lambda: self._database.sent() >= 10, "the first tasks")
+        ids = self._project.evaluate(
+            f"[send_invoice.enqueue(n, to=f'user{{n}}@example.com').id for n in range({TASKS})]"
+        )
+        worker = self._project.start(name, "raftkv_worker", "--concurrency=4")
+        block_until(lambda: self._sent() >= 10, "the first tasks")
         self._database.stop()
         time.sleep(OUTAGE_S)
         self._database.start()
@@ -160,17 +76,20 @@ class Scenario:
         yield ids
         block_until(self._is_idle, "the end of the retries")
         self._check_statuses(ids, SUCCESSFUL=TASKS)
-        assert self._database.sent() == TASKS, "the database lacks invoices"
+        assert self._sent() == TASKS, "the database lacks invoices"
         self._check_alerts()
         worker.process.terminate()
         assert worker.process.wait(DEADLINE_S) == 0, worker.output()
+
+    def _sent(self) -> int:
+        return int(self._database.query("SELECT count(*) FROM sent"))
 
     def _is_idle(self) -> bool:
         stats = self._queue.stats()
         return not (stats.waiting or stats.delayed or stats.running)
 
     def _check_statuses(self, ids: list[str], **expected: int) -> None:
-        found = self._project.statuses(ids)
+        found = Counter(self._project.evaluate(f"[send_invoice.get_result(each).status for each in {ids}]"))
         assert found == expected, f"Django reports {found}, instead of {expected}"
         say(f"  tasks: {expected}")
 

@@ -17,14 +17,12 @@ import time
 from asyncio.subprocess import PIPE, STDOUT, Process
 from collections.abc import Sequence
 from contextlib import aclosing, suppress
-from pathlib import Path
 from typing import Any
 
 from raftkv.launcher import HOST, free_ports
 from tests.support.waiting import until
 from tools.bench.common.harness import (
     Cluster,
-    RunError,
     finish,
     make_parser,
     run_main,
@@ -32,21 +30,13 @@ from tools.bench.common.harness import (
     say,
 )
 from tools.bench.common.wrk import require_tools
+from tools.e2e.postgres import ACCOUNT, postgres_directory
 from tools.e2e.programs import Program, Programs
 
 TTL_S = 30  # of the primary's lease: Patroni's default
 DEADLINE_S = 180
 PAUSE_S = 0.05
 RECONNECT_S = 0.5
-# PostgreSQL refuses to run as root.
-ACCOUNT = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.getuid() == 0 else {}
-
-
-def postgres_directory() -> Path:
-    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-    if found is None:
-        raise RunError("PostgreSQL isn't installed. Debian, Ubuntu: apt install postgresql")
-    return Path(found).resolve().parent
 
 
 class Connection:

@@ -1,0 +1,64 @@
+"""A new Django project with tasks, raftkv and PostgreSQL."""
+
+from __future__ import annotations
+
+import json
+import shutil
+import sys
+from pathlib import Path
+from typing import Any
+
+from tools.e2e.programs import Program, Programs
+
+ROOT = Path(__file__).parents[2]
+UV = sys.executable, "-m", "uv", "--quiet"
+SETTINGS = """
+DEBUG = False
+ALLOWED_HOSTS = ["localhost"]
+INSTALLED_APPS += ["raftkv.contrib.django"]
+DATABASES = {{"default": {database!r}}}
+RAFTKV = {{"ENDPOINTS": {endpoints!r}}}
+TASKS = {{"default": {{"BACKEND": "raftkv.contrib.django.tasks.TaskBackend"}}}}
+"""
+
+
+class Project:
+    """A project from ``startproject``, in an environment of its own that has only raftkv's client."""
+
+    def __init__(
+        self, programs: Programs, python: str, endpoints: str, database_port: int, tasks: Path
+    ) -> None:
+        self._programs, self._python = programs, str(programs.directory / "venv/bin/python")
+        programs.run(*UV, "venv", "--python", python, "venv")
+        self.install(f"--editable={ROOT}[django]", "psycopg==3.3.11")
+        programs.run(self._python, "-m", "django", "startproject", "shop", ".")
+        shutil.copy(tasks, programs.directory / "shop/tasks.py")
+        database = {
+            "ENGINE": "django.db.backends.postgresql",
+            "HOST": "127.0.0.1",
+            "PORT": database_port,
+            "NAME": "postgres",
+            "USER": "postgres",
+        }
+        self.configure(SETTINGS.format(database=database, endpoints=endpoints))
+
+    def configure(self, lines: str) -> None:
+        with (self._programs.directory / "shop/settings.py").open("a") as settings:
+            settings.write(lines)
+
+    def install(self, *packages: str) -> None:
+        options = f"--python={self._python}", f"--constraints={ROOT}/requirements.lock"
+        self._programs.run(*UV, "pip", "install", *options, *packages)
+
+    def manage(self, *arguments: str) -> str:
+        """Runs a command of ``manage.py``, and returns its output."""
+        return self._programs.run(self._python, "manage.py", *arguments)
+
+    def start(self, name: str, *arguments: str) -> Program:
+        """Starts a command of ``manage.py``, with the log ``name``."""
+        return self._programs.start(name, self._python, "manage.py", *arguments)
+
+    def evaluate(self, expression: str) -> Any:
+        """Returns its value, which must be fit for JSON. It can use the names of the module of tasks."""
+        code = f"import json; from shop.tasks import *; print(json.dumps({expression}))"
+        return json.loads(self.manage("shell", "-v0", "-c", code))

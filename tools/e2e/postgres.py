@@ -1,0 +1,57 @@
+"""Find PostgreSQL's programs, and run a server."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from pathlib import Path
+
+from raftkv.launcher import free_ports
+from tests.support.waiting import DEADLINE_S, block_until
+from tools.bench.common.harness import RunError
+from tools.e2e.programs import Program, Programs
+
+# PostgreSQL refuses to run as root.
+ACCOUNT = {"user": "postgres", "group": "postgres", "extra_groups": []} if os.getuid() == 0 else {}
+
+
+def postgres_directory() -> Path:
+    found = shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
+    if found is None:
+        raise RunError("PostgreSQL isn't installed. Debian, Ubuntu: apt install postgresql")
+    return Path(found).resolve().parent
+
+
+class Postgres:
+    """A new server, with default settings. It stops with ``programs``."""
+
+    def __init__(self, programs: Programs) -> None:
+        self._programs, self._bin = programs, postgres_directory()
+        self.port = free_ports(1)[0]
+        (data := programs.directory / "postgres").mkdir()
+        if ACCOUNT:
+            programs.directory.chmod(0o755)
+            shutil.chown(data, "postgres")
+        initdb = self._start("initdb", "--no-sync", "--auth=trust", "--username=postgres")
+        assert initdb.process.wait(DEADLINE_S) == 0, initdb.output()
+        self.start()
+
+    def start(self) -> None:
+        (self._programs.directory / "postgres.log").unlink(missing_ok=True)
+        self._server = self._start(
+            "postgres", "-h", "127.0.0.1", "-p", str(self.port), "-k", "", "--lc-messages=C"
+        )
+        self._programs.callback(self.stop)
+        block_until(lambda: "ready to accept connections" in self._server.output(), "PostgreSQL")
+
+    def stop(self) -> None:
+        self._server.process.send_signal(signal.SIGINT)
+        self._server.process.wait(DEADLINE_S)
+
+    def query(self, sql: str) -> str:
+        url = f"postgresql://postgres@127.0.0.1:{self.port}/postgres"
+        return self._programs.run(str(self._bin / "psql"), "-XAtqc", sql, url)
+
+    def _start(self, name: str, *options: str) -> Program:
+        return self._programs.start(name, str(self._bin / name), "-D", "postgres", *options, **ACCOUNT)
