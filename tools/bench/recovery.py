@@ -20,7 +20,8 @@ from contextlib import suppress
 from multiprocessing import get_context
 from typing import NamedTuple
 
-from raftkv import AsyncClient, Client, LeaseLost, RaftkvError
+from raftkv import AsyncClient, Client, LeaseLost, RaftkvError, __version__
+from tools.bench.common.document import environment, rounded, write_section
 from tools.bench.common.harness import finish, make_parser, run_main, running_cluster, say
 from tools.bench.workloads.client_program import in_tasks, in_threads
 
@@ -37,6 +38,11 @@ MAX_THREADS = 2000
 
 # The median latency of a second is normal up to this multiple of that before the pause, or up to this time.
 NORMAL_FACTOR, NORMAL_S = 3, 0.05
+
+HEAD = (
+    "| callers | calls/s offered | failed calls | until normal, s | latency, ms: before | after "
+    "| locks lost |\n|---|---:|---:|---:|---:|---:|---:|"
+)
 
 
 class Call(NamedTuple):
@@ -141,8 +147,8 @@ async def measure(mode: str, options: argparse.Namespace) -> list[Load]:
             return await asyncio.gather(*loads)
 
 
-def judge(mode: str, loads: Sequence[Load]) -> list[str]:
-    """Prints the results, and returns the violations."""
+def judge(mode: str, loads: Sequence[Load]) -> tuple[str, list[str]]:
+    """Returns a row of the table, and the violations."""
     calls = [call for load in loads for call in load.calls]
     latencies_s = defaultdict(list)
     for call in calls:
@@ -152,26 +158,35 @@ def judge(mode: str, loads: Sequence[Load]) -> list[str]:
     slow = [second for second, each in enumerate(medians_s) if each > max(NORMAL_S, NORMAL_FACTOR * before_s)]
     failed = [int(call.due_s) for call in calls if call.has_failed]
     recovery_s = max(0, max(slow + failed, default=0) + 1 - BEFORE_S - PAUSE_S)
-    say(
-        f"{mode}: {len(failed):,} of {len(calls):,} calls failed. New calls were slow or failed for"
-        f" {recovery_s} s after the pause. Median latency: {before_s * 1000:.1f} ms before,"
-        f" {after_s * 1000:.1f} ms at the end"
+    lost = sum(not load.has_kept_lock for load in loads)
+    row = (
+        f"| {mode} | {rounded(len(calls) / RUN_S)} | {len(failed):,} of {len(calls):,} | {recovery_s} "
+        f"| {rounded(before_s * 1000)} | {rounded(after_s * 1000)} | {lost} of {len(loads)} |"
     )
     violations = []
     if recovery_s > RECOVERY_S:
         violations.append(f"{mode}: no recovery within {RECOVERY_S} s")
-    if lost := sum(not load.has_kept_lock for load in loads):
+    if lost:
         violations.append(f"{mode}: {lost} of {len(loads)} locks were lost")
-    return violations
+    return row, violations
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = make_parser("bench recovery", "Measure how clients recover after all nodes have paused.")
     parser.add_argument("--only", choices=PROCESSES, help="run only this kind of callers")
+    parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
     options = parser.parse_args(arguments)
-    violations = []
+    if options.write and options.only:
+        parser.error("--write publishes the whole table: leave out --only")
+    report, violations = [HEAD], []
     for mode in [options.only] if options.only else PROCESSES:
-        violations += judge(mode, asyncio.run(measure(mode, options)))
+        row, missed = judge(mode, asyncio.run(measure(mode, options)))
+        report.append(row)
+        violations += missed
+    report += ["", environment(f"raftkv {__version__}; one run of {RUN_S} s for each row")]
+    say("\n".join(["", *report]))
+    if options.write:
+        write_section("scripts/bench recovery", report)
     return finish("recovery", violations)
 
 

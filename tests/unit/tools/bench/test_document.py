@@ -28,7 +28,8 @@ def test_only_the_own_section_is_replaced(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @pytest.mark.parametrize(
-    "name", ["archive", "failover", "queues", *(f"workloads {group}" for group in GROUPS)]
+    "name",
+    ["archive", "django", "failover", "queues", "recovery", *(f"workloads {group}" for group in GROUPS)],
 )
 def test_pages_have_the_sections(name: str) -> None:
     script = f"scripts/bench {name}"

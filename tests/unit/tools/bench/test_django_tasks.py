@@ -1,0 +1,16 @@
+"""A rate only counts if each task has run once."""
+
+import pytest
+
+from tools.bench.common.harness import RunError
+from tools.bench.django_tasks.bench import times_of_runs
+
+
+def test_the_times_are_sorted() -> None:
+    assert times_of_runs("0 10.5\n1 9.5\n", 2) == [9.5, 10.5]
+
+
+@pytest.mark.parametrize(("runs", "count"), [("0 1\n", 0), ("0 1\n1 2\n1 3\n", 2)])
+def test_a_lost_or_repeated_task_is_an_error(runs: str, count: int) -> None:
+    with pytest.raises(RunError, match=f"Task 1 has run {count} times"):
+        times_of_runs(runs, 2)

@@ -1,0 +1,13 @@
+"""The table of the recovery from overload."""
+
+from tools.bench.recovery import BEFORE_S, PAUSE_S, RUN_S, Call, Load, judge
+
+
+def test_a_row_has_the_failures_the_last_slow_second_and_the_lost_locks() -> None:
+    load, resumed_s = Load([], 1, 0), BEFORE_S + PAUSE_S
+    load.calls = [Call(second, 0.002 if second < BEFORE_S else 0.004, False) for second in range(RUN_S)]
+    load.calls[resumed_s] = Call(resumed_s, 0.004, True)
+    load.calls[resumed_s + 2] = Call(resumed_s + 2, 1, False)
+    row, violations = judge("tasks", [load])
+    assert row == "| tasks | 1 | 1 of 36 | 3 | 2 | 4 | 1 of 1 |"
+    assert violations == ["tasks: 1 of 1 locks were lost"]

@@ -1,0 +1,1 @@
+"""Django's tasks on raftkv, beside django-tasks-db on PostgreSQL."""

@@ -1,0 +1,119 @@
+"""Measure Django's tasks per second with both backends. docs/reference/benchmarks.md has the settings."""
+
+from __future__ import annotations
+
+import argparse
+import shutil
+from collections import Counter, defaultdict
+from collections.abc import Sequence
+from pathlib import Path
+from statistics import median
+
+import raftkv
+from raftkv.testing import LocalCluster
+from tests.support.waiting import DEADLINE_S, block_until
+from tools.bench.common.document import environment, rounded, write_section
+from tools.bench.common.harness import RunError, finish, make_directory, make_parser, run_main, say
+from tools.e2e.django_project import Project
+from tools.e2e.postgres import Postgres
+from tools.e2e.programs import Programs
+
+WORKERS = 4
+CASES = ("backlog", "stream")
+ROWS = {"default": "raftkv | three nodes", "database": "django-tasks-db | one PostgreSQL"}
+COMMANDS = {
+    "default": ("raftkv_worker",),
+    "database": ("db_worker", "--backend=database", "--queue-name=*", "--no-startup-delay"),
+}
+SETTINGS = """
+INSTALLED_APPS += ["django_tasks_db"]
+DATABASES["default"]["CONN_MAX_AGE"] = None
+QUEUES = TASKS["default"]["QUEUES"] = ["default", "mail", "reports"]
+TASKS["database"] = {"BACKEND": "django_tasks_db.DatabaseBackend", "QUEUES": QUEUES}
+"""
+
+
+def times_of_runs(runs: str, tasks: int) -> list[float]:
+    """Returns the sorted times of lines ``NUMBER SECONDS``. Raises RunError unless each task has one line."""
+    lines = [line.split() for line in runs.splitlines()]
+    counts = Counter(int(number) for number, _ in lines)
+    for number in range(tasks):
+        if counts[number] != 1:
+            raise RunError(f"Task {number} has run {counts[number]} times instead of once")
+    return sorted(float(time_s) for _, time_s in lines)
+
+
+def measure(project: Project, runs: Path, backend: str, case: str, tasks: int) -> float:
+    """Returns tasks per second. New workers first warm up with half as many tasks."""
+
+    def enqueue(numbers: range) -> float:
+        return float(project.evaluate(f"enqueue({backend!r}, {numbers})"))
+
+    def wait_for(count: int) -> None:
+        block_until(lambda: runs.read_text().count("\n") >= count, f"{count} tasks of {COMMANDS[backend][0]}")
+
+    warm_up = tasks // 2
+    total = warm_up + tasks
+    runs.write_text("")
+    enqueue(range(total if case == "backlog" else warm_up))
+    workers = [project.start(f"{backend}-{number}", *COMMANDS[backend]) for number in range(WORKERS)]
+    wait_for(warm_up)
+    began_s = enqueue(range(warm_up, total)) if case == "stream" else None
+    wait_for(total)
+    for worker in workers:
+        worker.process.terminate()
+    for worker in workers:
+        assert worker.process.wait(DEADLINE_S) == 0, worker.output()
+    times_s = times_of_runs(runs.read_text(), total)
+    return tasks / (times_s[-1] - (began_s or times_s[warm_up - 1]))
+
+
+def compare(programs: Programs, cluster: LocalCluster, options: argparse.Namespace) -> list[str]:
+    """Returns the lines of the report."""
+    database, runs = Postgres(programs), programs.directory / "runs"
+    module = Path(__file__).with_name("tasks.py")
+    project = Project(programs, options.python, cluster.leader().url, database.port, module)
+    project.install("django-tasks-db==0.13.0", "psycopg[binary]")
+    project.configure(f"{SETTINGS}RUNS = {str(runs)!r}\n")
+    project.manage("migrate")
+    rates = defaultdict(list)
+    for turn in range(options.repetitions):
+        for case in CASES:
+            for backend in list(ROWS)[:: -1 if turn % 2 else 1]:
+                rates[backend, case].append(rate := measure(project, runs, backend, case, options.tasks))
+                say(f"turn {turn + 1}, {case}, {ROWS[backend]}: {rounded(rate)} tasks/s")
+    lines = ["| backend | server | backlog, tasks/s | stream, tasks/s |", "|---|---|---:|---:|"]
+    for backend, name in ROWS.items():
+        lines.append(f"| {name} | {' | '.join(rounded(median(rates[backend, case])) for case in CASES)} |")
+    details = environment(
+        f"raftkv {raftkv.__version__}, {project.evaluate('versions()')}, "
+        f"PostgreSQL {database.query('SHOW server_version').split()[0]}; {WORKERS} workers; "
+        f"turns: {options.repetitions}, each with {options.tasks:,} tasks"
+    )
+    return [*lines, "", details]
+
+
+def main(arguments: Sequence[str] | None) -> int:
+    parser = make_parser("bench django", "Compare Django's tasks with django-tasks-db on PostgreSQL.")
+    parser.add_argument("--python", default=">=3.12", help="the project's Python: a version or a program")
+    parser.add_argument("--tasks", type=int, default=1000, help="for each rate")
+    parser.add_argument("--repetitions", type=int, default=3, help="turns of each backend")
+    parser.add_argument("--write", action="store_true", help="update docs/reference/benchmarks.md")
+    options = parser.parse_args(arguments)
+    if options.tasks < 100 or options.repetitions < 1:
+        parser.error("a run needs at least 100 tasks and one repetition")
+    directory = make_directory(options.directory)
+    try:
+        with LocalCluster(directory=directory) as cluster, Programs(directory) as programs:
+            report = compare(programs, cluster, options)
+    except (AssertionError, RunError) as error:
+        return finish("django", [str(error)], [directory])
+    shutil.rmtree(directory)
+    say("\n".join(["", *report]))
+    if options.write:
+        write_section("scripts/bench django", report)
+    return finish("django", [])
+
+
+if __name__ == "__main__":
+    run_main(main)
