@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from math import inf
+from unittest.mock import patch
 
 import pytest
 
@@ -26,6 +27,21 @@ async def test_conditions_and_idempotency_keys() -> None:
     item = await database.get(b"k", revision=first.revision, deadline=inf)
     assert item is not None
     assert (item.value, item.content_type) == (b"v", "a/b")
+
+
+async def test_a_grant_keeps_its_key_because_the_store_may_just_have_been_sharded() -> None:
+    service = FakeService()
+    with patch.object(service, "propose", wraps=service.propose) as propose:
+        await EmbeddedDatabase(service.database).grant_lease(5_000, key=b"queues/{mail}/", deadline=inf)
+    assert b"queues/{mail}/" in propose.call_args.args[0]
+
+
+async def test_a_grant_can_be_retried_at_a_node_of_0_2_0_which_drops_its_key() -> None:
+    database = EmbeddedDatabase(FakeService().database)
+    first, again = [
+        await database.grant_lease(5_000, key=key, idempotency_key="i", deadline=inf) for key in (b"k", None)
+    ]
+    assert again.lease == first.lease
 
 
 async def test_leases() -> None:
