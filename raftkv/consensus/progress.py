@@ -121,6 +121,9 @@ class Progress:
     # The highest round of heartbeats that the follower has answered.
     acked_round: int = 0
 
+    # The leader's round when the connection last broke. Replies up to it may be from an earlier process.
+    round_at_disconnect: int = 0
+
     # When the lease that the follower granted expires, by the leader's clock (lease.py).
     vote_lease_expires_ms: float = float("-inf")
 

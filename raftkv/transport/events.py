@@ -52,7 +52,7 @@ class PeerEvents:
     - ``on_envelopes`` gets the envelopes of each frame, in order. If it raises, the link is closed and the
       error goes to the event loop's exception handler.
     - ``on_peer_lost`` is called once when an established link to or from a peer breaks, until one is up
-      again.
+      again. If the peer has restarted, the call precedes the new process's envelopes (decision 139).
     - ``on_bulk_up`` is called for each new connection for large messages. Earlier messages may be lost.
     - ``on_link_change`` gets (node, "in" or "out", whether the link is up).
     - ``acknowledged`` returns the highest committed log index that a node has acknowledged to this process. A

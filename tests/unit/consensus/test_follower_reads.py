@@ -1,0 +1,167 @@
+"""When a follower's read request confirms the leader without a heartbeat round (decision 139)."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.consensus.messages import HeartbeatReply, LeaseRead, ReadIndex, ReadIndexReply
+from raftkv.consensus.types import AddLearner, Index, NodeId, Promote, Remove, Timing
+from tests.support.consensus.harness import Cluster
+from tests.support.consensus.single import Single, messages
+
+N1, N2, N3, N4 = map(NodeId, ("n1", "n2", "n3", "n4"))
+
+
+def established_leader(size: int = 3, timing: Timing = Timing()) -> Single:
+    """Return a leader whose peers have all acknowledged its no-op and its first heartbeat."""
+    leader = Single(size, timing=timing)
+    leader.lead()
+    acknowledge_everything(leader, *leader.peers)
+    return leader
+
+
+def acknowledge_everything(leader: Single, *peers: str) -> None:
+    for peer in peers:
+        leader.acknowledge(peer, leader.node.log.last_index)
+        leader.receive(peer, HeartbeatReply(leader.leader_role.round))
+
+
+def is_granted_immediately(leader: Single, follower: str, term: int | None = None) -> bool:
+    return bool(messages(leader.receive(follower, ReadIndex(7), term), ReadIndexReply))
+
+
+def leader_with_learner(size: int) -> Single:
+    leader = established_leader(size)
+    leader.node.change_members(1, AddLearner(N4, "n4:1", promote=False), force=False)
+    leader.end_turn()
+    acknowledge_everything(leader, *leader.peers, N4)
+    return leader
+
+
+@pytest.mark.parametrize(("size", "expected"), [(2, True), (3, True), (4, False), (5, False)])
+def test_round_is_skipped_only_if_leader_and_follower_form_quorum(size: int, expected: bool) -> None:
+    assert is_granted_immediately(established_leader(size), N2) is expected
+
+
+@pytest.mark.parametrize("request_type", [ReadIndex, LeaseRead])
+def test_immediate_grant_has_commit_index_and_starts_no_round(
+    request_type: type[ReadIndex | LeaseRead],
+) -> None:
+    leader = established_leader()
+    leader.node.propose([b"committed", b"uncommitted"])
+    leader.acknowledge(N3, 2)
+    round_before = leader.leader_role.round
+    assert messages(leader.receive(N2, request_type(7)), ReadIndexReply) == [ReadIndexReply(7, Index(2))]
+    assert leader.leader_role.round == round_before
+
+
+def test_request_waits_for_first_commit_of_term() -> None:
+    leader = Single(log=[1, 1])
+    leader.lead()
+    leader.receive(N2, HeartbeatReply(leader.leader_role.round))
+    assert not is_granted_immediately(leader, N2)
+
+
+@pytest.mark.parametrize("offset", [-1, 1])
+def test_request_from_other_term_is_not_granted(offset: int) -> None:
+    leader = established_leader()
+    assert not is_granted_immediately(leader, N2, leader.node.current_term + offset)
+
+
+def test_learner_request_needs_round() -> None:
+    leader = leader_with_learner(3)
+    assert not is_granted_immediately(leader, N4)
+    assert is_granted_immediately(leader, N2)
+
+
+def test_joint_membership_needs_majority_of_old_voters() -> None:
+    leader = leader_with_learner(2)
+    leader.node.change_members(2, Promote(N4), force=True)
+    assert leader.node.membership.is_joint
+    assert not is_granted_immediately(leader, N4)
+    assert is_granted_immediately(leader, N2)
+
+
+@pytest.mark.parametrize(("removed", "expected"), [(N1, False), (N2, False), (N3, True)])
+def test_joint_membership_needs_majority_of_new_voters(removed: NodeId, expected: bool) -> None:
+    leader = established_leader()
+    leader.node.change_members(1, Remove(removed), force=False)
+    assert leader.node.membership.is_joint
+    assert is_granted_immediately(leader, N2) is expected
+
+
+def test_request_does_not_confirm_other_reads() -> None:
+    leader = leader_with_learner(3)
+    leader.node.read(1)
+    leader.receive(N4, ReadIndex(2))
+    sent = leader.receive(N2, ReadIndex(3))
+    assert messages(sent, ReadIndexReply) == [ReadIndexReply(3, leader.node.commit_index)]
+    assert not leader.ready.reads
+
+
+def test_request_does_not_extend_lease_or_freshness() -> None:
+    leader = established_leader(timing=Timing(lease_ms=100))
+    node = leader.node
+    before = (node.lease_until_ms, node.leadership_confirmed_ms, node.up_to_date_ms)
+    leader.wait(node.timing.heartbeat_ms)
+    assert is_granted_immediately(leader, N2)
+    assert (node.lease_until_ms, node.leadership_confirmed_ms, node.up_to_date_ms) == before
+
+
+def test_reconnected_follower_must_answer_new_round_first() -> None:
+    leader = established_leader()
+    leader.wait(leader.node.timing.heartbeat_ms)
+    leader.node.peer_lost(N2)
+    leader.receive(N2, HeartbeatReply(leader.leader_role.round))
+    assert not is_granted_immediately(leader, N2)
+    leader.receive(N2, HeartbeatReply(leader.leader_role.round))
+    assert is_granted_immediately(leader, N2)
+
+
+def depose_silently(cluster: Cluster) -> None:
+    """Transfer leadership from n1 to n3, which commits a write with n2. n1 learns nothing of that."""
+    cluster.cut(N2, N1, both=False)
+    cluster.cut(N3, N1, both=False)
+    assert cluster.transfer(N1, N3) == ""
+    cluster.settle()
+    cluster.propose(N3, b"unknown to n1")
+    cluster.settle()
+    assert cluster.leaders == [N1, N3]
+    assert cluster.node(N3).commit_index > cluster.node(N1).commit_index
+
+
+@pytest.mark.parametrize("paxos", [(), (N1, N2, N3)], ids=["raft", "paxos"])
+def test_delayed_request_to_deposed_leader_grants_no_later_read(paxos: tuple[str, ...]) -> None:
+    cluster = Cluster([N1, N2, N3], paxos=paxos)
+    cluster.elect(N1)
+    cluster.read(N2, 1)
+    depose_silently(cluster)
+    cluster.read(N1, 2)
+    cluster.heal()
+    cluster.deliver((N2, N1))
+    assert messages(cluster.in_flight(N1, N2), ReadIndexReply)
+    cluster.settle()
+    assert 2 not in cluster.checks.granted
+
+
+@pytest.mark.parametrize("paxos", [(), (N1, N2, N3)], ids=["raft", "paxos"])
+def test_emptied_node_with_voter_id_does_not_confirm_deposed_leader(
+    paxos: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    cluster = Cluster([N1, N2, N3], paxos=paxos)
+    cluster.elect(N1)
+    depose_silently(cluster)
+
+    # n2 forgets its vote for n3. That breaks the invariants about disks, but reads are still checked.
+    monkeypatch.setattr(cluster.checks, "disk_changed", lambda *_: None)
+    monkeypatch.setattr(cluster.checks, "turn_ended", lambda *_: None)
+    cluster.crash(N2)
+    cluster.join(N2)
+    cluster.heal()
+    cluster.isolate(N3)
+    cluster.peer_lost(N1, N2)
+    assert cluster.run(100, until=lambda: cluster.node(N2).leader == N1)
+
+    assert cluster.read(N2, 1)
+    cluster.run(100)
+    assert not cluster.checks.granted
