@@ -273,6 +273,15 @@ async def test_the_next_run_of_a_peer_is_a_loss_of_the_last() -> None:
         assert one.changes == [("n2", "in", True), ("n2", "in", False), ("n2", "in", True)]
 
 
+async def test_emptied_peer_with_same_incarnation_is_reported_as_lost() -> None:
+    node = Node("n1", {"n2": NOWHERE})
+    async with running(node), raw_link(node) as first, raw_link(node) as second:
+        await greeted(first, directory="original")
+        await greeted(second, directory="emptied")
+        await until(lambda: len(node.changes) == 3)
+        assert node.lost == [N2]
+
+
 async def test_is_a_transport_and_no_peer_of_itself() -> None:
     transport: Transport = Node("n1", {}).network
     assert transport
