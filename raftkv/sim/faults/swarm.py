@@ -75,7 +75,15 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = with_damaged_snapshots(plan, Random(f"snapshots of {seed}"))
     if consensus != "raft":
         plan = with_forks(plan, Random(f"forks of {seed}"))
-    return with_little_memory(plan, Random(f"memory of {seed}"))
+    plan = with_little_memory(plan, Random(f"memory of {seed}"))
+    return with_snapshot_entries(plan, Random(f"snapshot entries of {seed}"))
+
+
+def with_snapshot_entries(plan: Plan, random: Random) -> Plan:
+    """Add the entry count trigger to some of the plans that take automatic snapshots."""
+    if not plan.snapshots.log_bytes:
+        return plan
+    return replace(plan, snapshots=replace(plan.snapshots, log_entries=random.choice((0, 3, 20))))
 
 
 def draw(random: Random) -> Plan:

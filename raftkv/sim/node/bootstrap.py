@@ -24,6 +24,7 @@ DIRECTORY = Path("/data")
 # An entry has about this size.
 _ENTRY_BYTES = 60
 _NEVER_BYTES = 1 << 50
+_NEVER_ENTRIES = 1 << 50
 
 
 def config_of(
@@ -48,6 +49,7 @@ def config_of(
         add_self=add_at is not None,
         advertise_peer=add_at,
         snapshot_bytes=plan.snapshots.log_bytes or _NEVER_BYTES,
+        snapshot_entries=plan.snapshots.log_entries or _NEVER_ENTRIES,
         snapshot_margin_bytes=plan.snapshots.margin * _ENTRY_BYTES,
         # Most simulated clients bypass the quota, so it mustn't follow from the memory.
         quota_bytes=_NEVER_BYTES if plan.memory_bytes else 0,

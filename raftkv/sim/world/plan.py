@@ -95,8 +95,11 @@ class NetworkPlan:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotPlan:
-    # A snapshot is taken after this many bytes of log. With 0, snapshots are only taken on request.
+    # A snapshot is taken after this many bytes of log. 0 disables this trigger.
     log_bytes: int = 0
+
+    # A small store takes a snapshot after this many entries. 0 disables this trigger.
+    log_entries: int = 0
 
     # About this many entries are kept in memory for slow followers.
     margin: int = 0
