@@ -24,6 +24,7 @@ from raftkv.sim.faults.swarm import (
     GRAY_FAULTS,
     LOST_LOG_ENDS,
     MEMBER_CHANGE,
+    MINORITY_READS,
     SLOW_MEMBER,
     TRIALS,
 )
@@ -87,6 +88,7 @@ PROBES = (
             BOOTSTRAP_FAULT,
             MEMBER_CHANGE,
             DAMAGED_SNAPSHOT,
+            MINORITY_READS,
         )
     ),
     *("fault compact", "fault stale_leader", "fault strike_in_slice", "fault tight_disk"),
@@ -143,6 +145,8 @@ PROBES = (
     "members changed",
     "history compacted",
     "history read",
+    "read at a follower of a stale leader",
+    "read at a learner of a stale leader",
     "read confirmed late",
     "read granted",
     "read under the lease",

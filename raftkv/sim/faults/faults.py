@@ -17,16 +17,18 @@ from raftkv.sim.faults.disk_replacements import DiskReplacements
 from raftkv.sim.faults.history_faults import HistoryFaults
 from raftkv.sim.faults.injector import Injector, NoEffect
 from raftkv.sim.faults.leader_faults import LeaderFaults
+from raftkv.sim.faults.minority_reads import MinorityReadFaults
 from raftkv.sim.faults.network_faults import NetworkFaults
 from raftkv.sim.faults.operators import Operator
 from raftkv.sim.faults.process_faults import ProcessFaults
 from raftkv.sim.node.context import Context
 from raftkv.sim.node.server import SimServer
+from raftkv.sim.workloads.clients import SimClients
 from raftkv.sim.world.plan import ScheduledFault
 
 
 class Faults:
-    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer]) -> None:
+    def __init__(self, context: Context, servers: Mapping[NodeId, SimServer], clients: SimClients) -> None:
         self._world = context.world
         injector = self._injector = Injector(context, servers)
         self.injected: tuple[ScheduledFault, ...] = ()
@@ -42,6 +44,7 @@ class Faults:
             NetworkFaults(injector),
             self.disks,
             self.leaders,
+            MinorityReadFaults(injector, clients),
             self.replacements,
         )
 

@@ -28,6 +28,7 @@ LOST_LOG_ENDS = ("shortened_segment", "missing_segment", "zeros_after_stop")
 BOOTSTRAP_FAULT = "fail_initial_member"
 MEMBER_CHANGE = "change_members"
 DAMAGED_SNAPSHOT = "send_damaged_snapshot"
+MINORITY_READS = "minority_reads"
 DISK_SHORTAGES = ("tight_disk", "disk_full", "slow_disk")
 
 # A run may end with a trial of one of these faults (``trials.py``).
@@ -72,6 +73,7 @@ def draw_plan(seed: int, random: Random, consensus: str = "raft") -> Plan:
     plan = with_lost_log_ends(plan, Random(f"ends of logs of {seed}"))
     plan = with_features(plan, Random(f"machine of {seed}"))
     plan = with_disk_shortages(plan, Random(f"shortages of {seed}"))
+    plan = with_minority_reads(plan, Random(f"minority reads of {seed}"))
     plan = with_damaged_snapshots(plan, Random(f"snapshots of {seed}"))
     if consensus != "raft":
         plan = with_forks(plan, Random(f"forks of {seed}"))
@@ -218,6 +220,18 @@ def with_stale_leaders(plan: Plan, random: Random) -> Plan:
     faults = (*plan.faults, ("stale_leader", _rate(random, plan.timing, 0.1, 0.4)))
     lease_reads = plan.lease_reads or (random.choice((0.3, 0.9)) if has_leases else 0.0)
     return replace(plan, faults=faults, lease_reads=lease_reads)
+
+
+def with_minority_reads(plan: Plan, random: Random) -> Plan:
+    """Add partitions of the leader with one peer, at which clients read (``minority_reads.py``).
+
+    The other nodes must be a majority. That takes five voters, or three voters and a learner. Plans with a
+    long leader lease are skipped, because it delays the election until the old leader steps down.
+    """
+    has_long_lease = plan.timing.lease_ms > plan.timing.election_timeout_min_ms / 2
+    if has_long_lease or plan.size < (3 if plan.spares else 5) or random.random() >= 0.8:
+        return plan
+    return replace(plan, faults=(*plan.faults, (MINORITY_READS, _rate(random, plan.timing, 0.2, 0.6))))
 
 
 def with_disk_replacements(plan: Plan, random: Random) -> Plan:

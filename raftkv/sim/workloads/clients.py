@@ -34,6 +34,9 @@ MAX_LATE_MS = 1.0
 # A read that is answered within this time has used the leader's lease: a round of heartbeats takes longer.
 IMMEDIATE_MS = 0.05
 
+# The client number for a single request, after which no further request follows.
+ONE_SHOT_CLIENT = -1
+
 
 @dataclass(slots=True)
 class ClientRequest:
@@ -121,7 +124,7 @@ class SimClients:
     def send(
         self, client: int, server: SimServer, timeout_ms: float, *, is_read: bool | None = None
     ) -> ClientRequest:
-        """Sends a random request. The client continues after the response."""
+        """Sends a random request. The client continues after the response, except ``ONE_SHOT_CLIENT``."""
         random, plan = self._world.random, self._plan
         if is_read is None:
             is_read = random.random() < plan.reads
@@ -224,7 +227,8 @@ class SimClients:
         if request.command is not None:
             self._commands.ended(request.command, outcome)
         self._world.note(f"{request} {outcome}")
-        self._continue(request.client)
+        if request.client != ONE_SHOT_CLIENT:
+            self._continue(request.client)
 
     def _check(self, request: ClientRequest, result: object) -> str:
         """Checks a result, and returns the request's outcome."""

@@ -1,0 +1,77 @@
+"""A partition that leaves the leader with a single peer, at which clients keep reading.
+
+The peer is a learner, or one follower of five or more voters. Its ``ReadIndex`` requests still reach the old
+leader, but must not confirm the leadership: the other nodes elect a new leader and commit writes.
+
+A stale read is only possible until CheckQuorum makes the old leader step down. So the majority notices the
+partition at once, and the fault sends its own requests: the regular clients soon block on the minority side.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from raftkv.consensus.quorum import majority
+from raftkv.consensus.types import AddLearner, Membership
+from raftkv.sim.faults.injector import Injector, NoEffect, arrows
+from raftkv.sim.node.server import SimServer
+from raftkv.sim.workloads.clients import ONE_SHOT_CLIENT, SimClients
+
+# The number of reads during one partition.
+READS = 12
+
+
+class MinorityReadFaults:
+    def __init__(self, injector: Injector, clients: SimClients) -> None:
+        self._injector = injector
+        self._clients = clients
+        self._world = injector.world
+        self._plan = injector.plan
+        self._network = injector.network
+
+    def minority_reads(self) -> None:
+        """Partition a leader with one peer. If no peer is suitable, add a learner for the next attempt."""
+        leader = self._injector.pick_leader()
+        assert leader.consensus is not None
+        membership = leader.consensus.membership
+        others = [server for server in self._injector.others(leader) if server.takes_requests]
+        members = [server for server in others if server.name in membership.members]
+        peers = [server for server in members if _has_quorum_without(membership, leader, server)]
+        if peers:
+            self._partition(leader, self._injector.choose(peers))
+            return
+        if self._plan.spares:
+            spare = self._injector.choose([server for server in others if server not in members])
+            change = AddLearner(spare.name, f"{spare.name}:1", promote=False)
+            self._world.note(f"{leader.name} is asked for {change}")
+            leader.change_members(change, force=False, timeout_ms=self._plan.timeout_ms)
+        raise NoEffect
+
+    def _partition(self, leader: SimServer, peer: SimServer) -> None:
+        minority = (leader.name, peer.name)
+        cut = self._network.cut(
+            link for link in self._network.links if (link[0] in minority) != (link[1] in minority)
+        )
+        self._world.tell("", f"cut {arrows(cut)}")
+        for name in self._injector.names:
+            if name not in minority:
+                self._network.disconnect(leader.name, name, [name])
+        duration_ms = self._plan.timing.election_timeout_max_ms
+        for number in range(READS):
+            self._injector.after(number * duration_ms / READS, partial(self._send_requests, leader, peer))
+        self._injector.after(duration_ms, partial(self._injector.heal, cut))
+
+    def _send_requests(self, old_leader: SimServer, peer: SimServer) -> None:
+        """Write at the new leader, if there is one, and read at ``peer``."""
+        for leader in self._injector.leaders():
+            if leader is not old_leader:
+                self._clients.send(ONE_SHOT_CLIENT, leader, self._plan.timeout_ms, is_read=False)
+        read = self._clients.send(ONE_SHOT_CLIENT, peer, self._plan.timeout_ms, is_read=True)
+        node = old_leader.consensus
+        if node is not None and old_leader.leads and node.commit_index < read.committed and not read.outcome:
+            role = "learner" if node.membership.learner(peer.name) else "follower"
+            self._world.probes[f"read at a {role} of a stale leader"] += 1
+
+
+def _has_quorum_without(membership: Membership, leader: SimServer, peer: SimServer) -> bool:
+    return all(len({*half} - {leader.name, peer.name}) >= majority(len(half)) for half in membership.halves)
