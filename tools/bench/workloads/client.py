@@ -14,7 +14,7 @@ import grpc
 
 from tools.bench.common.open_loop import percentile
 from tools.bench.common.wrk import output_of
-from tools.bench.workloads import client_program
+from tools.bench.workloads import backlog_program, client_program
 from tools.bench.workloads.client_program import (
     CONTENDERS,
     TASKS,
@@ -88,8 +88,17 @@ async def per_second(operation: str, callers: str, store: Store) -> float:
         return await with_async_grpcio(operation, store)
     if store.name == ETCD:
         return with_grpcio(operation, callers, store)
-    program = (str(store.program.with_name("python")), "-I", client_program.__file__)
-    output = await output_of([*program, store.leader.url, operation, callers, str(store.options.seconds)])
+    return await _run_program(store, client_program.__file__, operation, callers, str(store.options.seconds))
+
+
+async def jobs_per_second(store: Store, *, workers: int, job_ms: int) -> float:
+    return await _run_program(store, backlog_program.__file__, str(workers), str(job_ms))
+
+
+async def _run_program(store: Store, path: str, *arguments: str) -> float:
+    """Run a program with the client of the store's build, and return the rate that it prints."""
+    python = str(store.program.with_name("python"))
+    output = await output_of([python, "-I", path, store.leader.url, *arguments])
     return float(output.split()[-1])
 
 
@@ -106,6 +115,16 @@ def rows(_: argparse.Namespace) -> list[Row]:
         Row(
             f"locks/s with {CONTENDERS} contenders (`AsyncClient`)",
             partial(per_second, "lock", "tasks"),
+            with_etcd=False,
+        ),
+        Row(
+            "jobs/s of a backlog, 32 workers (`AsyncClient`)",
+            partial(jobs_per_second, workers=32, job_ms=0),
+            with_etcd=False,
+        ),
+        Row(
+            "jobs/s of a backlog, 100 workers, 50 ms jobs (`AsyncClient`)",
+            partial(jobs_per_second, workers=100, job_ms=50),
             with_etcd=False,
         ),
     ]

@@ -20,7 +20,9 @@ WATCHERS, WATCHED_BYTES = 300, 1 << 20
 IDLE_S, IDLE_CPU_S = 0.3, 0.025  # a node is idle if it uses less CPU time in that interval
 
 
-async def per_second(operation: str, store: Store) -> float:
+async def per_second(
+    operation: str, store: Store, *, at_follower: bool = False, connections: int = CONNECTIONS
+) -> float:
     """``operation``: of requests.lua."""
     require_tools(wrk="wrk")
     kind = "etcd" if store.name == ETCD else "raftkv"
@@ -28,7 +30,8 @@ async def per_second(operation: str, store: Store) -> float:
         await write_keys(kind, store.leader.url, KEYS, VALUE_BYTES)
         store.loaded_keys = KEYS
     request = (kind, operation, str(KEYS), str(VALUE_BYTES))
-    run = await run_wrk([store.leader.url], request, CONNECTIONS, store.options.seconds)
+    node = store.cluster.others(store.leader)[0] if at_follower else store.leader
+    run = await run_wrk([node.url], request, connections, store.options.seconds)
     assert not run.failed, f"requests have failed: {run.errors}"
     return run.per_second
 
@@ -66,6 +69,11 @@ def rows(_: argparse.Namespace) -> list[Row]:
     return [
         Row("bare PUTs/s", partial(per_second, "put")),
         Row("bare GETs/s", partial(per_second, "get")),
+        Row("bare GETs/s at a follower", partial(per_second, "get", at_follower=True)),
+        Row(
+            "bare GETs/s at a follower, one at a time",
+            partial(per_second, "get", at_follower=True, connections=1),
+        ),
         own("PUTs/s with a condition", partial(per_second, "conditional")),
         own("PUTs/s with a TTL", partial(per_second, "ttl")),
         own("PUTs/s with an idempotency key", partial(per_second, "idempotent")),
