@@ -1,0 +1,32 @@
+"""The upgrade test's check of linearizable reads."""
+
+from __future__ import annotations
+
+import asyncio
+from unittest.mock import Mock
+
+import pytest
+
+from tests.support.cluster.connection import Connection, Response
+from tests.support.cluster.load import Writes
+from tools.e2e.read_checker import ReadChecker
+
+
+@pytest.mark.parametrize(
+    ("stale", "message"),
+    [
+        (Response(404, {}, b""), "didn't return the acknowledged write"),
+        (Response(200, {"raftkv-revision": "6"}, b"value"), "revision 6 after an earlier read"),
+    ],
+)
+async def test_stale_read_fails_check(monkeypatch: pytest.MonkeyPatch, stale: Response, message: str) -> None:
+    responses = [Response(200, {"raftkv-revision": "7"}, b"value"), Response(503, {}, b""), stale]
+
+    async def request(*_: object) -> Response:
+        await asyncio.sleep(0)
+        return responses.pop(0)
+
+    monkeypatch.setattr(Connection, "request", request)
+    with pytest.raises(AssertionError, match=message):
+        async with ReadChecker([Mock()], Writes(acknowledged={"key": "value"})) as reads:
+            await reads.until_checked(2)

@@ -1,0 +1,81 @@
+"""Check that reads at every node are linearizable, while a load writes each of its keys once.
+
+A read must see the last write that was acknowledged before the read began. Its revision must also be at least
+that of every read that had ended by then, at any node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import closing, suppress
+from typing import Self
+
+from tests.support.cluster.connection import Connection, NoResponse, NotSent
+from tests.support.cluster.harness import Node
+from tests.support.cluster.load import Writes
+from tests.support.waiting import DEADLINE_S, until
+
+RETRY_S = 0.02
+
+
+class ReadChecker:
+    """Runs one reader per node during ``async with``. A stale read raises ``AssertionError``.
+
+    Readers retry while their node is unavailable, so they also check its first responses after a restart.
+    """
+
+    def __init__(self, nodes: Sequence[Node], writes: Writes) -> None:
+        self.read_counts = dict.fromkeys(nodes, 0)
+        self._writes = writes
+        self._highest_revision = 0
+        self._tasks: list[asyncio.Task[None]] = []
+
+    async def __aenter__(self) -> Self:
+        await until(lambda: bool(self._writes.acknowledged), "a write is acknowledged")
+        self._tasks = [asyncio.create_task(self._read_forever(node)) for node in self.read_counts]
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        for task in self._tasks:
+            task.cancel()
+        for result in await asyncio.gather(*self._tasks, return_exceptions=True):
+            if isinstance(result, Exception):
+                raise result
+
+    async def until_checked(self, count: int) -> None:
+        """Wait until each node has answered ``count`` more reads."""
+        targets = {node: reads + count for node, reads in self.read_counts.items()}
+
+        def has_enough_reads() -> bool:
+            for task in self._tasks:
+                if task.done():
+                    task.result()
+            return all(self.read_counts[node] >= target for node, target in targets.items())
+
+        await until(has_enough_reads, f"each node answers {count} more reads")
+
+    async def _read_forever(self, node: Node) -> None:
+        with closing(Connection(node.host, node.port)) as connection:
+            while True:
+                with suppress(NotSent, NoResponse):
+                    while await self._check_read(node, connection):
+                        self.read_counts[node] += 1
+                await asyncio.sleep(RETRY_S)
+
+    async def _check_read(self, node: Node, connection: Connection) -> bool:
+        """Return False if the node is unavailable."""
+        key, value = next(reversed(self._writes.acknowledged.items()))
+        min_revision = self._highest_revision
+        response = await connection.request("GET", f"/v1/kv/{key}", DEADLINE_S, {})
+        if response.status == 503:
+            return False
+        assert (response.status, response.body) == (200, value.encode()), (
+            f"{node.name} didn't return the acknowledged write of {key}: {response.status} {response.body!r}"
+        )
+        revision = int(response.headers["raftkv-revision"])
+        assert revision >= min_revision, (
+            f"{node.name} read at revision {revision} after an earlier read had seen revision {min_revision}"
+        )
+        self._highest_revision = max(self._highest_revision, revision)
+        return True
