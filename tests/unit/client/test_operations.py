@@ -52,7 +52,7 @@ def test_a_value_is_never_invalid_json() -> None:
 
 
 def test_only_what_a_path_may_hold_stays_as_it_is() -> None:
-    assert key_path("a/b c?#%ä") == "/v1/kv/a/b%20c%3F%23%25%C3%A4"
+    assert key_path("a/b c?#%ä".encode()) == "/v1/kv/a/b%20c%3F%23%25%C3%A4"
     assert key_path(b"\xff.") == "/v1/kv/%FF."
 
 
