@@ -127,7 +127,7 @@ class Progress:
     # When the lease that the follower granted expires, by the leader's clock (lease.py).
     vote_lease_expires_ms: float = float("-inf")
 
-    # The last commit index that was sent to the follower.
+    # The last commit index that was sent to the follower on the heartbeats' connection.
     commit_sent: Index = Index(0)
 
     # The follower waits for the commit of this index, so it is notified without delay.

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.consensus.messages import HeartbeatReply, LeaseRead, ReadIndex, ReadIndexReply
-from raftkv.consensus.types import AddLearner, Index, NodeId, Promote, Remove, Timing
+from raftkv.consensus.messages import Heartbeat, HeartbeatReply, LeaseRead, ReadIndex, ReadIndexReply
+from raftkv.consensus.types import AddLearner, Index, Limits, NodeId, Promote, Remove, Timing
 from tests.support.consensus.harness import Cluster
 from tests.support.consensus.single import Single, messages
 
@@ -53,6 +53,21 @@ def test_immediate_grant_has_commit_index_and_starts_no_round(
     round_before = leader.leader_role.round
     assert messages(leader.receive(N2, request_type(7)), ReadIndexReply) == [ReadIndexReply(7, Index(2))]
     assert leader.leader_role.round == round_before
+
+
+def test_granted_read_does_not_wait_for_commit_index_on_bulk_connection() -> None:
+    leader = established_leader()
+    leader.node.propose([b"small"])
+    leader.end_turn()
+    leader.acknowledge(N2, 2)
+    leader.node.propose([bytes(Limits().max_urgent_bytes + 1)])
+    assert [envelope.bulk for envelope in leader.end_turn() if envelope.receiver == N2] == [True]
+
+    sent = leader.receive(N2, ReadIndex(7))
+    assert messages(sent, ReadIndexReply) == [ReadIndexReply(7, Index(2))]
+    notices = [message for message in messages(sent, Heartbeat, N2) if isinstance(message, Heartbeat)]
+    assert [(notice.leader_commit, notice.match_index) for notice in notices] == [(2, 2)]
+    assert not messages(leader.receive(N2, ReadIndex(9)), Heartbeat)
 
 
 def test_request_waits_for_first_commit_of_term() -> None:
