@@ -15,7 +15,7 @@ from raftkv.kv.machine.txn import OpenTxn
 from raftkv.kv.store.leased_keys import LeasedKeys
 from raftkv.kv.store.ordered import DraftRows, OrderedRows
 from raftkv.kv.store.slices import Sliced, at_once
-from raftkv.replica.writes import PendingCommands
+from raftkv.replica.batching import PendingCommands
 from raftkv.server.driver import Driver
 
 Patch = tuple[Any, str, Any]

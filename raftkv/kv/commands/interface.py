@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from raftkv.kv.commands.commands import BatchId
@@ -18,6 +18,8 @@ class Applied:
     results: Sequence[Any] | None
     # The batch's cost in steps (``cost.py``), without plain puts and deletes.
     work: int = 0
+    # The steps of each command, by its position in the batch. Free commands may be absent.
+    command_steps: dict[int, int] = field(default_factory=dict)
 
 
 class Exporting(Iterator[bytes], Protocol):

@@ -251,7 +251,7 @@ def test_costly_commands_of_one_batch_wait_for_each_other(large: Costed) -> None
         assert len(results) == len(commands)
         assert not isinstance(results[0], Postponed), "there is always progress"
         assert not isinstance(results[-1], Postponed) or rounds > 1, "plain puts never wait"
-        commands = [each.encoded() for each in results if isinstance(each, Postponed)]
+        commands = [encode(result.command) for result in results if isinstance(result, Postponed)]
     assert rounds == 5
 
 

@@ -10,8 +10,8 @@ from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, Index, InvariantB
 from raftkv.errors import Outcome, TooLarge
 from raftkv.kv.commands.results import PutResult
 from raftkv.kv.machine.sharding.copying import PIECE_BYTES
+from raftkv.replica.batching import MAX_COMMAND_BYTES
 from raftkv.replica.waiting import ReplicaLimits
-from raftkv.replica.writes import MAX_COMMAND_BYTES
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelope
 from tests.support.kv.encoded import encode_put

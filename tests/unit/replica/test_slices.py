@@ -72,4 +72,4 @@ def test_a_renewal_behind_costly_commands_is_not_postponed() -> None:
         ask(leader, ticket, costly())
     ask(leader, "renew", encode_keep_alive(7))
     cluster.advance(100)
-    assert list(leader.answers)[-3:] == ["first", "renew", "second"]
+    assert list(leader.answers)[-3:] == ["renew", "first", "second"]
