@@ -28,7 +28,9 @@ STAGING_NAME = "restoring"
 
 _INSTALLING_NAME = "installing"
 _REPLACED_PREFIX = "replaced-by-"
-_NODE_FILE = re.compile(r"IDENTITY|MANIFEST|wal-\d{10}|snapshot-\d{20}|archive\.sqlite|restored$")
+_NODE_FILE = re.compile(
+    r"IDENTITY|MANIFEST|CLUSTER_CONFLICT|wal-\d{10}|snapshot-\d{20}|archive\.sqlite|restored$"
+)
 
 
 def maybe_install(files: Files, directory: Path) -> bool:

@@ -8,6 +8,7 @@ from typing import Protocol
 
 from raftkv.consensus.messages import Envelope
 from raftkv.consensus.types import NodeId
+from raftkv.transport.wire.reports import Hello
 from raftkv.transport.wire.snapshot_stream import SnapshotOffer
 
 OnQuestion = Callable[[bytes], bytes | None]
@@ -55,6 +56,8 @@ class PeerEvents:
       again. If the peer has restarted, the call precedes the new process's envelopes (decision 139).
     - ``on_bulk_up`` is called for each new connection for large messages. Earlier messages may be lost.
     - ``on_link_change`` gets (node, "in" or "out", whether the link is up).
+    - ``on_foreign_hello`` gets each hello of another cluster that is addressed to this node's id, before it
+      is rejected. With TLS, its sender has a verified node certificate.
     - ``acknowledged`` returns the highest committed log index that a node has acknowledged to this process. A
       node whose log ends earlier is rejected.
     - ``last_index`` returns the last index of this node's log, or of the lost log during a repair.
@@ -67,5 +70,6 @@ class PeerEvents:
     on_archive_question: OnArchiveQuestion = _no_answer
     on_bulk_up: Callable[[NodeId], None] = lambda peer: None
     on_link_change: Callable[[NodeId, str, bool], None] = lambda node, direction, up: None
+    on_foreign_hello: Callable[[Hello], None] = lambda hello: None
     acknowledged: Callable[[NodeId], int] = lambda node: 0
     last_index: Callable[[], int] = lambda: 0

@@ -26,6 +26,7 @@ from raftkv.server.bootstrap.discovery import Discovery
 from raftkv.server.bootstrap.initial_members import Bootstrap, Rejected, Waiting
 from raftkv.server.bootstrap.rules import RestoredMoment
 from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, leave_cluster, open_identity
+from raftkv.storage.cluster_conflict import check_no_conflict
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, random_id, write_identity
 from raftkv.storage.segment import FileOwner
@@ -46,6 +47,7 @@ async def enter(
     """Return the identity of the data directory (locked by the caller) once it belongs to a cluster.
     ``on_waiting`` is called when the node waits for other initial members. Raises ``StartError``.
     """
+    check_no_conflict(files, config.data_dir)
     identity = open_identity(files, config.data_dir, config.node_id)
     if identity.cluster_id and not _may_change_cluster(config, files, identity):
         return identity

@@ -52,6 +52,9 @@ TESTED_ELSEWHERE = {
     "a follower's disk is slower than the writes": "tests/unit/sim",
     "a member on a slow link is far behind": "tests/unit/sim",
     "nodes of different clusters meet": "tests/system/cluster/test_backup.py",
+    "a member loses its disk, and its options name no other node": (
+        "tests/unit/cluster/test_cluster_conflict.py"
+    ),
 }
 
 # -- origins -----------------------------------------------------------------------------------------------

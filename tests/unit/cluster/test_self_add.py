@@ -36,11 +36,17 @@ def start_successor(cluster: Cluster, name: str, by: Node) -> Node:
     return node
 
 
-def create_anew(node: Node) -> None:
+async def create_anew(cluster: Cluster, node: Node) -> None:
     """Let ``node`` create another cluster, alone."""
     node.kill()
     shutil.rmtree(node.data_dir)
     node.cluster = f"{node.name}={node.peer_address}"
+
+    # The first run uses another peer port, because a hello from the former cluster would stop it.
+    with patch.object(node, "peer_port", free_ports(1)[0]):
+        node.start()
+        await cluster.leader(among=[node])
+        await node.terminate()
     node.start()
 
 
@@ -189,7 +195,7 @@ async def test_only_a_node_without_data_follows_to_another_cluster(tmp_path: Pat
         await asyncio.sleep(2)
         empty = start_new_node(cluster, "n3", n1, "--add-self")
         await cluster.logged(empty, FAILED)
-        create_anew(n1)
+        await create_anew(cluster, n1)
         member.start()
         await until_voters(cluster, empty, "n1", "n3")
         await asyncio.sleep(ENOUGH_S)
@@ -208,7 +214,7 @@ async def test_an_embedded_node_follows_to_another_cluster(tmp_path: Path) -> No
         config = Config(NodeId("n2"), tmp_path / "n2", listen, peer_listen, join=(n1.url,), add_self=True)
         async with raftkv.Node(config) as node:
             former_id = node.status()["cluster_id"]
-            create_anew(n1)
+            await create_anew(cluster, n1)
             await until_voters(cluster, n1, "n1", "n2")
             assert node.status()["cluster_id"] != former_id
             await node.barrier()
@@ -220,7 +226,7 @@ async def test_a_member_that_repairs_a_lost_log_keeps_its_cluster(tmp_path: Path
         former_id = (await cluster.running_status(n3))["cluster_id"]
         n2.kill()
         await n3.terminate()
-        create_anew(n1)
+        await create_anew(cluster, n1)
         for segment in n3.data_dir.glob("*.log"):
             segment.unlink()
         n3.join, n3.options = n1.url, ("--add-self",)

@@ -17,6 +17,7 @@ from raftkv import Node, backup
 from raftkv.config import Config
 from raftkv.errors import StartError
 from raftkv.server.bootstrap import restoring
+from raftkv.storage.cluster_conflict import record_conflict
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install
@@ -175,6 +176,16 @@ async def test_restored_data_is_not_given_up_to_join_a_cluster(members: Members)
     identity = read_identity(OsFiles(), config.data_dir)
     assert identity
     assert identity.starting_data
+
+
+async def test_restore_moves_conflict_marker_aside(members: Members) -> None:
+    (config,) = members.configs = configs(members.configs[0].data_dir.parent, 1)
+    await members.restart(0)
+    record_conflict(OsFiles(), config.data_dir, "cluster c2")
+    await members.restart(0, restore_from="backup")
+    await members.until_ready(0)
+    await members.restart(0)
+    assert await members.keys(0) == ["k000000"]
 
 
 async def test_partly_removed_data_is_restored_anew(members: Members) -> None:

@@ -1,0 +1,61 @@
+"""Detects that this node has bootstrapped a second cluster, and warns about options that allow that.
+
+A node whose ``--cluster`` lists only itself has no peer to ask whether its cluster exists. After the loss of
+its disk, the only evidence is that the other members keep connecting to it (decision 16).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from raftkv.base.logs import get_logger
+from raftkv.errors import StartError
+from raftkv.server.environment import NodeCore
+from raftkv.storage.cluster_conflict import record_conflict
+from raftkv.storage.files import Files
+from raftkv.transport.wire.reports import Hello
+
+logger = get_logger(__name__)
+
+
+class ClusterConflictMonitor:
+    def __init__(
+        self, core: NodeCore, files: Files, on_conflict: Callable[[StartError], None], *, is_first_start: bool
+    ) -> None:
+        """``on_conflict`` must stop the node. It is called at most once."""
+        self._config = core.config
+        self._node = core.replica.node
+        self._files = files
+        self._on_conflict = on_conflict
+        self._should_warn = len(core.config.cluster) == 1 and not core.config.join
+
+        # A recovered or restored cluster is meant to replace its predecessor, whose members may still run.
+        has_predecessor = len(self._node.membership.cluster_ids) > 1
+        self._stops_on_conflict = is_first_start and self._is_only_member and not has_predecessor
+
+    @property
+    def _is_only_member(self) -> bool:
+        return self._node.membership.members == (self._node.node_id,)
+
+    def check_membership(self) -> None:
+        """Handle the growth of the cluster. Called at startup, and after each membership change."""
+        if self._is_only_member:
+            return
+        self._stops_on_conflict = False
+        if self._should_warn and self._node.node_id in self._node.membership.members:
+            self._should_warn = False
+            logger.warning(
+                "This node would bootstrap a second cluster if it lost its data directory, because --cluster "
+                "lists no other member. Add --join with the URLs of the other members before its next start",
+                members=list(self._node.membership.members),
+            )
+
+    def on_foreign_hello(self, hello: Hello) -> None:
+        """Handle a hello that another cluster has addressed to this node's id."""
+        if not self._stops_on_conflict:
+            return
+        self._stops_on_conflict = False
+        other_cluster = f"cluster {hello.cluster_id} (according to {hello.node_id} at {hello.client_url})"
+
+        # This write blocks the event loop on purpose: the node must not serve requests meanwhile.
+        self._on_conflict(record_conflict(self._files, self._config.data_dir, other_cluster))

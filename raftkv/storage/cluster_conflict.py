@@ -1,0 +1,55 @@
+"""The marker file that keeps a node stopped after it has bootstrapped a second cluster by mistake.
+
+Only the file's existence matters. Its text describes the other cluster to the operator.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+from raftkv.errors import StartError
+from raftkv.storage.files import Files
+from raftkv.storage.segment import EXIT_DAMAGED, disk_errors
+
+CONFLICT_NAME = "CLUSTER_CONFLICT"
+
+
+def record_conflict(files: Files, directory: Path, other_cluster: str) -> StartError:
+    """Write the marker durably, and return the error (65) with which the node must stop.
+
+    ``other_cluster`` is a description in one line. A disk failure isn't raised, but added to the error.
+    """
+    message = _explain(directory, other_cluster)
+    try:
+        with closing(files.create(directory / CONFLICT_NAME)) as file:
+            # The name is synced first, because a full disk may have no space for the text.
+            files.sync_directory(directory)
+            file.append(f"{other_cluster}\n".encode())
+            file.sync()
+    except OSError as error:
+        message += f". Writing that file failed ({error}), so a restart may serve the new cluster again"
+    return StartError(message, EXIT_DAMAGED)
+
+
+def check_no_conflict(files: Files, directory: Path) -> None:
+    """Raise ``StartError``: 65 if ``directory`` has the marker, or 73 or 74 if it can't be listed."""
+    with disk_errors(directory, "listing the directory"):
+        if CONFLICT_NAME not in files.names(directory):
+            return
+    other_cluster = ""
+    with suppress(OSError):
+        other_cluster = files.read(directory / CONFLICT_NAME).decode(errors="replace").strip()
+    raise StartError(_explain(directory, other_cluster or "another cluster"), EXIT_DAMAGED)
+
+
+def _explain(directory: Path, other_cluster: str) -> str:
+    return (
+        f"this node bootstrapped a new cluster because {directory} was empty, but its id belongs to a member "
+        f"of {other_cluster}. It stays stopped, because two clusters could grant the same lock. Nothing was "
+        "deleted, and any writes that it has accepted are only in this directory. "
+        "If its former data still exists, mount that disk or correct --data-dir. "
+        "Otherwise, to rejoin, start it with an empty --data-dir, and add --join URL --add-self with the URL "
+        "of another member. If the others have no quorum, see raftkv recover --help. "
+        f"To keep the new cluster instead, delete {directory / CONFLICT_NAME} and start the node again"
+    )

@@ -1,0 +1,44 @@
+"""With TLS, only a verified peer can stop a node that has just bootstrapped alone."""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from pathlib import Path
+
+import aiohttp
+import pytest
+
+from raftkv import Node
+from raftkv.errors import StartError
+from raftkv.transport.hello import LINK_PATH
+from raftkv.transport.wire.reports import encode_hello
+from tests.support.certificates import certificates, node_files, user_files
+from tests.support.server.embedded import configs
+from tests.support.transport.nodes import hello
+from tests.support.waiting import DEADLINE_S
+
+
+async def test_only_node_certificate_can_report_conflict(tmp_path: Path) -> None:
+    ca, cert, key = node_files()
+    (config,) = configs(tmp_path, 1, tls_cert=cert, tls_key=key, tls_ca=ca)
+    anonymous = ssl.create_default_context(cafile=ca)
+    user = ssl.create_default_context(cafile=ca)
+    user.load_cert_chain(user_files().certificate, user_files().key)
+
+    async def send_hello(scheme: str, context: ssl.SSLContext, sender: str) -> None:
+        url = f"{scheme}://{config.peer_address}{LINK_PATH}"
+        async with aiohttp.ClientSession() as session, session.ws_connect(url, ssl=context) as link:
+            await link.send_bytes(encode_hello(hello(sender)))
+            await link.receive()
+
+    async def run_node() -> None:
+        async with Node(config) as node, asyncio.timeout(DEADLINE_S):
+            for scheme, context in (("http", anonymous), ("https", anonymous), ("https", user)):
+                with pytest.raises(aiohttp.ClientError):
+                    await send_hello(scheme, context, "stranger")
+            await send_hello("https", certificates().current.outgoing, "verified")
+            await node.wait()
+
+    with pytest.raises(StartError, match="according to verified"):
+        await run_node()

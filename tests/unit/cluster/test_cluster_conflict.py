@@ -1,0 +1,132 @@
+"""A node that has bootstrapped a second cluster by mistake stops when its original cluster connects."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+
+import pytest
+
+from raftkv import backup
+from raftkv.backup.recovery import recover
+from raftkv.storage.cluster_conflict import CONFLICT_NAME
+from raftkv.transport.hello import LINK_PATH, CloseCode
+from raftkv.transport.wire.reports import encode_hello
+from tests.support.backup.files import content, sample
+from tests.support.cluster.harness import Cluster, Node, running
+from tests.support.cluster.members import remove, start_new_node, until_voters
+from tests.support.transport.nodes import hello
+
+WARNING = "This node would bootstrap a second cluster"
+
+
+async def grow(cluster: Cluster, *names: str) -> list[Node]:
+    first = cluster.nodes[0]
+    added = [start_new_node(cluster, name, first, "--add-self") for name in names]
+    await until_voters(cluster, first, "n1", *names)
+    return added
+
+
+async def survives_foreign_hello(cluster: Cluster, node: Node, receiver: str = "n1") -> bool:
+    await cluster.leader(among=[node])
+    async with cluster.session.ws_connect(f"http://{node.peer_address}{LINK_PATH}") as link:
+        await link.send_bytes(encode_hello(hello(receiver=receiver)))
+        assert (await link.receive()).data == CloseCode.WRONG_CLUSTER
+    await asyncio.sleep(2)
+    return node.alive
+
+
+async def test_first_node_with_empty_disk_stops_and_can_rejoin(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        n2, _ = await grow(cluster, "n2", "n3")
+        await cluster.put(n1, "key", "original")
+        cluster_id = (await cluster.running_status(n1))["cluster_id"]
+        n1.kill()
+        shutil.rmtree(n1.data_dir)
+        n1.start()
+        assert await n1.exit_code(deadline_s=5) == 65
+        assert cluster_id in n1.messages()[-1]
+        assert "--join URL --add-self" in n1.messages()[-1]
+
+        shutil.rmtree(n1.data_dir)
+        n1.options = ("--join", n2.url, "--add-self")
+        n1.start()
+        await cluster.logged(n1, "Added this node to the cluster")
+        await until_voters(cluster, n1, "n1", "n2", "n3")
+        assert (await cluster.get(n1, "key")).raw == b"original"
+
+
+async def test_node_stays_stopped_and_keeps_its_data_until_overridden(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        await cluster.put(n1, "key", "new")
+        assert not await survives_foreign_hello(cluster, n1)
+        n1.start()
+        assert await n1.exit_code() == 65
+        assert len(n1.events("Node started")) == 1
+        first_error, second_error = n1.messages()
+        assert first_error == second_error
+        assert f"delete {n1.data_dir / CONFLICT_NAME}" in first_error
+
+        (n1.data_dir / CONFLICT_NAME).unlink()
+        n1.start()
+        assert await survives_foreign_hello(cluster, n1)
+        assert (await cluster.get(n1, "key")).raw == b"new"
+
+
+async def test_node_stops_even_if_marker_cannot_be_written(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        (n1.data_dir / CONFLICT_NAME).mkdir()
+        assert not await survives_foreign_hello(cluster, n1)
+        assert await n1.exit_code() == 65
+        assert "Writing that file failed" in n1.messages()[-1]
+
+
+async def test_hello_for_another_id_does_not_stop_node(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        assert await survives_foreign_hello(cluster, cluster.nodes[0], receiver="n7")
+
+
+async def test_node_that_has_had_a_peer_does_not_stop(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        await grow(cluster, "n2")
+        assert await survives_foreign_hello(cluster, n1)
+        assert (await remove(cluster, "n2", n1)).status == 200
+        assert await survives_foreign_hello(cluster, n1)
+
+
+@pytest.mark.parametrize("origin", ["recovered", "restored"])
+async def test_recovered_or_restored_node_does_not_stop(tmp_path: Path, origin: str) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        await n1.terminate()
+        new_dir = tmp_path / origin
+        if origin == "recovered":
+            recover(n1.data_dir, new_dir, node_id="n1", cluster=n1.cluster, bump_revision=None, dry_run=False)
+        else:
+            source = tmp_path / "backup.snap"
+            source.write_bytes(content(sample(1)))
+            backup.restore(source, new_dir, node_id="n1", cluster=n1.cluster)
+        n1.data_dir = new_dir
+        n1.start()
+        assert await survives_foreign_hello(cluster, n1)
+
+
+async def test_grown_cluster_warns_once_per_run_until_join_is_set(tmp_path: Path) -> None:
+    async with running(tmp_path, size=1) as cluster:
+        (n1,) = cluster.nodes
+        assert not n1.events(WARNING)
+        (n2,) = await grow(cluster, "n2")
+        assert len(n1.events(WARNING)) == 1
+        assert not n2.events(WARNING)
+        await n2.terminate()
+        for options in ((), ("--join", n2.url)):
+            await n1.terminate()
+            n1.options = options
+            n1.start()
+            await cluster.until_serving(n1)
+            assert len(n1.events(WARNING)) == 2
