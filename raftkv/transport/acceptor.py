@@ -18,6 +18,7 @@ from contextlib import suppress
 from typing import Any
 
 from raftkv.base.logs import get_logger
+from raftkv.base.resolver import start_lookup
 from raftkv.transport.tls.listener import TlsListener
 
 logger = get_logger(__name__)
@@ -64,12 +65,19 @@ class TcpAcceptor:
         return port
 
     async def open(self, host: str, port: int) -> None:
-        """Listen at all addresses of ``host``. Raises ``OSError``, also if the name can't be resolved."""
+        """Listen at all addresses of ``host``. ``::`` includes IPv4.
+
+        Raises ``OSError``, also if the name can't be resolved.
+        """
         loop = asyncio.get_running_loop()
-        found = await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+        addresses = await start_lookup(host, port, flags=socket.AI_PASSIVE)
         try:
-            for family, _, _, _, address in dict.fromkeys(found):
+            for family, _, _, _, address in dict.fromkeys(addresses):
                 self._sockets.append(_listening(family, address))
+            if {address[0] for *_, address in addresses} == {"::"}:
+                # A dual-stack socket would report clients as ::ffff:a.b.c.d, which --trusted-proxy
+                # wouldn't match.
+                self._sockets.append(_listening(socket.AF_INET, ("0.0.0.0", self.port)))  # noqa: S104
         except OSError:
             for each in self._sockets:
                 each.close()

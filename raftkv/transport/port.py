@@ -21,7 +21,7 @@ from raftkv.errors import StartError
 from raftkv.transport.acceptor import TcpAcceptor
 from raftkv.transport.events import OnArchiveQuestion, OnQuestion
 from raftkv.transport.peers import Route
-from raftkv.transport.socket import failure_of, target
+from raftkv.transport.socket import failure_of, new_session, target
 from raftkv.transport.tls.reloading import Certificates
 
 logger = get_logger(__name__)
@@ -194,10 +194,13 @@ async def ask(
 
 async def ask_archive(route: Route, question: bytes, certificates: Certificates | None) -> bytes:
     """Sends a question to a member's archive, and returns its answer. Raises ``OSError``."""
+    timeout = aiohttp.ClientTimeout(total=60, connect=2)
     try:
         async with (
-            aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=60, connect=2)) as session,
-            session.post(**target(route, ARCHIVE_PATH, certificates), data=question) as response,
+            new_session() as session,
+            session.post(
+                **target(route, ARCHIVE_PATH, certificates), data=question, timeout=timeout
+            ) as response,
         ):
             response.raise_for_status()
             return await response.read()

@@ -124,12 +124,12 @@ async def test_a_peer_is_looked_for_where_its_name_leads_now(monkeypatch: pytest
     leads_to = ["127.0.0.2"]  # nobody listens there
     asked = []
 
-    async def look_up(host: str, port: int, **_: Any) -> list[Any]:
+    def look_up(host: str, port: int, *_: Any) -> list[Any]:
         asked.append(host)
         return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (leads_to[0], port))]
 
     async with running(one, two):
-        monkeypatch.setattr(asyncio.get_running_loop(), "getaddrinfo", look_up)
+        monkeypatch.setattr(socket, "getaddrinfo", look_up)
 
         # If n2 connected to n1, n1 would learn its address without a lookup.
         two.network.set_peers({N1: NOWHERE})

@@ -1,0 +1,160 @@
+"""DNS lookups for aiohttp that tolerate slow and silent name servers.
+
+``getaddrinfo`` can't be cancelled. In an event loop's small thread pool, abandoned lookups would delay all
+other names, and the exit of the process. So:
+
+- Each lookup has its own daemon thread. An event loop runs at most one per host and port, which all its
+  connections share.
+- A lookup outlives a caller that times out, and its result is cached for the caller's retry.
+- The cache is only used while a new lookup is slow, because a restarted container may have a new address.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import socket
+import sys
+from concurrent.futures import Future
+from contextlib import suppress
+from math import inf
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from aiohttp.abc import AbstractResolver, ResolveResult
+
+from raftkv.base.threads import in_background
+
+# Not structlog, because ``AsyncClient`` uses this module, too.
+logger = logging.getLogger(__name__)
+
+# After this time, a lookup counts as slow: it is logged, and callers use the cached addresses.
+SLOW_LOOKUP_S = 0.5
+CACHE_TTL_S = 300.0
+
+# With AI_ADDRCONFIG, Windows can't resolve "localhost" while it is offline.
+_FLAGS = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
+
+
+def start_lookup(host: str, port: int, *, family: int = 0, flags: int = 0) -> asyncio.Future[list[Any]]:
+    """Run ``socket.getaddrinfo`` for TCP in a daemon thread, and return a future of its result."""
+    loop = asyncio.get_running_loop()
+    lookup: asyncio.Future[list[Any]] = loop.create_future()
+
+    def complete(call: Future[Any]) -> None:
+        if lookup.cancelled():
+            return
+        if (error := call.exception()) is not None:
+            lookup.set_exception(error)
+        else:
+            lookup.set_result(call.result())
+
+    def notify_loop(call: Future[Any]) -> None:
+        # The loop may be closed by now, which ``asyncio.wrap_future`` would log as an error.
+        with suppress(RuntimeError):
+            loop.call_soon_threadsafe(complete, call)
+
+    call = in_background(socket.getaddrinfo, host, port, family, socket.SOCK_STREAM, 0, flags)
+    call.add_done_callback(notify_loop)
+    return lookup
+
+
+class _CacheEntry:
+    """The running lookup of one host and port, and the result of the previous lookup."""
+
+    def __init__(self, host: str, port: int, family: int) -> None:
+        self._host = host
+        self._port = port
+        self._family = family
+        self._lookup: asyncio.Future[list[Any]] | None = None
+        self._slow_at_s = inf
+        self._addresses: list[Any] = []
+        self._expires_at_s = -inf
+        self._has_warned = False
+
+    def is_unused(self, now_s: float) -> bool:
+        return self._lookup is None and now_s >= self._expires_at_s
+
+    async def resolve(self, timeout_s: float | None) -> list[Any]:
+        now_s = asyncio.get_running_loop().time()
+        lookup = self._lookup or self._start()
+        if self._addresses and now_s < self._expires_at_s:
+            await asyncio.wait([lookup], timeout=max(0.0, self._slow_at_s - now_s))
+            return lookup.result() if lookup.done() else self._addresses
+        await asyncio.wait([lookup], timeout=timeout_s)
+        if not lookup.done():
+            raise socket.gaierror(socket.EAI_AGAIN, "no response from the name server yet")
+        return lookup.result()
+
+    def _start(self) -> asyncio.Future[list[Any]]:
+        loop = asyncio.get_running_loop()
+        self._lookup = start_lookup(self._host, self._port, family=self._family, flags=_FLAGS)
+        self._slow_at_s = loop.time() + SLOW_LOOKUP_S
+        warning = loop.call_at(self._slow_at_s, self._warn)
+        self._lookup.add_done_callback(lambda _: warning.cancel())
+        self._lookup.add_done_callback(self._store_result)
+        return self._lookup
+
+    def _warn(self) -> None:
+        if not self._has_warned and self._lookup is not None and not self._lookup.done():
+            self._has_warned = True
+            logger.warning("DNS lookup of %s is slow: check the name servers", self._host)
+
+    def _store_result(self, lookup: asyncio.Future[list[Any]]) -> None:
+        now_s = lookup.get_loop().time()
+        self._lookup = None
+        self._addresses = [] if lookup.exception() else lookup.result()
+        self._expires_at_s = now_s + CACHE_TTL_S
+        if now_s < self._slow_at_s:
+            self._has_warned = False
+
+
+_caches = WeakKeyDictionary[asyncio.AbstractEventLoop, dict[tuple[str, int, int], _CacheEntry]]()
+
+
+def _cache_entry(host: str, port: int, family: int) -> _CacheEntry:
+    loop = asyncio.get_running_loop()
+    cache = _caches.setdefault(loop, {})
+    if (host, port, family) not in cache:
+        for key in [key for key, entry in cache.items() if entry.is_unused(loop.time())]:
+            del cache[key]
+        # An unfinished lookup refers to its loop, so a weak key alone wouldn't free that loop.
+        for reference in _caches.keyrefs():
+            if (other_loop := reference()) is not None and other_loop.is_closed():
+                _caches.pop(other_loop, None)
+        cache[host, port, family] = _CacheEntry(host, port, family)
+    return cache[host, port, family]
+
+
+class SharedResolver(AbstractResolver):
+    """A resolver that shares its lookups with all others on the same event loop.
+
+    If there is no address after ``timeout_s``, it raises ``socket.gaierror``, and the lookup continues.
+    """
+
+    def __init__(self, timeout_s: float | None = None) -> None:
+        self._timeout_s = timeout_s
+
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[ResolveResult]:
+        addresses = await _cache_entry(host, port, family).resolve(self._timeout_s)
+        return [
+            ResolveResult(
+                hostname=host,
+                host=_ip_with_zone(*address),
+                port=address[1],
+                family=address_family,
+                proto=protocol,
+                flags=socket.AI_NUMERICHOST | socket.AI_NUMERICSERV,
+            )
+            for address_family, _, protocol, _, address in addresses
+            if address_family == socket.AF_INET or socket.has_ipv6
+        ]
+
+    async def close(self) -> None:
+        """Do nothing: other resolvers may need the running lookups."""
+
+
+def _ip_with_zone(ip: str, _port: int, _flow: int = 0, zone: int = 0) -> str:
+    return f"{ip}%{zone}" if zone else ip

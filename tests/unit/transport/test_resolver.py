@@ -1,0 +1,97 @@
+"""Slow and hanging DNS lookups, in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+import socket
+from typing import Any
+
+import pytest
+
+from raftkv.base.resolver import CACHE_TTL_S, SharedResolver
+from raftkv.server.bootstrap.discovery import _resolve_any
+from raftkv.transport.peers import Route
+from raftkv.transport.port import ask_archive
+
+
+class FakeDns:
+    """Names that aren't in ``delays_s`` hang. If ``ip`` is empty, the others don't exist."""
+
+    def __init__(self) -> None:
+        self.delays_s = {"fast": 0.01, "slow": 10.0}
+        self.ip = "10.0.0.1"
+        self.queries: list[str] = []
+
+    def start_lookup(self, host: str, port: int, **_: int) -> asyncio.Future[list[Any]]:
+        self.queries.append(host)
+        return asyncio.create_task(self._respond(host, port)) if host in self.delays_s else asyncio.Future()
+
+    async def _respond(self, host: str, port: int) -> list[Any]:
+        await asyncio.sleep(self.delays_s[host])
+        if not self.ip:
+            raise socket.gaierror(socket.EAI_NONAME, "unknown name")
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", (self.ip, port))]
+
+
+@pytest.fixture(autouse=True)
+def dns(monkeypatch: pytest.MonkeyPatch) -> FakeDns:
+    fake = FakeDns()
+    monkeypatch.setattr("raftkv.base.resolver.start_lookup", fake.start_lookup)
+    return fake
+
+
+async def resolve(host: str) -> str | None:
+    try:
+        async with asyncio.timeout(2):
+            return (await SharedResolver().resolve(host, 80))[0]["host"]
+    except OSError:
+        return None
+
+
+async def test_retries_share_a_hanging_lookup(dns: FakeDns) -> None:
+    for _ in range(10):
+        assert await resolve("dead") is None
+    assert await resolve("fast") == dns.ip
+    assert dns.queries == ["dead", "fast"]
+
+
+async def test_retry_uses_result_of_abandoned_lookup(dns: FakeDns, caplog: pytest.LogCaptureFixture) -> None:
+    assert await resolve("slow") is None
+    await asyncio.sleep(60)
+    assert await resolve("slow") == dns.ip
+    await asyncio.sleep(60)
+    assert caplog.messages == ["DNS lookup of slow is slow: check the name servers"]
+
+
+async def test_fast_lookup_overrides_the_cache(dns: FakeDns) -> None:
+    await resolve("fast")
+    dns.ip = "10.0.0.2"
+    assert await resolve("fast") == "10.0.0.2"
+
+
+async def test_cached_address_expires(dns: FakeDns) -> None:
+    await resolve("fast")
+    dns.delays_s.clear()
+    assert await resolve("fast") == dns.ip
+    await asyncio.sleep(CACHE_TTL_S)
+    assert await resolve("fast") is None
+
+
+async def test_failed_lookup_clears_the_cache(dns: FakeDns) -> None:
+    await resolve("fast")
+    dns.ip = ""
+    assert await resolve("fast") is None
+    dns.delays_s.clear()
+    assert await resolve("fast") is None
+
+
+async def test_peer_error_names_dns() -> None:
+    with pytest.raises(OSError, match="DNS lookup of dead failed: no response"):
+        await ask_archive(Route("dead:80"), b"", None)
+
+
+async def test_join_waits_for_first_address_only(dns: FakeDns) -> None:
+    async with asyncio.timeout(11):
+        await _resolve_any(["http://dead", "http://invalid:port", "http://slow"])
+    assert await resolve("slow") == dns.ip
+    await asyncio.sleep(60)
