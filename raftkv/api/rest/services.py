@@ -23,8 +23,16 @@ from raftkv.api.rest.pages import read_page
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
-from raftkv.errors import BadRequest, DiskFull, NoSuchLease, QuotaExceeded, TooCostly, TooManyLeases
-from raftkv.kv.commands.operations import Delete, Put
+from raftkv.errors import (
+    BadRequest,
+    ConditionFailed,
+    DiskFull,
+    NoSuchLease,
+    QuotaExceeded,
+    TooCostly,
+    TooManyLeases,
+)
+from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
 from raftkv.kv.commands.results import DeleteResult, PutResult
 from raftkv.kv.store.locks import SERVICE, LockEntry, LockId
 
@@ -36,11 +44,15 @@ _Json = Annotated[Any, described(description="Any JSON value")]
 
 
 class Registration(Leased, kw_only=True):
-    """A request to register an instance of a service."""
+    """A request to register an instance of a service.
+
+    With `if_absent`, the request fails instead of replacing an instance with the same `id`.
+    """
 
     id: Annotated[str, described(minLength=1, pattern="^[^\\x00]+$")]
     address: Annotated[str, Meta(min_length=1)]
     meta: _Json = None
+    if_absent: bool = False
 
 
 class Registered(Document):
@@ -147,7 +159,7 @@ async def list_instances(request: Request) -> AnyResponse:
     *WRITE,
     body=fields(Registration),
     returns=structured("Registered", Registered, status=201),
-    errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly),
+    errors=(QuotaExceeded, DiskFull, NoSuchLease, TooManyLeases, TooCostly, ConditionFailed),
 )
 async def register_instance(request: Request) -> Response:
     """Register an instance, or replace the one with the same id."""
@@ -162,7 +174,8 @@ async def register_instance(request: Request) -> Response:
     key = service.key(parse_name(body.id.encode(), request.limits))
     value = msgspec.json.encode(StoredInstance(body.address, msgspec.Raw(msgspec.json.encode(body.meta))))
     request.database.locks.require_room(service, key, value)
-    command = Put(key, value, lease=lease, ttl_ms=ttl_ms)
+    condition = Condition(ConditionKind.ABSENT) if body.if_absent else None
+    command = Put(key, value, condition=condition, lease=lease, ttl_ms=ttl_ms)
     result: PutResult = await request.database.execute(command, **request.write_options)
     return request.respond(
         Registered(service.name, body.id, result.lease, result.revision), result.revision, status=201
@@ -177,7 +190,10 @@ async def register_instance(request: Request) -> Response:
     returns=structured("`deleted` is 1, or 0 if the instance didn't exist", Deleted),
 )
 async def deregister_instance(request: Request) -> Response:
-    """Remove an instance."""
+    """Remove an instance.
+
+    If a Python client or `raftkv service register` still keeps the instance registered, it comes back.
+    """
     command = Delete(LockId(SERVICE, request[SERVICE_NAME]).key(request[INSTANCE_ID]))
     result: DeleteResult = await request.database.execute(command, **request.write_options)
     return request.respond(Deleted(result.deleted, result.revision), result.revision)

@@ -125,6 +125,7 @@ def run_while_held(
             lease.start()
             with warnings_shown():
                 held = waiter.acquire_while_alive(lease)
+            lease.track_lock(held.fencing_token)
 
             # NB: the name RAFTKV_LEASE would set --lease for every raftkv put that the command runs.
             variables = {

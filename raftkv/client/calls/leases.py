@@ -85,6 +85,9 @@ class AsyncKeptLease(Background):
         self._why_lost = ""
         # If the previous renewal was refused, that explains a loss better than the end of the time does.
         self._refusal: RaftkvError | None = None
+        self._tracked_tokens: frozenset[int] = frozenset()
+        # Called with the response to each renewal that was sent after it was set.
+        self._on_renewal: Callable[[LeaseInfo], Awaitable[None]] | None = None
 
     @property
     def id(self) -> int:
@@ -124,6 +127,16 @@ class AsyncKeptLease(Background):
         if self.lost:
             raise LeaseLost(f"lease {self.id} is lost: {self.why_lost}")
 
+    def track_lock(self, fencing_token: int) -> None:
+        """Treat the lease as lost once a renewal shows that a lock or leadership was released, by anyone.
+
+        The lease is then no longer renewed. This sends no request, and has no effect with nodes of 0.3.0.
+
+        Args:
+            fencing_token: The token that ``locks.acquire`` or ``elections.acquire`` returned for this lease.
+        """
+        self._tracked_tokens |= {fencing_token}
+
     async def wait_lost(self, timeout: Duration | None = None) -> bool:
         """Wait until the lease is lost or revoked.
 
@@ -152,6 +165,7 @@ class AsyncKeptLease(Background):
             RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
         """
         self._has_ended = False
+        self._tracked_tokens = frozenset()
         self._lease, sent = await self._grant(timeout)
 
         # A slow grant leaves little of the TTL, so renew at once. This happens if one node hung, and another
@@ -238,8 +252,12 @@ class AsyncKeptLease(Background):
         """Tries one renewal. Returns the pause before the next one, or None if the lease is lost."""
         if not (reason := self._why_give_up()):
             sent = Instant()
+
+            # Read these first: the response may lack an entry that is created while the renewal is in flight.
+            tracked_tokens = self._tracked_tokens
+            on_renewal = self._on_renewal
             try:
-                await self._renew_once(lease)
+                renewal = await self._renew_once(lease)
             except NoSuchLease:
                 reason = "the lease has expired or was revoked, or an earlier backup was restored"
             except RaftkvError as error:
@@ -251,11 +269,16 @@ class AsyncKeptLease(Background):
                 # The client was closed.
                 reason = f"the lease can't be renewed: {error}"
             else:
-                if self._calls.cluster_id == cluster:
+                if self._calls.cluster_id != cluster:
+                    reason = "the cluster was restored from a backup or recovered"
+                elif renewal.fencing_tokens is not None and tracked_tokens.difference(renewal.fencing_tokens):
+                    reason = "its entry was removed by a forced release or resignation"
+                else:
                     setbacks.succeeded()
                     self._renewed, self._refusal = sent, None
+                    if on_renewal is not None:
+                        await on_renewal(renewal)
                     return self._next_pause()
-                reason = "the cluster was restored from a backup or recovered"
         self._lose(reason)
         return None
 
@@ -268,14 +291,13 @@ class AsyncKeptLease(Background):
         setbacks.note(error)
         return self._next_pause(max(_MIN_PAUSE_S, self.ttl_s / 10))
 
-    async def _renew_once(self, lease: int) -> None:
+    async def _renew_once(self, lease: int) -> LeaseInfo:
         left_s = self.ttl_s if self._survives_outages else self.renewed_until - time.monotonic()
         if left_s > 0:
             # Without a suspend, the call's own timeout comes first, whose error says more.
             with suppress(TimeoutError):
                 async with timeout_with_suspends(self._runtime, left_s + CHECK_S):
-                    await self._calls.keep_alive(lease, timeout=left_s)
-                    return
+                    return await self._calls.keep_alive(lease, timeout=left_s)
         raise Unreachable("no renewal was answered in time")
 
     async def __aexit__(

@@ -228,6 +228,7 @@ class Held:
                 kept.is_taken = True
                 raise NoSuchLease(f"a copy of this process holds {self} with the spare lease")
             self._key, self._token = read_field(granted, "key"), int(granted["fencing_token"])
+            kept.track_lock(self._token)
         except BaseException:
             self._kept = None
             await self._caller.runtime.clean_up(kept.stop(timeout=timeout))

@@ -4,17 +4,20 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Mapping
-from functools import cached_property
+from contextlib import suppress
+from functools import cached_property, partial
 from typing import Any
 
 from raftkv.base.durations import Duration
 from raftkv.client.calls.leases import AsyncKeptLease, LeaseCalls, starting
 from raftkv.client.encoding import Key, name_path
 from raftkv.client.http.caller import Caller
+from raftkv.client.logs import logger
 from raftkv.client.requests import Request, json_request
-from raftkv.client.results import Document, Instance, Listing, read
+from raftkv.client.results import Document, Instance, LeaseInfo, Listing, read
 from raftkv.client.runtime.background import Background
-from raftkv.errors import RaftkvError
+from raftkv.client.setbacks import Setbacks
+from raftkv.errors import ConditionFailed, RaftkvError
 
 SERVICES = "/v1/services"
 
@@ -34,10 +37,69 @@ def registration(service: Key, document: Mapping[str, Any]) -> Request:
     return json_request("POST", name_path(SERVICES, service), document)
 
 
+class AsyncInstanceEntry:
+    """A running instance's entry in a service, which is restored whenever it is missing and its id is free.
+
+    It outlives the instance's leases, so a replaced instance doesn't take its id back with a new lease.
+    """
+
+    def __init__(self, caller: Caller, service: str) -> None:
+        self._caller = caller
+        self._service = service
+        self.is_missing = False
+
+    async def register(
+        self, lease: AsyncKeptLease, instance: Mapping[str, Any], timeout: Duration | None = None
+    ) -> None:
+        """Register ``instance`` (id, address and meta), and check its entry at each renewal of ``lease``.
+
+        The lease must be started, and have no other entries.
+        """
+        document = {**instance, "lease": lease.id}
+        if self.is_missing:
+            await self._register_if_absent(document, timeout)
+        else:
+            await self._caller.call(registration(self._service, document), timeout)
+        name = f"the instance {instance['id']!r} of {self._service!r}"
+        setbacks = self._caller.setbacks_of(name)
+        assert lease._task is not None
+        lease._task.add_done_callback(lambda _: setbacks.clear())
+        lease._on_renewal = partial(self._restore_if_missing, document, setbacks)
+
+    async def _restore_if_missing(self, document: Document, setbacks: Setbacks, renewal: LeaseInfo) -> None:
+        if renewal.fencing_tokens is None:
+            return
+        if renewal.fencing_tokens:
+            self.is_missing = False
+            setbacks.succeeded()
+            return
+        if not self.is_missing:
+            logger.warning(
+                "Registering %s again once its id is free: it was removed or replaced", setbacks.what
+            )
+            self.is_missing = True
+        try:
+            # The short timeout leaves time for the next renewal, which tries again.
+            await self._register_if_absent(document, renewal.ttl_s / 3)
+        except RaftkvError as error:
+            setbacks.note(error)
+        except RuntimeError:
+            # The client was closed, which the next renewal reports.
+            return
+        else:
+            setbacks.succeeded()
+
+    async def _register_if_absent(self, document: Document, timeout: Duration | None) -> None:
+        with suppress(ConditionFailed):
+            await self._caller.call(registration(self._service, {**document, "if_absent": True}), timeout)
+            self.is_missing = False
+
+
 class AsyncRegistration(Background):
     """Keeps an instance of a service registered. Get one from the client's ``register``.
 
-    If its lease is lost, the instance is registered again with a new one.
+    If its lease is lost, the instance is registered again with a new one. If it is removed or replaced, it is
+    registered again once its id is free.
     """
 
     def __init__(
@@ -59,6 +121,7 @@ class AsyncRegistration(Background):
         self._caller = caller
         self._calls = calls
         self._ttl = ttl
+        self._entry = AsyncInstanceEntry(caller, service)
         self._kept: AsyncKeptLease | None = None
 
     @cached_property
@@ -70,7 +133,7 @@ class AsyncRegistration(Background):
     def listed(self) -> bool:
         """Whether the instance is registered, as far as this process can know."""
         kept = self._kept
-        return kept is not None and not kept.lost
+        return kept is not None and not kept.lost and not self._entry.is_missing
 
     async def start(self, *, timeout: Duration | None = None) -> None:
         """Register the instance and keep it registered, as the beginning of its block does.
@@ -82,6 +145,7 @@ class AsyncRegistration(Background):
             TooCostly: The service has too many instances, or too much data.
             RaftkvError: The cluster was unavailable until the timeout, or it rejected the request.
         """
+        self._entry = AsyncInstanceEntry(self._caller, self.service)
         await self._register(timeout)
         self._task = self._runtime.spawn(self._stay_registered())
 
@@ -102,15 +166,15 @@ class AsyncRegistration(Background):
     async def _register(self, timeout: Duration | None = None) -> None:
         kept = AsyncKeptLease(self._runtime, self._calls, self._ttl, self.service)
         async with starting(kept, timeout):
-            document = {"id": self.id, "address": self.address, "lease": kept.id, "meta": self.meta}
-            await self._caller.call(registration(self.service, document), timeout)
+            instance = {"id": self.id, "address": self.address, "meta": self.meta}
+            await self._entry.register(kept, instance, timeout)
         self._kept = kept
 
     async def _stay_registered(self) -> None:
         with self._caller.setbacks_of(f"the instance {self.id!r} of {self.service!r}") as setbacks:
             while self._kept is not None:
                 await self._kept.wait_lost()
-                while not self.listed:
+                while self._kept.lost:
                     try:
                         await self._kept.stop()
                         await self._register()

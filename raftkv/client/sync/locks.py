@@ -72,6 +72,7 @@ class KeptLease(_Renewed[AsyncKeptLease]):
         return self._inner.why_lost
 
     check = blocking(AsyncKeptLease.check)
+    track_lock = blocking(AsyncKeptLease.track_lock)
     start = blocking(AsyncKeptLease.start, starts=True)
     stop = blocking(AsyncKeptLease.stop)
     end = blocking(AsyncKeptLease.end)

@@ -36,7 +36,7 @@ def test_a_life(node: RestNode, client: Connection) -> None:
     assert reply.headers["raftkv-revision"] == "2"
     assert client.request("GET", "/v1/leases").json == {"leases": [shown], "after": None}
     reply = client.request("POST", "/v1/leases/1/keepalive")
-    assert (reply.status, reply.json) == (200, {"lease": 1, "ttl_ms": 30_000})
+    assert (reply.status, reply.json) == (200, {"lease": 1, "ttl_ms": 30_000, "fencing_tokens": []})
     assert client.request("GET", "/v1/leases/1").json["remaining_ms"] == 30_000
     reply = client.request("DELETE", "/v1/leases/1")
     assert (reply.status, reply.json) == (200, {"deleted": 2, "revision": 3})

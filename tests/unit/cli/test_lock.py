@@ -95,6 +95,21 @@ def test_a_command_may_run_for_longer_than_the_ttl(node: RestNode, children: Fak
     assert run(node, "lock", "job", "--ttl", "6s", "--", "work").exit_code == 0
 
 
+@pytest.mark.parametrize(("command", "calls"), [("lock", "locks"), ("election campaign", "elections")])
+def test_forced_release_stops_command(
+    node: RestNode, children: FakeChildren, command: str, calls: str
+) -> None:
+    async def program() -> None:
+        async with AsyncClient(node.url, learn=False) as operator:
+            await getattr(operator, calls).release("job", 1)
+        await advance(6000)
+
+    children.program = program
+    result = run(node, *command.split(), "job", "--ttl", "6s", "--", "work")
+    assert result.exit_code == 1
+    assert "was lost, so the command was stopped: its entry was removed" in result.stderr
+
+
 def test_a_lease_that_ends_takes_the_command_with_it(node: RestNode, children: FakeChildren) -> None:
     async def program() -> None:
         node.service.time_ms += 6000

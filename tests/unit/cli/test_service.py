@@ -34,7 +34,8 @@ def test_an_instance_is_listed_until_it_is_removed(node: RestNode) -> None:
     assert (found["id"], found["address"], found["meta"]) == ("i1", "h:80", {"zone": "a"})
     assert run(node, "service", "list").output == "SERVICE\nweb\n"
     result = run(node, "service", "remove", "web", "i1")
-    assert (result.exit_code, result.output) == (0, "removed instance i1 of web (revision 2)\n")
+    assert (result.exit_code, result.stdout) == (0, "removed instance i1 of web (revision 2)\n")
+    assert "it registers again" in result.stderr
     result = run(node, "service", "remove", "web", "i1")
     assert (result.exit_code, result.output) == (1, "Error: there is no instance i1 of web\n")
     assert run(node, "service", "list", "web").output == LISTED
@@ -72,6 +73,21 @@ def test_a_lost_lease_stops_the_command_or_is_replaced(
     assert result.exit_code == (7 if relists else 1)
     assert ("lease 1 has ended, so the command was stopped" in result.stderr) != relists
     assert (leases_in(node, WEB), len(node.service.machine.leases)) == ([], 0)
+
+
+def test_removed_instance_registers_again_while_command_runs(node: RestNode, children: FakeChildren) -> None:
+    async def program() -> int:
+        async with AsyncClient(node.url, learn=False) as operator:
+            assert (await operator.deregister("web", "i1")).deleted
+        await advance(6000)
+        assert leases_in(node, WEB) == [1]
+        return 7
+
+    children.program = program
+    result = run(node, *REGISTER, "--id", "i1", "--ttl", "6s", "--", "work")
+    assert result.exit_code == 7
+    assert "removed or replaced" in result.stderr
+    assert leases_in(node, WEB) == []
 
 
 def test_how_it_ends_without_a_cluster(node: RestNode) -> None:
