@@ -167,7 +167,7 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: A run of the schedule {{ $labels.schedule }} has been due for {{ $value | humanizeDuration }}.
+          summary: The schedule {{ $labels.schedule }} is overdue, or stalled by a clock jump, for {{ $value | humanizeDuration }}.
       - alert: RaftkvScheduleFailed
         expr: max by (job, schedule) (raftkv_schedule_failed and on (job, instance) raftkv_has_leader == 1) > 0
         for: 30s

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from base64 import b64encode
 from dataclasses import dataclass
 from math import inf
@@ -65,7 +64,7 @@ async def _create(node: RestNode) -> Accounts:
     former = tokens.pop("former")
     await accounts.delete_user("former", deadline=inf)
     token, expired = await accounts.create_token("admin", ttl_s=None, description="", deadline=inf)
-    fields = token._replace(expires_s=int(time.time()) - 1)._asdict()
+    fields = token._replace(expires_s=1)._asdict()
     del fields["id"]
     await node.service.propose(encode_txn([], [encode(_put(TOKEN, token.id, fields))], []))
     other = tokens["reader"].rpartition("~")[2]

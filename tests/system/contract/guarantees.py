@@ -55,6 +55,11 @@ TESTED_ELSEWHERE = {
     "a member loses its disk, and its options name no other node": (
         "tests/unit/cluster/test_cluster_conflict.py"
     ),
+    "schedules": "tests/unit/cluster/test_cluster_clock.py",
+    "jobs": "tests/unit/client/test_queue_features.py",
+    "continuous backups": "tests/unit/backup/continuous/test_keeper.py",
+    "scheduled backups": "tests/unit/backup/test_schedule.py",
+    "tokens": "tests/unit/cluster/test_cluster_clock.py",
 }
 
 # -- origins -----------------------------------------------------------------------------------------------

@@ -366,3 +366,22 @@ async def test_one_address_can_not_try_many_users(monkeypatch: pytest.MonkeyPatc
     with pytest.raises(TooManyLogins):
         await checks.check(("1.2.3.4", "another"), "", "")
     assert not await checks.check(("1.2.3.5", "another"), "", "")
+
+
+@pytest.mark.usefixtures("accounts")
+def test_only_expiring_tokens_need_the_agreed_time(
+    secured: RestNode, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def create_token(ttl_s: float | None) -> str:
+        creation = stored(secured).create_token("admin", ttl_s=ttl_s, description="", deadline=inf)
+        _, text = secured.run(creation)
+        return text
+
+    expiring = create_token(60)
+    with monkeypatch.context() as patch:
+        patch.setattr(secured.service, "wall_ms", lambda: None)
+        assert get(client, bearer(expiring)) == 503
+        assert get(client, bearer(create_token(None))) == 200
+        with pytest.raises(NoQuorum):
+            create_token(60)
+    assert get(client, bearer(expiring)) == 200

@@ -1,4 +1,4 @@
-"""Schedules go by the median of the members' clocks, whatever the clock of their host says."""
+"""Schedules and tokens go by the median of the members' clocks, whatever the clock of their host says."""
 
 from __future__ import annotations
 
@@ -13,6 +13,8 @@ from raftkv import AsyncClient, NodeStatus, NoQuorum, Run, Unreachable
 from raftkv.client.recipes.clock import REFRESH_S, ClusterClock
 from raftkv.client.runtime.event_loop import EventLoopRuntime
 from raftkv.server.os_environment import RealEnvironment
+from tests.support.api.accounts import ROOT_TOKEN, bearer
+from tests.support.cluster.access import TOKEN_VARIABLE
 from tests.support.cluster.harness import running
 
 DAY_S = 86_400
@@ -91,6 +93,54 @@ async def test_a_schedule_says_that_it_pauses_after_the_clocks_were_set_back(
         with pytest.raises(TimeoutError):
             await next_due(node.url, 2)
     assert "The schedule 'tick' pauses until 2027-01-16" in caplog.text
+
+
+async def test_schedule_stalled_by_clock_jump_is_late_until_it_resumes(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    errors_s = {"n1": float(DAY_S)}
+    set_clocks(monkeypatch, errors_s)
+    runs: asyncio.Queue[Run] = asyncio.Queue()
+    async with running(tmp_path, size=1) as cluster, AsyncClient(cluster.nodes[0].url) as client:
+        scheduler = asyncio.create_task(client.schedule("tick", "*/5 * * * * *", runs.put))
+        await runs.get()
+        errors_s.clear()
+        await asyncio.sleep(3 * REFRESH_S)
+        reply = await cluster.request("GET", cluster.nodes[0], "/v1/schedules")
+        (stalled,) = reply.body["schedules"]
+
+        errors_s["n1"] = DAY_S
+        await asyncio.sleep(REFRESH_S + 1)
+        resumed = (await client.schedules())["tick"]
+        scheduler.cancel()
+        await asyncio.wait([scheduler])
+    assert stalled["late"]
+    assert stalled["late_s"] == pytest.approx(DAY_S, abs=60)
+    assert caplog.text.count("The schedule 'tick' pauses until") == 1
+    assert not resumed.late
+
+
+@pytest.mark.parametrize("error_s", [DAY_S, -DAY_S])
+async def test_token_expiry_ignores_one_wrong_clock(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, error_s: int
+) -> None:
+    token_file = tmp_path / "root.token"
+    token_file.touch(0o600)
+    token_file.write_text(ROOT_TOKEN)
+    monkeypatch.setenv(TOKEN_VARIABLE, ROOT_TOKEN)
+    set_clocks(monkeypatch, {"n1": error_s})
+    monkeypatch.setattr(time, "time", lambda: EPOCH_S + error_s)
+    async with running(tmp_path, options=["--root-token-file", str(token_file)]) as cluster:
+        wrong = cluster.nodes[0]
+        await asyncio.sleep(1)
+        await cluster.request("PUT", wrong, "/v1/roles/viewer", json={"permissions": []})
+        await cluster.request("PUT", wrong, "/v1/users/ada", json={"roles": ["viewer"]})
+        created = await cluster.request("POST", wrong, "/v1/tokens", json={"user": "ada", "ttl": "3s"})
+        headers = dict(bearer(created.body["token"]))
+        for expected in (200, 401):
+            for node in cluster.nodes:
+                assert (await cluster.request("GET", node, "/v1/status", headers=headers)).status == expected
+            await asyncio.sleep(5)
 
 
 async def test_the_clock_asks_seldom_and_counts_on_during_an_outage() -> None:

@@ -155,6 +155,17 @@ def test_one_clock_that_is_ahead_deletes_nothing(world: Kept, wrong: str) -> Non
     assert world.chain().periods()[0].first_ms > times[0], "what has expired is deleted"
 
 
+def test_jump_of_all_clocks_expires_old_backups_but_keeps_the_newest_state(world: Kept) -> None:
+    times = written(world, 6, apart_ms=HOUR_MS, every_s=1)
+    world.home.skew_ms = 1000 * HOUR_MS
+    world.ahead_ms = 1000 * HOUR_MS
+    world.start(retain_s=10 * 3600)
+    world.keep()
+    assert world.chain().periods()[0].first_ms > times[2]
+    assert len(world.chain().snapshots) == 2
+    assert world.value_at(None) == 5
+
+
 @pytest.mark.parametrize("is_newest_damaged", [False, True])
 def test_a_full_bucket_keeps_the_newest_snapshot_that_can_be_read(
     world: Kept, is_newest_damaged: bool
