@@ -20,6 +20,7 @@ from raftkv.server.bootstrap.discovery import http_discovery
 from raftkv.server.os_environment import RealEnvironment, raise_limit
 from raftkv.server.runtime import NodeRuntime
 from raftkv.server.secrets import Secrets
+from raftkv.server.systemd import StartupNotifier
 from raftkv.storage.datadir import lock_data_dir
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import FileLock
@@ -92,22 +93,33 @@ async def _serve(config: Config, on_run: Callable[[Secrets], None] = lambda secr
     asyncio.get_running_loop().set_exception_handler(report_loop_error)
     secrets = await Secrets.load(config)
     lock = lock_data_dir(OsFiles(), config.data_dir)
+    notifier = StartupNotifier()
+    notifying = asyncio.create_task(notifier.run())
     try:
         signals = StopSignals(lambda _: None)
         with repeats_summed_up():
-            while await _run_node(config, lock, secrets, signals, on_run):
+            while await _run_node(config, lock, secrets, signals, on_run, notifier=notifier):
                 pass
         logger.info("Stopped")
     finally:
+        notifying.cancel()
         lock.release()
 
 
 async def _run_node(
-    config: Config, lock: FileLock, secrets: Secrets, signals: StopSignals, on_run: Callable[[Secrets], None]
+    config: Config,
+    lock: FileLock,
+    secrets: Secrets,
+    signals: StopSignals,
+    on_run: Callable[[Secrets], None],
+    *,
+    notifier: StartupNotifier,
 ) -> bool:
     """Find the cluster, load the data, and run the node. Returns whether that must be repeated."""
     files = OsFiles()
-    entering = asyncio.ensure_future(restoring.enter(config, files, http_discovery(config, secrets)))
+    notifier.on_discovery()
+    discovery = http_discovery(config, secrets)
+    entering = asyncio.ensure_future(restoring.enter(config, files, discovery, notifier.on_waiting))
     signals.stop = lambda _: entering.cancel()
     with suppress(asyncio.CancelledError):
         identity = await entering
@@ -115,6 +127,8 @@ async def _run_node(
     # The signal may have come too late to cancel anything, so check for it explicitly.
     if signals.received:
         return False
+
+    notifier.on_loading()
 
     # The loaded data isn't garbage, and scanning it would double the time for loading.
     gc.disable()
@@ -130,7 +144,7 @@ async def _run_node(
     collecting = asyncio.create_task(keep_collecting(lambda: len(begin.machine.store)))
     try:
         with _timed_collections(process.histograms.gc_pause):
-            await process.run()
+            await process.run(lambda: notifier.on_open(process.database))
     finally:
         collecting.cancel()
     return process.must_rejoin

@@ -64,7 +64,7 @@ class _ChildFailed(ChildProcessError):
         self.exit_code = exit_code
 
 
-class _Reading:
+class RestoreInProgress:
     """What the node tells others while it reads the backup."""
 
     is_ready = False
@@ -235,7 +235,7 @@ class _Restore:
         return "" if config.restores_latest else min(moments, default=config.restore_at)
 
     async def _stage(self, wanted: str) -> RestoredMoment:
-        config, reading = self._config, _Reading()
+        config, reading = self._config, RestoreInProgress()
         replaced = replaced_cluster_ids(self._files, config.data_dir)
         if any(each.startswith(config.restore_mark) for each in replaced):
             raise _refusal(

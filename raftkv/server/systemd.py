@@ -1,0 +1,103 @@
+"""Readiness notification for a systemd service with ``Type=notify``. See sd_notify(3)."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+
+from raftkv.api.admin.probes import check_readiness
+from raftkv.base.logs import get_logger
+from raftkv.database import NodeDatabase
+from raftkv.errors import RaftkvError
+from raftkv.server.bootstrap.initial_members import Waiting
+from raftkv.server.bootstrap.restoring import RestoreInProgress
+
+logger = get_logger(__name__)
+
+# Without this limit, starting the first node of a cluster would block whoever must start the second.
+_QUORUM_TIMEOUT_S = 30.0
+_POLL_S = 0.1
+
+# The status is cleared, because nothing updates it after startup.
+_READY = "READY=1\nSTATUS="
+
+# These states end without outside help, so the timeout doesn't apply to them.
+_TRANSIENT_STATES = ("restoring", "loading", "behind", "stopping")
+
+
+def notify(address: str, message: str) -> None:
+    """Send ``message`` to ``address``: a socket path, or ``@`` and an abstract name. Raises ``OSError``."""
+    if address.startswith("@"):
+        address = "\0" + address[1:]
+    with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+        sender.setblocking(False)
+        sender.sendto(message.encode(), address)
+
+
+class StartupNotifier:
+    """Sends ``READY=1`` when ``/readyz`` passes, or after 30 s in a state that needs outside help.
+
+    The ``on_`` methods announce the phases of startup.
+    """
+
+    def __init__(self) -> None:
+        self._phase: Waiting | NodeDatabase | str = "loading"
+        self._reset_deadline()
+
+    def on_discovery(self) -> None:
+        self._phase = "opening the data directory, or looking for the cluster"
+
+    def on_waiting(self, waiting: Waiting) -> None:
+        self._phase = waiting
+
+    def on_loading(self) -> None:
+        self._phase = "loading"
+
+    def on_open(self, database: NodeDatabase) -> None:
+        self._phase = database
+        # Loading blocks the event loop, so ``run`` may not have seen that phase.
+        self._reset_deadline()
+
+    async def run(self) -> None:
+        """Report the node's state until it counts as started. Does nothing without ``NOTIFY_SOCKET``."""
+        address = os.environ.get("NOTIFY_SOCKET")
+        if not address:
+            return
+        last_message = ""
+        while last_message != _READY:
+            state = await self._state()
+            if state in _TRANSIENT_STATES:
+                self._reset_deadline()
+            is_overdue = asyncio.get_running_loop().time() >= self._deadline
+            message = _READY if state == "ready" or is_overdue else f"STATUS=Starting: {state}"
+            try:
+                if message != last_message:
+                    notify(address, message)
+                    last_message = message
+            except BlockingIOError:
+                pass  # systemd's queue is full, so retry.
+            except OSError as error:
+                logger.warning("Can't notify systemd: check NOTIFY_SOCKET", socket=address, reason=str(error))
+                return
+            await asyncio.sleep(_POLL_S)
+        if state != "ready":
+            logger.warning("Reported startup to systemd, although the node isn't ready", reason=state)
+
+    def _reset_deadline(self) -> None:
+        self._deadline = asyncio.get_running_loop().time() + _QUORUM_TIMEOUT_S
+
+    async def _state(self) -> str:
+        match self._phase:
+            case str(state):
+                return state
+            case RestoreInProgress():
+                return "restoring"
+            case NodeDatabase() as database:
+                try:
+                    return (await check_readiness(database)).status
+                except RaftkvError as error:
+                    # The node is overloaded or shutting down.
+                    return str(error)
+            case waiting:
+                return "ready" if waiting.is_ready else "waiting for members"

@@ -1,0 +1,98 @@
+"""When a node tells systemd that it has started."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock, call
+
+import pytest
+
+from raftkv import backup
+from raftkv.config import Config
+from raftkv.errors import TimedOut
+from raftkv.server import systemd
+from raftkv.server.bootstrap import restoring
+from raftkv.server.driver import Driver
+from tests.support.backup.files import content, sample
+from tests.support.cluster.harness import running
+
+
+@pytest.fixture
+def notify(monkeypatch: pytest.MonkeyPatch) -> Mock:
+    notify = Mock()
+    monkeypatch.setenv("NOTIFY_SOCKET", "/run/notify")
+    monkeypatch.setattr(systemd, "notify", notify)
+    return notify
+
+
+def ready_count(notify: Mock) -> int:
+    return notify.call_args_list.count(call("/run/notify", "READY=1\nSTATUS="))
+
+
+@pytest.mark.parametrize("situation", ["bootstrap", "join", "restart"])
+async def test_node_without_quorum_is_ready_after_30_s(situation: str, notify: Mock, tmp_path: Path) -> None:
+    async with running(tmp_path, start=situation == "restart") as cluster:
+        if situation == "restart":
+            for node in cluster.nodes:
+                await node.terminate()
+        node = cluster.nodes[0]
+        if situation == "join":
+            node.join = cluster.nodes[1].url
+        notify.reset_mock()
+        node.start()
+        await asyncio.sleep(29)
+        assert ready_count(notify) == 0
+        await asyncio.sleep(4)
+        assert ready_count(notify) == 1
+        assert node.events("Reported startup to systemd")
+
+
+async def test_nodes_with_quorum_report_ready_once(notify: Mock, tmp_path: Path) -> None:
+    async with running(tmp_path):
+        await asyncio.sleep(2)
+        assert ready_count(notify) == 3
+
+
+async def test_catching_up_has_no_timeout(
+    notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    barrier = AsyncMock(side_effect=TimedOut("behind"))
+    monkeypatch.setattr(Driver, "barrier", barrier)
+    async with running(tmp_path, 1, start=False) as cluster:
+        cluster.nodes[0].start()
+        await asyncio.sleep(60)
+        assert ready_count(notify) == 0
+        barrier.side_effect = None
+        await asyncio.sleep(1)
+        assert ready_count(notify) == 1
+
+
+@pytest.mark.parametrize("size", [1, 3])
+async def test_restore_has_no_timeout(
+    size: int, notify: Mock, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "backup.snap"
+    file.write_bytes(content(sample(1)))
+
+    async def read_slowly(config: Config, directory: Path, moment: str) -> str:
+        await asyncio.sleep(100)
+        backup.restore(file, directory, node_id="n1", cluster="n1=a:1")
+        return ""
+
+    monkeypatch.setattr(restoring, "read_backup", read_slowly)
+    monkeypatch.setattr(restoring, "leave_receipt", lambda config: asyncio.sleep(0))
+    async with running(tmp_path, size, options=["--restore-from", str(file)], start=False) as cluster:
+        cluster.nodes[0].start()
+        await asyncio.sleep(99)
+        assert ready_count(notify) == 0
+        await asyncio.sleep(6)
+        assert ready_count(notify) == 1
+
+
+async def test_full_socket_is_retried_and_missing_socket_is_logged(notify: Mock, tmp_path: Path) -> None:
+    notify.side_effect = [BlockingIOError(), FileNotFoundError("missing")]
+    async with running(tmp_path, 1) as cluster:
+        (event,) = await cluster.logged(cluster.nodes[0], "Can't notify systemd")
+        assert event["reason"] == "missing"
+        assert (await cluster.request("GET", cluster.nodes[0], "/readyz")).status == 200
