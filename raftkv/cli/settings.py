@@ -1,8 +1,8 @@
 """Options from a TOML file (``--config``), as defaults for click.
 
-A key at the top of the file applies to every command that has this option. A table such as ``[local]`` or
-``[wal.dump]`` applies to that command alone, and takes precedence. Unknown keys are errors, so that a typing
-error doesn't go unnoticed.
+A key at the top of the file applies to the commands that opt in (``ambient_options``). A table such as
+``[local]`` or ``[wal.dump]`` applies to that command alone, and takes precedence. Unknown keys are errors, so
+that a typing error doesn't go unnoticed.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 from raftkv.base.text_files import decode_text
+from raftkv.cli.ambient_options import is_ambient
 
 CONFIG_META = "raftkv.config"
 """Key of the file's path in ``ctx.meta``, for a command that starts others."""
@@ -22,7 +23,7 @@ _BY_PRECEDENCE = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT, Para
 
 
 class CommandLineOption(click.Option):
-    """An option that neither the environment nor a file can set, because it chooses the keys to act on."""
+    """An option that not even its command's table can set, because it chooses the keys to act on."""
 
 
 def option_word(option: click.Option) -> str:
@@ -77,9 +78,11 @@ class _Reader:
         self._path = path
         self._root = root
 
-        # The keys at the top of the file, and the names among them that some command has as an option.
+        # The keys at the top of the file.
         self._shared: dict[str, Any] = {}
 
+        # The top-level keys that some command has as an option, and those that some command reads there.
+        self._known: set[str] = set()
         self._used: set[str] = set()
 
     def defaults(self) -> dict[str, Any]:
@@ -93,8 +96,13 @@ class _Reader:
         tables = {key: value for key, value in document.items() if isinstance(value, dict)}
         self._shared = {_word(key): value for key, value in document.items() if key not in tables}
         found = self._defaults_of(self._root.command, "", tables)
-        for key in sorted(self._shared.keys() - self._used):
+        for key in sorted(self._shared.keys() - self._known):
             raise self._error(f"no command has the option {key!r}")
+        # 0.3.0 accepted these keys, so they must not prevent a node from starting.
+        if not self._root.resilient_parsing:
+            for key in sorted(self._known - self._used):
+                advice = "Move it to the table of its command"
+                click.echo(f"Warning: {self._path}: {key!r} is ignored at the top level. {advice}", err=True)
         return found
 
     def _defaults_of(self, command: click.Command | None, name: str, table: Any) -> dict[str, Any]:
@@ -122,8 +130,11 @@ class _Reader:
         own = {_word(key): value for key, value in table.items()}
         for key in own.keys() - options.keys():
             raise self._error(f"[{name}] has no option {key!r} that a file can set")
-        self._used |= self._shared.keys() & options.keys()
-        given = self._shared | own
+        known = self._shared.keys() & options.keys()
+        ambient = {key: self._shared[key] for key in known if is_ambient(name.replace(".", " "), key)}
+        self._known.update(known)
+        self._used.update(ambient)
+        given = ambient | own
         return {
             str(option.name): [given[word]]
             if option.multiple and isinstance(given[word], str)

@@ -127,7 +127,6 @@ def run_while_held(
                 held = waiter.acquire_while_alive(lease)
             lease.track_lock(held.fencing_token)
 
-            # NB: the name RAFTKV_LEASE would set --lease for every raftkv put that the command runs.
             variables = {
                 "RAFTKV_FENCING_TOKEN": str(held.fencing_token),
                 "RAFTKV_HELD_LEASE": str(lease.id),

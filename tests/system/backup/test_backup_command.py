@@ -124,7 +124,7 @@ def test_another_endpoint_is_asked_before_the_first_byte(
 @pytest.mark.usefixtures("no_retries")
 def test_the_exit_code_says_why_no_node_gave_a_backup(serve: Serve, tmp_path: Path) -> None:
     assert backup(tmp_path / "b", endpoints=serve(problem(503, "no_quorum")).url).exit_code == 4
-    assert backup(tmp_path / "b", endpoints=DEAD_URL).exit_code == 1
+    assert backup(tmp_path / "b", endpoints=DEAD_URL).exit_code == 4
     assert list(tmp_path.iterdir()) == []
 
 

@@ -95,7 +95,7 @@ def test_another_cluster_at_an_address_is_no_part(groups: Groups, previous: bool
         )
     )
     result = backup(tmp_path / "b", endpoints=groups.home.url)
-    assert result.exit_code == 1
+    assert result.exit_code == 4
     assert "no backup was made, because group g2 can't be read" in result.output
     assert f"not a node of cluster {real.cluster_id}" in result.output
     result = backup(tmp_path / "b", endpoints=groups.other.url)

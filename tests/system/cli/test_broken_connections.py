@@ -28,5 +28,5 @@ def test_a_large_body_refused_while_it_is_sent_is_no_unknown(thread: LoopThread)
 
 def test_https_without_a_proxy(node: RestNode) -> None:
     result = run_at(node.url.replace("http:", "https:"), "put", "k", "v")
-    assert result.exit_code == 1
+    assert result.exit_code == 4
     assert "this node doesn't use TLS: write http:// instead of https://" in result.stderr

@@ -134,7 +134,7 @@ def test_an_untrusted_ca_is_not_taken_for_a_stopped_cluster(node: RestNode) -> N
 
     options = ["--endpoints", f"{dead},{url(node)}", "--ca", other, "--timeout", f"{DEADLINE_S:g}s"]
     status = CliRunner().invoke(main, ["status", *options])
-    assert status.exit_code == 1
+    assert status.exit_code == 4
     assert status.stderr.startswith(f"Error: {url(node)}: the node's certificate is rejected: ")
 
 

@@ -44,4 +44,4 @@ def test_only_what_was_asked_for_is_shown(node: RestNode) -> None:
 
 def test_no_node_is_one_line() -> None:
     result = run_at(DEAD_URL, "bench", "--timeout", "200ms")
-    assert (result.exit_code, result.stdout, result.stderr[:7]) == (1, "", "Error: ")
+    assert (result.exit_code, result.stdout, result.stderr[:7]) == (4, "", "Error: ")

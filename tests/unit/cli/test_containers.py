@@ -18,8 +18,8 @@ def test_the_variable_of_a_kubernetes_service_is_no_option(value: str, port: str
     command = click.Command("show", params=[click.Option(["--port"], default=8001)])
     command.callback = lambda port: click.echo(f"{port}")
     with patch.object(cli, "show", command, create=True):
-        group = CommandGroup(sections={"Commands": {"show": "raftkv.cli:show"}})
-        assert CliRunner().invoke(group, ["show"], env={"RAFTKV_PORT": value}).output == f"{port}\n"
+        group = CommandGroup(sections={"Commands": {"local": "raftkv.cli:show"}})
+        assert CliRunner().invoke(group, ["local"], env={"RAFTKV_PORT": value}).output == f"{port}\n"
 
 
 def test_without_an_id_and_members_a_node_is_its_own_cluster() -> None:

@@ -171,11 +171,11 @@ def test_a_time_that_occurs_twice_means_the_first() -> None:
     assert parse_moment("2026-10-25 02:30+01:00", berlin) == parse_moment("2026-10-25 01:30Z")
 
 
-def test_the_environment_overrides_an_older_name_in_the_file(tmp_path: Path) -> None:
+def test_the_command_line_overrides_an_older_name_in_the_file(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
-    file.write_text("days = 30\n")
+    file.write_text("[cert]\ndays = 30\n")
     line = ["cert", str(tmp_path), "--config", str(file)]
-    result = CliRunner().invoke(main, line, env={"RAFTKV_VALID_FOR": "1h"})
+    result = CliRunner().invoke(main, [*line, "--valid-for", "1h"])
     assert "--valid-for must be from 1d" in result.stderr
 
 

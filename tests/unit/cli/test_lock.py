@@ -70,7 +70,7 @@ def test_who_holds_it_is_shown(node: RestNode) -> None:
 @pytest.mark.usefixtures("command_loop")
 def test_no_node_answers() -> None:
     result = run_at(DEAD_URL, "lock", "job", "--timeout", "300ms", "--", "true")
-    assert result.exit_code == 1
+    assert result.exit_code == 4
     assert result.output.startswith("Error: no node answered: ")
 
 

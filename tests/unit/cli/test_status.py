@@ -122,7 +122,7 @@ def test_json_has_what_the_nodes_said(reporting: Reporting) -> None:
 def test_exit_codes(reporting: Reporting) -> None:
     assert run_at(reporting(FOLLOWER), "status").exit_code == 0, "it follows n1"
     assert run_at(reporting(FOLLOWER | {"leader": None}), "status").exit_code == 4
-    assert run_at(DEAD_URL, "status").exit_code == 1
+    assert run_at(DEAD_URL, "status").exit_code == 4
 
 
 def test_a_rejected_request_is_explained(reporting: Reporting) -> None:

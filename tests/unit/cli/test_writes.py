@@ -108,7 +108,7 @@ def test_a_write_that_finds_no_node_was_not_applied(start_node: StartNode) -> No
     other = start_node(page(404, b"?"))
     other.passes_reads = False
     result = run_at(f"{other.url},{DEAD_URL}", "put", "k", "v")
-    assert (result.exit_code, "HTTP status 404" in result.stderr) == (1, True)
+    assert (result.exit_code, "HTTP status 404" in result.stderr) == (4, True)
 
 
 @pytest.mark.parametrize("error", [TooLarge("at most 1 byte"), NotANumber("it is not a number")], ids=str)
@@ -130,9 +130,9 @@ def test_no_quorum_anywhere_is_4(start_node: StartNode) -> None:
 
 
 @pytest.mark.usefixtures("command_loop")
-def test_no_node_is_1_and_names_the_endpoints() -> None:
+def test_no_node_is_4_and_names_the_endpoints() -> None:
     result = run_at(f"{DEAD_URL},{OTHER_DEAD_URL}", "put", "k", "v")
-    assert result.exit_code == 1
+    assert result.exit_code == 4
     assert f"{DEAD_URL}, {OTHER_DEAD_URL} (connection refused)" in result.stderr
 
 

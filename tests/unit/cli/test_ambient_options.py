@@ -1,0 +1,113 @@
+"""Only options that opt in are read from the environment and from the top level of a config file."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from unittest.mock import patch
+
+import click
+import pytest
+from click.core import ParameterSource
+from click.testing import CliRunner
+
+from raftkv.cli import ambient_options, main
+from raftkv.cli.settings import option_word
+from raftkv.server import process
+from tests.support.cli.contexts import ALL
+
+COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL}
+OPTIONS = {
+    (name, option_word(option)): option
+    for name, context in COMMANDS.items()
+    for option in context.command.params
+    if isinstance(option, click.Option)
+}
+
+
+def is_set(command: str, option: str, *arguments: str) -> bool:
+    context = COMMANDS[command]
+    with context.command.make_context(
+        context.info_name, list(arguments), parent=context.parent, resilient_parsing=True
+    ) as parsed:
+        source = parsed.get_parameter_source(str(OPTIONS[command, option].name))
+    return source in (ParameterSource.ENVIRONMENT, ParameterSource.DEFAULT_MAP)
+
+
+@pytest.mark.parametrize(
+    ("command", "option", "is_ambient"),
+    [
+        ("queue put", "id", False),
+        ("lease grant", "id", False),
+        ("service register", "id", False),
+        ("put", "ttl", False),
+        ("put", "lease", False),
+        ("put", "idempotency_key", False),
+        ("list", "limit", False),
+        ("rollback", "yes", False),
+        ("backup", "force", False),
+        ("cron", "delete", False),
+        ("recover", "force_new_cluster", False),
+        ("get", "timeout", True),
+        ("serve", "id", True),
+        ("restore", "id", True),
+        ("recover", "data_dir", True),
+        ("lock", "ttl", True),
+        ("queue work", "ttl", True),
+        ("backup", "retain", True),
+        ("exec", "prefix", True),
+        ("export", "prefix", True),
+        ("sync", "check", True),
+        ("import keys", "dry_run", True),
+    ],
+)
+def test_option_sources(
+    command: str, option: str, is_ambient: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    file = tmp_path / "raftkv.toml"
+    file.write_text(f'[{command.replace(" ", ".")}]\n{option} = "1"')
+    assert is_set(command, option, "--config", str(file))
+    file.write_text(f'{option} = "1"')
+    assert is_set(command, option, "--config", str(file)) == is_ambient
+    monkeypatch.setenv(f"RAFTKV_{option.upper()}", "1")
+    assert is_set(command, option) == is_ambient
+
+
+def test_safeguards_have_variables_and_retired_options_have_none() -> None:
+    for (command, name), option in OPTIONS.items():
+        if name in ("dry_run", "check", "replicated", "consistency"):
+            assert option.envvar, (command, name)
+        if name in ("yes", "force", *ambient_options.RETIRED_OPTIONS):
+            assert not option.envvar, (command, name)
+
+
+def test_listed_options_exist() -> None:
+    listed = {(command, name) for command, names in ambient_options._BY_COMMAND.items() for name in names}
+    assert listed <= OPTIONS.keys()
+    assert {name for _, name in OPTIONS} >= ambient_options._IN_ALL_COMMANDS
+
+
+def test_only_retired_variable_causes_warning() -> None:
+    environment = {"RAFTKV_YES": "1", "RAFTKV_FORCE": "", "RAFTKV_ID": "n1", "RAFTKV_DUE": "09:00"}
+    result = CliRunner().invoke(main, ["completion", "zsh"], env=environment)
+    assert result.exit_code == 0
+    (warning,) = result.stderr.splitlines()
+    assert warning.startswith("Warning: RAFTKV_YES is ignored")
+
+
+def test_node_starts_with_retired_top_level_keys(tmp_path: Path) -> None:
+    file = tmp_path / "raftkv.toml"
+    retired = "".join(f"{name} = 1\n" for name in ambient_options.RETIRED_OPTIONS)
+    file.write_text(f'id = "a"\ncluster = "a=127.0.0.1:9001"\ndata-dir = "data"\n{retired}')
+    with patch.object(process, "serve") as serve, patch("raftkv.base.logs.configure"):
+        result = CliRunner().invoke(main, ["--config", str(file), "serve"])
+    assert result.exit_code == 0
+    assert serve.call_args.args[0].node_id == "a"
+    assert "'force' is ignored at the top level" in result.stderr
+    assert "'id'" not in result.stderr
+
+
+def test_single_backup_ignores_metrics_address_of_node(tmp_path: Path) -> None:
+    arguments = ["backup", str(tmp_path / "backup")]
+    with patch("raftkv.cli.backup.backup._save") as save:
+        result = CliRunner().invoke(main, arguments, env={"RAFTKV_METRICS_LISTEN": "0.0.0.0:9180"})
+    assert (result.exit_code, save.call_count) == (0, 1)
