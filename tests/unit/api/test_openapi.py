@@ -126,7 +126,10 @@ def test_every_code_is_answered_somewhere() -> None:
     answered: dict[str, int] = {}
     for response in DOCUMENT["components"]["responses"].values():
         only = response["content"]["application/problem+json"]["schema"]["allOf"][1]["properties"]
-        answered |= dict.fromkeys(only["code"]["enum"], only["status"]["const"])
+        status = only["status"]["minimum"]
+        # With a `const`, openapi-python-client omits the response.
+        assert only["status"] == {"type": "integer", "minimum": status, "maximum": status}
+        answered |= dict.fromkeys(only["code"]["enum"], status)
     assert answered == {code: status for code, status in known.items() if code not in UNROUTED}
 
 
