@@ -140,7 +140,7 @@ class LocalCluster:
         with self.client() as client:
             for lease in client.leases():
                 client.revoke(lease.lease)
-            client.delete_prefix("")
+            client.delete_prefix("", all_keys=True)
 
     def logs(self) -> str:
         """Read the ends of the nodes' logs.

@@ -68,7 +68,8 @@ def _changed_otherwise(call: ClientCall) -> Iterator[Range]:
         case "get" | "read" | "poll" | "grant":
             pass
         case "delete_range" | "delete_prefix":
-            yield from _ranges([operations.DeleteRange(*map(given.get, ("prefix", "start", "end")))])
+            prefix, start, end = map(given.get, ("prefix", "start", "end"))
+            yield from _ranges([operations.DeleteRange(prefix, start, end)])
         case "commit" | "batch":
             yield from _ranges(given.get("operations", [given.get("txn")]))
         # Any other write changes its key in a way that the history doesn't show.

@@ -65,7 +65,7 @@ async def transactions_and_watches_need_a_single_shard(store: Store) -> None:
         await client.watch("").__aenter__()
     before = await client.scan("")
     with refused("cross_shard"):
-        await store.rest(store.admin).request("DELETE", "/v1/kv", {"prefix": ""})
+        await store.rest(store.admin).request("DELETE", "/v1/kv", {"all_keys": "true"})
     assert await client.scan("") == before
     assert before.keys().isdisjoint([store.key(), "elsewhere"])
 

@@ -343,7 +343,7 @@ def test_results_share_a_lease_for_each_period(monkeypatch: pytest.MonkeyPatch) 
     assert lifetimes_s() == [25 * 3600]
 
     # Now each task ends an hour after the one before it.
-    client.delete_prefix("")
+    client.delete_prefix("", all_keys=True)
     for _ in range(3):
         tasks.count.enqueue()
     clock = SimpleNamespace(monotonic=lambda: time.monotonic() + 3600 * len(counts("ticks/")))

@@ -38,7 +38,7 @@ REQUESTS = [
     ("PUT", "/v1/kv/a", b"v"),
     ("DELETE", "/v1/kv/a", None),
     ("GET", "/v1/kv?prefix=", None),
-    ("POST", "/v1/txn", b'{"then": [{"delete": {"prefix": ""}}]}'),
+    ("POST", "/v1/txn", b'{"then": [{"delete": {"all_keys": true}}]}'),
     ("POST", "/v1/cluster/leader", b"{}"),
     ("GET", "/v1/watch?prefix=", None),
     ("GET", "/v1/snapshot", None),

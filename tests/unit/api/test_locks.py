@@ -174,7 +174,7 @@ def test_locks_elections_and_keys_are_apart(client: Connection) -> None:
     acquire(client, "/v1/locks/x")
     acquire(client, "/v1/elections/x")
     assert client.request("GET", "/v1/kv").json["items"] == []
-    assert client.request("DELETE", "/v1/kv?prefix=").json["deleted"] == 0
+    assert client.request("DELETE", "/v1/kv?all_keys=true").json["deleted"] == 0
     assert client.request("GET", "/v1/locks/x").json["holder"] is not None
 
 

@@ -129,7 +129,7 @@ def test_a_count_needs_no_items(client: Connection) -> None:
     ("query", "left"),
     [
         ("prefix=b", ["a", "c"]),
-        ("prefix=", []),
+        ("all_keys=true", []),
         ("start=b", ["a"]),
         ("end=b2", ["b2", "c"]),
         ("start=b&end=b2", ["a", "b2", "c"]),

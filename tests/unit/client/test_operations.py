@@ -131,7 +131,7 @@ def test_mistakes_are_noticed_where_they_are_made() -> None:
     with pytest.raises(ValueError, match="either prefix, or start and end"):
         GetRange(prefix="a", start="b").document()
     with pytest.raises(ValueError, match="either prefix, or start and end"):
-        DeleteRange().document()
+        DeleteRange(prefix="a", start="b").document()
     with pytest.raises(TypeError, match="when\\(\\) takes comparisons"):
         AsyncClient("http://127.0.0.1:1").txn().when(True)  # type: ignore[arg-type]
 

@@ -137,7 +137,7 @@ async def test_a_loop_over_a_view_survives_deletions(client: AsyncClient, method
     async with client.view("") as view:
         seen = []
         for each in getattr(view, method)():
-            await view.wait_for((await client.delete_range(prefix="")).revision)
+            await view.wait_for((await client.delete_range(all_keys=True)).revision)
             seen.append(each)
             with pytest.raises(KeyError):
                 view["a"]

@@ -212,7 +212,7 @@ async def test_no_key_reaches_a_reserved_row(nodes: list[Node], client: AsyncCli
         with pytest.raises(BadRequest, match="empty"):
             await database.get(b"", deadline=float("inf"))
         if len(nodes) == 1:  # a sharded store rejects it
-            assert (await client.delete_range(prefix="")).deleted == len(KEYS)
+            assert (await client.delete_range(all_keys=True)).deleted == len(KEYS)
         assert (await client.txn().when(lock.held()).commit()).succeeded
         # The groups still clean up after their moves.
         assert [key for key, _ in await reserved_rows(nodes)] == [key for key, _ in rows]
