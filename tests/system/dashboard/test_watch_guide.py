@@ -34,7 +34,7 @@ def test_example_resumes_after_503_and_stops_after_410(page: Page) -> None:
         route.fulfill(status=status, content_type="text/event-stream", body=f"retry: 1\n\n{events}")
 
     page.route(f"{NODE}/", lambda route: route.fulfill(content_type="text/html", body=""))
-    page.route(f"{NODE}/v1/watch*", respond)
+    page.route(lambda url: "/v1/watch" in url, respond)
     page.goto(NODE)
     page.add_script_tag(
         content="""
