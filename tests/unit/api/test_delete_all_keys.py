@@ -51,7 +51,9 @@ def client_calls(client: AsyncClient, fields: dict[str, Any]) -> list[Callable[[
     return calls
 
 
-@pytest.mark.parametrize("fields", [*REJECTED, {"prefix_base64": ""}, {"key": "a", "all_keys": True}])
+@pytest.mark.parametrize(
+    "fields", [*REJECTED, {"prefix_base64": ""}, {"all_keys": ""}, {"key": "a", "all_keys": True}]
+)
 def test_rest_rejects_missing_or_contradictory_flag(
     node: RestNode, client: Connection, fields: dict[str, Any]
 ) -> None:
