@@ -7,8 +7,9 @@ that a typing error doesn't go unnoticed.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NoReturn
 
 import click
 from click.core import ParameterSource
@@ -136,12 +137,33 @@ class _Reader:
         self._used.update(ambient)
         given = ambient | own
         return {
-            str(option.name): [given[word]]
-            if option.multiple and isinstance(given[word], str)
-            else given[word]
+            str(option.name): self._default_for(option, given[word])
             for word, option in options.items()
             if word in given
         }
+
+    def _default_for(self, option: click.Option, value: object) -> object:
+        """Return ``value`` for click's ``default_map``, or a callable that rejects it for its wrong type.
+
+        Click's converters expect text, and crash on some TOML types. Click only calls the callable if it
+        needs the value, so a mistake in another command's table doesn't prevent a node from starting.
+        """
+        if isinstance(value, str):
+            return [value] if option.multiple else value
+
+        def reject() -> NoReturn:
+            raise click.BadParameter(f"{value} in {self._path} has the wrong type", param=option)
+
+        # Click would take a number for a file descriptor.
+        if isinstance(option.type, click.Path) and not option.multiple:
+            return reject
+        try:
+            # Click reports an invalid value itself, when the command runs.
+            with suppress(click.BadParameter):
+                option.type_cast_value(self._root, value)
+        except (TypeError, ValueError, AttributeError, OverflowError):
+            return reject
+        return value
 
     def _error(self, what: str) -> click.UsageError:
         return click.UsageError(f"{self._path}: {what}", self._root)

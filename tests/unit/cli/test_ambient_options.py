@@ -14,6 +14,8 @@ from raftkv.cli import ambient_options, main
 from raftkv.cli.settings import option_word
 from raftkv.server import process
 from tests.support.cli.contexts import ALL
+from tests.support.cli.faults import DEAD_URL
+from tests.support.cli.run_commands import run_at
 
 COMMANDS = {context.command_path.removeprefix("raftkv "): context for context in ALL}
 OPTIONS = {
@@ -41,13 +43,16 @@ def is_set(command: str, option: str, *arguments: str) -> bool:
         ("service register", "id", False),
         ("put", "ttl", False),
         ("put", "lease", False),
-        ("put", "idempotency_key", False),
         ("list", "limit", False),
         ("rollback", "yes", False),
         ("backup", "force", False),
         ("cron", "delete", False),
         ("recover", "force_new_cluster", False),
         ("get", "timeout", True),
+        ("put", "idempotency_key", True),
+        ("token create", "ttl", True),
+        ("cert", "valid_for", True),
+        ("import etcd", "only_users", True),
         ("serve", "id", True),
         ("restore", "id", True),
         ("recover", "data_dir", True),
@@ -111,3 +116,26 @@ def test_single_backup_ignores_metrics_address_of_node(tmp_path: Path) -> None:
     with patch("raftkv.cli.backup.backup._save") as save:
         result = CliRunner().invoke(main, arguments, env={"RAFTKV_METRICS_LISTEN": "0.0.0.0:9180"})
     assert (result.exit_code, save.call_count) == (0, 1)
+
+
+@pytest.mark.parametrize("setting", ["limit = [1]", "limit = inf", "ca = 1.5", "reverse = 2026-01-01"])
+def test_wrong_toml_type_is_usage_error_of_its_command_only(setting: str, tmp_path: Path) -> None:
+    file = tmp_path / "raftkv.toml"
+    file.write_text(f"[list]\n{setting}")
+    result = CliRunner().invoke(main, ["list", "--config", str(file)])
+    assert result.exit_code == 2
+    assert f"{file} has the wrong type" in result.stderr
+    assert CliRunner().invoke(main, ["completion", "zsh", "--config", str(file)]).exit_code == 0
+
+
+@pytest.mark.usefixtures("command_loop")
+def test_user_set_warns_of_ignored_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("RAFTKV_MAX_WATCHES", "5")
+    assert "RAFTKV_MAX_WATCHES is ignored" in run_at(DEAD_URL, "user", "set", "ada").stderr
+    assert "Warning" not in run_at(DEAD_URL, "user", "set", "ada", "--max-watches", "5").stderr
+
+
+def test_toml_number_is_not_a_path(tmp_path: Path) -> None:
+    file = tmp_path / "raftkv.toml"
+    file.write_text("[export]\nbackup = 1")
+    assert "has the wrong type" in CliRunner().invoke(main, ["export", "--config", str(file)]).stderr
