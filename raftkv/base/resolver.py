@@ -22,7 +22,9 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from aiohttp.abc import AbstractResolver, ResolveResult
+from yarl import URL
 
+from raftkv.base.addresses import Address
 from raftkv.base.threads import in_background
 
 # Not structlog, because ``AsyncClient`` uses this module, too.
@@ -31,6 +33,7 @@ logger = logging.getLogger(__name__)
 # After this time, a lookup counts as slow: it is logged, and callers use the cached addresses.
 SLOW_LOOKUP_S = 0.5
 CACHE_TTL_S = 300.0
+_PREFETCH_TIMEOUT_S = 15.0
 
 # With AI_ADDRCONFIG, Windows can't resolve "localhost" while it is offline.
 _FLAGS = 0 if sys.platform == "win32" else socket.AI_ADDRCONFIG
@@ -154,6 +157,21 @@ class SharedResolver(AbstractResolver):
 
     async def close(self) -> None:
         """Do nothing: other resolvers may need the running lookups."""
+
+
+async def prefetch(url: str) -> bool:
+    """Cache the addresses of ``url``, for a request whose own timeout is too short for a slow lookup.
+
+    Returns whether there is an address after at most 15 s. The request itself reports any error.
+    """
+    try:
+        parsed = URL(url)
+        address = Address(parsed.raw_host or "", parsed.port or 0)
+        if not address.is_ip:
+            await SharedResolver(_PREFETCH_TIMEOUT_S).resolve(address.host, address.port)
+    except (OSError, ValueError):
+        return False
+    return True
 
 
 def _ip_with_zone(ip: str, _port: int, _flow: int = 0, zone: int = 0) -> str:

@@ -12,7 +12,7 @@ import socket
 import ssl
 from collections.abc import AsyncGenerator, Callable, Mapping
 from functools import lru_cache
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 from urllib.parse import quote
 
 from raftkv.client.http.tls import why_no_tls
@@ -176,3 +176,10 @@ def _cause_of(error: BaseException) -> BaseException:
     while error.__cause__ is not None:
         error = error.__cause__
     return error
+
+
+@runtime_checkable
+class OwnNetwork(Protocol):
+    """An event loop without real sockets, such as the simulator's."""
+
+    def client_transport(self) -> Transport: ...

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import socket
 from pathlib import Path
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -171,6 +173,30 @@ async def test_a_member_that_is_only_cut_off_from_the_asked_one_is_not_replaced(
         listed = (await cluster.request("GET", asked, "/v1/cluster/members")).body["members"]
         assert [each["id"] for each in listed if not each["healthy"]] == [member.name]
         assert not twin.events(REMOVES)
+
+
+async def test_slow_dns_does_not_cause_removal_of_live_member(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def start_slow_lookup(host: str, port: int, **_: int) -> asyncio.Future[list[Any]]:
+        loop = asyncio.get_running_loop()
+        lookup = loop.create_future()
+        loop.call_later(
+            12, lookup.set_result, [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", port))]
+        )
+        return lookup
+
+    monkeypatch.setattr("raftkv.base.resolver.start_lookup", start_slow_lookup)
+    monkeypatch.setattr(
+        Config, "client_url", property(lambda config: f"http://localhost:{config.listen.port}")
+    )
+    async with running_with_relays(tmp_path) as (cluster, network):
+        asked, member = cluster.others(await cluster.leader())
+        network.disconnect(asked, member)
+        twin = start_successor(cluster, member.name, asked)
+        await asyncio.sleep(2 * ENOUGH_S)
+        assert not twin.events(REMOVES)
+        assert "responds" in twin.events(FAILED)[-1]["reason"]
 
 
 async def test_a_node_that_is_removed_before_it_has_data_stays_out(tmp_path: Path) -> None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
+from pathlib import Path
 from typing import Any
 
 import pytest
 
 from raftkv.base.resolver import CACHE_TTL_S, SharedResolver
-from raftkv.server.bootstrap.discovery import _resolve_any
+from raftkv.config import Address, Config
+from raftkv.consensus.types import NodeId
+from raftkv.server.bootstrap.discovery import _resolve_any, http_discovery
 from raftkv.transport.peers import Route
 from raftkv.transport.port import ask_archive
 
@@ -94,4 +97,13 @@ async def test_join_waits_for_first_address_only(dns: FakeDns) -> None:
     async with asyncio.timeout(11):
         await _resolve_any(["http://dead", "http://invalid:port", "http://slow"])
     assert await resolve("slow") == dns.ip
+    await asyncio.sleep(60)
+
+
+async def test_restore_waits_for_the_address_of_another_member(dns: FakeDns, tmp_path: Path) -> None:
+    cluster = {NodeId(host): Address(host, 80) for host in ("fast", "dead", "slow")}
+    own = NodeId("fast")
+    config = Config(own, tmp_path, Address("fast", 81), cluster[own], cluster=cluster, restore_from="/backup")
+    async with http_discovery(config):
+        assert await resolve("slow") == dns.ip
     await asyncio.sleep(60)
