@@ -55,7 +55,8 @@ class TrialCa:
         self.directory = directory
         self.path = directory / "ca.crt"
         key_path = directory / "ca.key"
-        if self.path.exists() or key_path.exists():
+        self.is_reused = self.path.exists() or key_path.exists()
+        if self.is_reused:
             key = load_pem_private_key(key_path.read_bytes(), None)
             if not isinstance(key, ec.EllipticCurvePrivateKey):
                 raise ValueError(f"{key_path} isn't a key that raftkv cert has created")

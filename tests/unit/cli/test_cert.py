@@ -44,3 +44,8 @@ def test_wrong_names_and_a_missing_package_are_said(tmp_path: Path, monkeypatch:
     monkeypatch.setitem(sys.modules, "raftkv.cli.admin.certificates", None)
     code, output = cert(str(tmp_path))
     assert (code, "pip install '.[cert]'" in output) == (1, True)
+
+
+def test_output_says_whether_ca_was_created_or_reused(tmp_path: Path) -> None:
+    assert cert(str(tmp_path))[1].startswith(f"Created a new CA in {tmp_path}.")
+    assert cert(str(tmp_path))[1].startswith(f"Reused the existing CA in {tmp_path}.")
