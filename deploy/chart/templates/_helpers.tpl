@@ -33,6 +33,11 @@ https://{{ .Release.Name }}.{{ .Release.Namespace }}.svc:8000
 {{- if .Values.restore.from }}{{ toJson .Values.restore | sha256sum | trunc 16 }}{{ end -}}
 {{- end }}
 
+{{/* The short name of the latest restore that was applied, if Helm can see the cluster. */}}
+{{- define "raftkv.lastRestore" -}}
+{{- lookup "apps/v1" "StatefulSet" .Release.Namespace .Release.Name | dig "metadata" "annotations" "raftkv/restore" "" -}}
+{{- end }}
+
 {{- define "raftkv.restoreEnv" -}}
 - {name: RAFTKV_RESTORE_FROM, value: {{ .Values.restore.from | quote }}}
 - {name: RAFTKV_RESTORE_AT, value: {{ .Values.restore.at | quote }}}

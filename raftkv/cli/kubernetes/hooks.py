@@ -3,16 +3,19 @@
 from __future__ import annotations
 
 import time
+from contextlib import suppress
 from functools import partial
 
 import click
 
-from raftkv import RaftkvError
+from raftkv import RaftkvError, backup
+from raftkv.backup.errors import BackupError
+from raftkv.base.moments import parse_moment
 from raftkv.base.restore_mark import restore_mark
 from raftkv.cli.kubernetes.api import OwnNamespace
 from raftkv.cli.kubernetes.release import Change, Release
-from raftkv.cli.options import connect, endpoint_list
-from raftkv.cli.output import reported
+from raftkv.cli.options import combined, connect, endpoint_list
+from raftkv.cli.output import Failure, reported
 
 _TIMEOUT_S = 30.0
 _ATTEMPT_S = 2.0
@@ -21,6 +24,11 @@ _POLL_S = 1.0
 # The usual options require the files of the Secrets, which don't exist before the installation.
 _endpoints_option = click.option(
     "--endpoints", required=True, callback=endpoint_list, metavar="URL", help="URL of the cluster's Service."
+)
+_restore_options = combined(
+    click.option("--restore-from", required=True, metavar="BACKUP", help="The same as for raftkv serve."),
+    click.option("--restore-at", default="", metavar="MOMENT", help="The same as for raftkv serve."),
+    click.option("--restore-name", default="", metavar="TEXT", help="The same as for raftkv serve."),
 )
 
 
@@ -62,10 +70,28 @@ def prepare(
         found.prepare(Change(replicas, scale, restore, rollback, hosts))
 
 
+@kubernetes.command("verify-backup")
+@_restore_options
+@_endpoints_option
+def verify_backup(restore_from: str, restore_at: str, restore_name: str, endpoints: tuple[str, ...]) -> None:
+    """Check the backup before a restore stops any member."""
+    # The backup of a finished restore may be gone. Before an installation, the Secrets' files are missing.
+    with suppress(click.ClickException, RaftkvError):
+        if not _why_not_restored(endpoints, restore_mark(restore_from, restore_at, restore_name)):
+            click.echo("The cluster was already restored from this backup")
+            return
+    try:
+        moment = None if restore_at in ("", "latest") else parse_moment(restore_at)
+        backup.verify(restore_from, moment=moment)
+    except (BackupError, ValueError) as error:
+        raise Failure(
+            f"Restore refused: {error}. Nothing was changed. Check restore.from, restore.at and s3Secret"
+        ) from error
+    click.echo("The backup can be restored")
+
+
 @kubernetes.command("wait-for-restore")
-@click.option("--restore-from", required=True, metavar="BACKUP", help="The same as for raftkv serve.")
-@click.option("--restore-at", default="", metavar="MOMENT", help="The same as for raftkv serve.")
-@click.option("--restore-name", default="", metavar="TEXT", help="The same as for raftkv serve.")
+@_restore_options
 @_endpoints_option
 def wait_for_restore(
     restore_from: str, restore_at: str, restore_name: str, endpoints: tuple[str, ...]

@@ -72,6 +72,7 @@ def test_the_chart_has_the_version_of_raftkv() -> None:
         ("members=4", "members"),
         ("replicas=5", "replicas"),
         ("backup.url=s3://b/prod/,restore.from=s3://b/prod", "needs a new path"),
+        ("restore.from=/data/monday.snap,restore.at=2026-12-27T09:00:00Z", "Add --set restore.at="),
     ],
 )
 def test_wrong_values_are_rejected(values: str, message: str) -> None:
@@ -114,8 +115,9 @@ def test_raftkv_understands_the_environment_of_a_member(monkeypatch: pytest.Monk
         (EVERYTHING, "prepare", {"replicas": 5, "scale": True, "certificate_for": None}),
         (EVERYTHING, "rollback", {"replicas": 5, "scale": False, "rollback": True}),
         (EVERYTHING, "restore", {"restore_from": "s3://b/old", "restore_at": "2026-12-27T09:00:00Z"}),
+        (EVERYTHING, "verify", {"restore_from": "s3://b/old", "restore_at": "2026-12-27T09:00:00Z"}),
     ],
-    ids=["defaults", "scale", "rollback", "restore"],
+    ids=["defaults", "scale", "rollback", "restore", "verify"],
 )
 def test_raftkv_understands_the_hooks(
     values: str, job: str, expected: dict[str, object], monkeypatch: pytest.MonkeyPatch
@@ -129,6 +131,12 @@ def test_raftkv_understands_the_hooks(
     result = CliRunner().invoke(main, container["args"], env=env)
     assert result.exit_code == 0, result.output
     assert expected.items() <= given.items()
+
+
+def test_only_backups_in_s3_are_verified_by_a_job() -> None:
+    assert pod(EVERYTHING, "Job kv-verify")["spec"]["serviceAccountName"] == "s3"
+    assert "Job kv-verify" not in rendered(DEFAULTS)
+    assert "Job kv-verify" not in rendered("restore.from=/data/monday.snap")
 
 
 def test_scaling_restarts_no_pod() -> None:

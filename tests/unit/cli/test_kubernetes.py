@@ -4,13 +4,17 @@ from __future__ import annotations
 
 from contextlib import nullcontext
 from dataclasses import dataclass, field, replace
+from pathlib import Path
 from typing import Any, cast
 
 import pytest
+from click.testing import CliRunner, Result
 from cryptography import x509
 
 from raftkv import Client
 from raftkv.base.certificate_names import NODE_URI
+from raftkv.cli import main
+from raftkv.cli.kubernetes import hooks
 from raftkv.cli.kubernetes.release import Change, Release
 from raftkv.cli.output import Failure
 from raftkv.client.calls.cluster import Member, Members
@@ -166,3 +170,28 @@ def test_a_rollback_never_restores() -> None:
 def test_a_restore_removes_no_members() -> None:
     with pytest.raises(Failure, match="scale down afterwards"):
         World(5).prepare(Change(3, may_scale=True, restore="new"))
+
+
+def verify_backup(source: Path, moment: str) -> Result:
+    """Run the hook as it runs before an installation, when the Secrets' files don't exist."""
+    env = {
+        "RAFTKV_ENDPOINTS": "https://127.0.0.1:1",
+        "RAFTKV_CA": str(source / "ca.crt"),
+        "RAFTKV_TOKEN_FILE": str(source / "root.token"),
+        "RAFTKV_RESTORE_FROM": str(source),
+        "RAFTKV_RESTORE_AT": moment,
+    }
+    return CliRunner().invoke(main, ["kubernetes", "verify-backup"], env=env)
+
+
+@pytest.mark.parametrize(("moment", "reason"), [("latest", "has no backup"), ("noon", "is not a moment")])
+def test_restore_is_refused_if_backup_cannot_be_read(moment: str, reason: str, tmp_path: Path) -> None:
+    result = verify_backup(tmp_path, moment)
+    assert result.exit_code == 1
+    assert "Restore refused" in result.output
+    assert reason in result.output
+
+
+def test_finished_restore_does_not_need_its_backup(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(hooks, "_why_not_restored", lambda endpoints, mark: "")
+    assert verify_backup(tmp_path, "").exit_code == 0
