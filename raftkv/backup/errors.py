@@ -20,6 +20,10 @@ class Full(BackupError):
     """There is no space for an object."""
 
 
+class DestinationUnavailable(BackupError):
+    """The object store is unreachable or overloaded. A retry may succeed."""
+
+
 class BadArgument(BackupError):
     """An error whose message names the library's arguments. ``for_command`` names the options instead."""
 

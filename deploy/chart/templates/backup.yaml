@@ -9,8 +9,10 @@ metadata:
   name: {{ .Release.Name }}-backup
   labels: {{ $labels }}
 spec:
-  # During an update, the old pod runs until the new one has started. Both may write to the same path.
+  # During an update, the old pod runs until the new one is ready. Both may write to the same path.
   replicas: 1
+  strategy:
+    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
   selector:
     matchLabels: {{ $labels }}
   template:
@@ -52,7 +54,8 @@ spec:
           ports:
             - {name: metrics, containerPort: 9180}
           readinessProbe:
-            tcpSocket: {port: metrics}
+            httpGet: {path: /readyz, port: metrics}
+            timeoutSeconds: 5
             periodSeconds: 5
           terminationMessagePolicy: FallbackToLogsOnError
           resources: {{ toJson .Values.backup.resources }}

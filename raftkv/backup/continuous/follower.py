@@ -17,10 +17,11 @@ from raftkv.backup.continuous.copier import Copier, Diverged
 from raftkv.backup.continuous.keeper import ROUND_S, Keeper
 from raftkv.backup.continuous.metrics import Metrics
 from raftkv.backup.continuous.notices import Notices
-from raftkv.backup.errors import BackupError, Full
+from raftkv.backup.errors import BackupError, DestinationUnavailable, Full
 from raftkv.backup.group_reader import GroupReader
 from raftkv.base.text import format_duration
 from raftkv.base.threads import in_background
+from raftkv.client.setbacks import is_temporary
 from raftkv.errors import RaftkvError
 from raftkv.storage.files import ReadFile
 
@@ -28,6 +29,7 @@ POLL_S = 1.0
 _TICK_S = 0.1
 _PROBE_S = 2.0
 _UNLISTED_S = 10.0
+_MAX_READY_LAG_S = 60.0
 
 T = TypeVar("T")
 
@@ -51,6 +53,11 @@ class _Remote:
         with closing(self._connect()) as reader, closing(reader.download("linearizable")) as download:
             yield download
 
+    def check_permission(self) -> None:
+        """Request a snapshot, to fail early if the user may not make backups."""
+        with self.snapshot():
+            pass
+
     def close(self) -> None:
         if self._reader is not None:
             self._reader.close()
@@ -72,7 +79,7 @@ class _Remote:
 class _GroupBackup:
     """The state of the backup of one group."""
 
-    def __init__(self, name: str, remote: _Remote) -> None:
+    def __init__(self, name: str, remote: _Remote, started_s: float) -> None:
         self.name, self.remote = name, remote
 
         # This is None until the end of the existing backup has been read.
@@ -83,7 +90,8 @@ class _GroupBackup:
         # The last warning. It is cleared when the backup is up to date again.
         self.problem: str | None = None
 
-        self._found_s = time.monotonic()
+        # The lag counts from this time while nothing can be restored.
+        self._started_s = started_s
 
     @property
     def confirmed_s(self) -> float | None:
@@ -94,7 +102,7 @@ class _GroupBackup:
         return (self.confirmed_s or -inf) >= moment_s
 
     def lag_s(self) -> float:
-        return time.monotonic() - (self.confirmed_s or self._found_s)
+        return time.monotonic() - (self.confirmed_s or self._started_s)
 
 
 class Follower:
@@ -115,7 +123,8 @@ class Follower:
         ``inform`` gets a message when a group has caught up, and ``warn`` after a failure. Both are called
         from several threads.
         """
-        self.metrics = Metrics(lambda: {each.name: each.lag_s() for each in self._groups.values()})
+        self._started_s = time.monotonic()
+        self.metrics = Metrics(self._lags_s, self._is_ready)
         self._inform, self._notices = inform, Notices(warn)
         self._client, self._bucket, self._every_s = client, bucket, every_s
         self._keeper = Keeper(bucket, self._copiers, self.metrics, retain_s=retain_s, warn=self._warn)
@@ -137,7 +146,7 @@ class Follower:
 
         ``signals`` returns how many signals have arrived. Raises ``BackupError`` if the last writes aren't
         copied within ``stop_timeout_s`` or before a second signal, and after an error that a retry can't fix.
-        Raises ``RaftkvError`` only if the backup can't begin.
+        Raises ``RaftkvError`` only if the cluster rejects the backup at startup.
         """
         self._threads.append(in_background(self._follow_store))
         while not signals():
@@ -151,6 +160,15 @@ class Follower:
                 raise self._incomplete(f"within {stop_timeout_s:g} s (--stop-timeout)")
             self._pause()
         self._inform(f"Stopped. {self._bucket.url} has all writes that were acknowledged before the signal")
+
+    def _lags_s(self) -> dict[str, float]:
+        lags_s = {group.name: group.lag_s() for group in self._groups.values()}
+        return lags_s or {"": time.monotonic() - self._started_s}
+
+    def _is_ready(self) -> bool:
+        """Return whether this process has stored a recent restore point for every group."""
+        groups = self._groups.values()
+        return bool(groups) and all(group.has(time.monotonic() - _MAX_READY_LAG_S) for group in groups)
 
     def _pause(self) -> None:
         """Wait briefly. If a thread has ended with an error, raise that error."""
@@ -175,17 +193,13 @@ class Follower:
 
     def _follow_store(self) -> None:
         """Follow the list of groups, until the backup is complete after a signal."""
-        known = self._client.shards.table()
+        known = self._retry_at_startup(self._client.shards.table)
         home = known.group(known.home)
         self._home_id = home.cluster_id
         with closing(_Remote(self._client, home.cluster_id, home.urls)) as remote:
-            table = remote.table()
-
-            # Request a snapshot to fail early if the user lacks the permission, even if the cluster has no
-            # keys.
-            with remote.snapshot():
-                pass
-            chains = self._claim()
+            self._retry_at_startup(remote.check_permission)
+            chains = self._retry_at_startup(self._claim)
+            table = self._retry_at_startup(remote.table)
             self._follow_groups(table, chains)
             self._threads.append(in_background(self._keep))
             listed_s = time.monotonic()
@@ -212,6 +226,20 @@ class Follower:
                             break
         self._is_complete.set()
 
+    def _retry_at_startup(self, step: Callable[[], T]) -> T:
+        """Retry ``step`` after transient errors. Other errors suggest a misconfiguration, and raise."""
+        while True:
+            try:
+                result = step()
+            except (DestinationUnavailable, Full, RaftkvError) as error:
+                if isinstance(error, RaftkvError) and not is_temporary(error):
+                    raise
+                self._warn(f"the backup can't start: {str(error).rstrip('.')}. Trying again")
+                self._sleep(POLL_S)
+            else:
+                self._problem = None
+                return result
+
     def _is_copied(self) -> bool:
         return all(each.has(self._stopped_s) for each in self._groups.values())
 
@@ -233,9 +261,12 @@ class Follower:
     def _follow_groups(self, table: ShardTable, chains: dict[str, Chain]) -> None:
         """Start and stop copying groups to match ``table``. New groups take their chains from ``chains``."""
         former, groups = self._groups, {}
+        started_s = time.monotonic() if former else self._started_s
         for each in table.groups:
             group = former.get(each.cluster_id)
-            group = group or _GroupBackup(each.name, _Remote(self._client, each.cluster_id, each.urls))
+            group = group or _GroupBackup(
+                each.name, _Remote(self._client, each.cluster_id, each.urls), started_s
+            )
             groups[each.cluster_id], group.remote.urls = group, each.urls
         self._groups = groups
         for cluster_id in former.keys() - groups.keys():

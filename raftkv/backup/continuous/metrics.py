@@ -1,15 +1,20 @@
-"""The metrics of a running continuous backup. docs/reference/metrics.md explains them."""
+"""The metrics and the readiness probe of a continuous backup. docs/reference/metrics.md explains them."""
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Callable, Iterator, Mapping
+from http import HTTPStatus
+from http.server import ThreadingHTTPServer
+from urllib.parse import urlsplit
 
-from prometheus_client import CollectorRegistry, Counter, start_http_server
+from prometheus_client import CollectorRegistry, Counter, Gauge, MetricsHandler
 from prometheus_client.core import GaugeMetricFamily
 from prometheus_client.registry import Collector
 
 from raftkv.backup.errors import os_errors_translated
 from raftkv.base.addresses import Address
+from raftkv.base.threads import in_background
 
 
 class _Lag(Collector):
@@ -27,19 +32,41 @@ class _Lag(Collector):
 
 
 class Metrics:
-    def __init__(self, lags_s: Callable[[], Mapping[str, float]] = dict) -> None:
-        """``lags_s`` returns the lag of each group, by the group's name. Any thread may call it."""
+    def __init__(
+        self, lags_s: Callable[[], Mapping[str, float]] = dict, is_ready: Callable[[], bool] = lambda: False
+    ) -> None:
+        """``lags_s`` returns the lag of each group, by the group's name. Any thread may call both."""
         self.registry = CollectorRegistry()
         self.registry.register(_Lag(lags_s))
+        self._is_ready = is_ready
+        ready = Gauge("raftkv_backup_ready", "1 if recent writes can be restored.", registry=self.registry)
+        ready.set_function(is_ready)
         self.failures = self._counter("failures", "Failures of the backup, which tries again.")
         self.losses = self._counter("losses", "Times that missing or damaged objects were found.")
         self.refused_writes = self._counter("refused_writes", "Writes that failed for lack of space.")
         self.read_back_bytes = self._counter("read_back_bytes", "Bytes that were read back, and were intact.")
 
     def serve(self, address: Address) -> None:
-        """Serve the metrics over HTTP. Raises ``BackupError`` if ``address`` can't be used."""
+        """Serve the metrics and ``/readyz``. Raises ``BackupError`` if ``address`` can't be used."""
+        is_ready = self._is_ready
+
+        class Handler(MetricsHandler):
+            registry = self.registry
+
+            def do_GET(self) -> None:
+                if urlsplit(self.path).path == "/readyz":
+                    self.send_response(HTTPStatus.OK if is_ready() else HTTPStatus.SERVICE_UNAVAILABLE)
+                    self.end_headers()
+                else:
+                    super().do_GET()
+
         with os_errors_translated(f"can't listen at {address}"):
-            start_http_server(address.port, "" if address.host == "*" else address.host, self.registry)
+            host = "" if address.host == "*" else address.host
+
+            class Server(ThreadingHTTPServer):
+                address_family = socket.getaddrinfo(host, address.port)[0][0] if host else socket.AF_INET
+
+            in_background(Server((host, address.port), Handler).serve_forever)
 
     def _counter(self, name: str, meaning: str) -> Counter:
         return Counter(f"raftkv_backup_{name}", meaning, registry=self.registry)

@@ -57,3 +57,81 @@ tests:
           - {labels: '{alertname="RaftkvQueueStuck"}', value: 1}
           - {labels: '{alertname="RaftkvSlowDisk"}', value: 1}
           - {labels: '{alertname="RaftkvStoreNearQuota"}', value: 1}
+
+  - name: a deleted backup pod alerts, although another namespace has a backup
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv-backup", namespace="a", instance="old"}', values: "1x5 stale"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="a", instance="old"}', values: "1x5 stale"}
+      - {series: 'raftkv_backup_ready{job="raftkv-backup", namespace="a", instance="old"}', values: "1x5 stale"}
+      - {series: 'up{job="raftkv-backup", namespace="b", instance="other"}', values: "1x30"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="b", instance="other"}', values: "1x30"}
+      - {series: 'raftkv_backup_ready{job="raftkv-backup", namespace="b", instance="other"}', values: "1x30"}
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertname="RaftkvBackupDown", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}]
+      - expr: count by (namespace) (ALERTS{alertname="RaftkvBackupDown", alertstate="firing"})
+        eval_time: 30m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}]
+
+  - name: a backup of any job alerts if it disappears without staleness markers
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", namespace="a", instance="old"}', values: "1x5"}
+      - {series: 'raftkv_backup_lag_seconds{job="pods", namespace="a", instance="old"}', values: "1x5"}
+      - {series: 'raftkv_backup_ready{job="pods", namespace="a", instance="old"}', values: "1x5"}
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertname="RaftkvBackupDown", alertstate="firing"})
+        eval_time: 20m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}]
+
+  - name: a crash-looping backup alerts beside a working backup
+    interval: 1m
+    input_series:
+      - {series: 'up{job="pods", namespace="a", instance="old"}', values: "1x30"}
+      - {series: 'raftkv_backup_lag_seconds{job="pods", namespace="a", instance="old"}', values: "1x30"}
+      - {series: 'raftkv_backup_ready{job="pods", namespace="a", instance="old"}', values: "1x30"}
+      - {series: 'up{job="pods", namespace="a", instance="new"}', values: "1 1 0 1 1 0 1 1 0 1 1 0 1 1 0"}
+      - {series: 'raftkv_backup_lag_seconds{job="pods", namespace="a", instance="new", group="g1"}', values: "9 9 stale 9 9 stale 9 9 stale 9 9 stale 9 9 stale"}
+      - {series: 'raftkv_backup_ready{job="pods", namespace="a", instance="new"}', values: "0 0 stale 0 0 stale 0 0 stale 0 0 stale 0 0 stale"}
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertname="RaftkvBackupDown", alertstate="firing"})
+        eval_time: 13m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}]
+      - expr: count by (namespace) (ALERTS{alertname="RaftkvBackupDown", alertstate="firing"})
+        eval_time: 14m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}]
+
+  - name: backup pods that are replaced but never work alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv-backup", namespace="a", instance="first"}', values: "0x4 stale"}
+      - {series: 'up{job="raftkv-backup", namespace="a", instance="second"}', values: "_x5 1x4 stale"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="a", instance="second"}', values: "_x5 9x4 stale"}
+      - {series: 'raftkv_backup_ready{job="raftkv-backup", namespace="a", instance="second"}', values: "_x5 0x4 stale"}
+      - {series: 'up{job="raftkv-backup", namespace="a", instance="third"}', values: "_x10 0x5"}
+    promql_expr_test:
+      - expr: count by (namespace) (ALERTS{alertname="RaftkvBackupDown", alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{namespace="a"}', value: 1}]
+
+  - name: a slow replacement of the backup pod raises no alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv-backup", namespace="a", instance="old"}', values: "1x5 stale"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="a", instance="old"}', values: "1x5 stale"}
+      - {series: 'raftkv_backup_ready{job="raftkv-backup", namespace="a", instance="old"}', values: "1x5 stale"}
+      - {series: 'up{job="raftkv-backup", namespace="a", instance="new"}', values: "_x8 0x2 1x20"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="a", instance="new"}', values: "_x11 9 1x19"}
+      - {series: 'raftkv_backup_ready{job="raftkv-backup", namespace="a", instance="new"}', values: "_x11 0 1x19"}
+    promql_expr_test:
+      - {expr: 'last_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 30m, exp_samples: []}
+
+  - name: a working backup of 0.3.0 raises no alert
+    interval: 1m
+    input_series:
+      - {series: 'up{job="raftkv-backup", namespace="a", instance="old"}', values: "1x30"}
+      - {series: 'raftkv_backup_lag_seconds{job="raftkv-backup", namespace="a", instance="old"}', values: "1x30"}
+    promql_expr_test:
+      - {expr: 'last_over_time(ALERTS{alertstate="firing"}[1h])', eval_time: 30m, exp_samples: []}

@@ -561,7 +561,7 @@ async def test_a_backup_that_loses_objects_runs_out_of_space_lags_and_stops(tmp_
             prometheus.expect(warning=both)
         await prometheus.scrape()
         prometheus.hold(minutes=61)
-        prometheus.expect(warning={"RaftkvBackupLags": 1})
+        prometheus.expect(warning={"RaftkvBackupDown": 1})
     prometheus.check(tmp_path)
 
 

@@ -143,6 +143,13 @@ def test_scaling_restarts_no_pod() -> None:
     assert pod("members=5") == pod(DEFAULTS)
 
 
+def test_backup_pod_is_replaced_only_by_working_backup() -> None:
+    (container,) = pod(EVERYTHING, "Deployment kv-backup")["spec"]["containers"]
+    assert container["readinessProbe"]["httpGet"] == {"path": "/readyz", "port": "metrics"}
+    strategy = rendered(EVERYTHING)["Deployment kv-backup"]["spec"]["strategy"]
+    assert strategy["rollingUpdate"]["maxUnavailable"] == 0
+
+
 def test_a_drain_can_evict_the_pods() -> None:
     for name in ("StatefulSet kv", "Deployment kv-backup"):
         assert not any("emptyDir" in volume for volume in pod(EVERYTHING, name)["spec"]["volumes"])
