@@ -39,6 +39,9 @@ class View(Wrapper[AsyncView], ChangingMapping):
     It reads all keys again if changes were compacted while it was disconnected, and if the cluster was
     restored or recovered. Once it has started, no error ends it: see ``is_current``.
 
+    In a sharded store, a prefix without a ``{tag}`` is polled every second, or every 2 to 10 seconds from
+    1,000 keys on. Such a view isn't atomic across groups or pages, and its ``revision`` is a lower bound.
+
     It starts with its ``with`` block, or else when it is first used, so it can be a global variable. It
     starts again in a forked process. The first use waits for the cluster, and can fail as ``start`` does.
     """
@@ -97,8 +100,8 @@ class View(Wrapper[AsyncView], ChangingMapping):
     def is_current(self) -> bool:
         """Whether the view receives changes now. If not, it shows the last state that it knows.
 
-        A broken connection is noticed at once, and a silent one after 30 seconds. A view that can't start
-        isn't current.
+        A broken connection is noticed at once, and a silent one after 30 seconds. A polling view notices an
+        outage when its request times out. A view that can't start isn't current.
         """
         try:
             return self._inner.is_current

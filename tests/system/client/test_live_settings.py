@@ -14,6 +14,7 @@ from pydantic_settings import BaseSettings
 from raftkv import Client, Put, RaftkvError
 from raftkv.base.setting_types import LITERAL
 from raftkv.settings import LiveSettings
+from tests.support.api.groups import KEY, Groups
 from tests.support.api.node import RestNode
 from tests.support.loop_thread import LoopThread
 from tests.support.waiting import DEADLINE_S, block_until
@@ -189,3 +190,22 @@ def test_a_validator_gets_the_type_from_the_file(client: Client) -> None:
 
     client.put("shop/mode", "false", content_type=LITERAL)
     assert LiveSettings(Switch, client, "shop").current.mode == "off"
+
+
+def test_untagged_settings_follow_all_groups_of_sharded_store() -> None:
+    with (
+        closing(LoopThread()) as thread,
+        closing(Groups(thread)) as groups,
+        Client(groups.home.url, timeout=DEADLINE_S, learn=False) as client,
+    ):
+        groups.move("g2")
+        settings = LiveSettings(Shop, client, "shop/")
+        assert settings.current.low == 0
+
+        # Once g2 is ahead of g1, its writes don't change the view's revision.
+        moved = f"{{{KEY}}}"
+        for number in range(10):
+            write(client, settings, {f"limits/{moved}": str(number)})
+            assert settings.current.limits == {moved: number}
+        write(client, settings, {"low": "1"})
+        assert settings.current.low == 1
