@@ -140,7 +140,14 @@ class HistoryReader:
         start, end, reverse = question.start, question.end, question.reverse and bool(question.moments)
         moments = [each.with_time(now_ms) for each in question.moments]
         pins = [self._pin(each, start, end, now_ms) for each in moments]
-        revisions = [await self._revision_of(each, deadline) for each in pins]
+        try:
+            revisions = [await self._revision_of(pin, deadline) for pin in pins]
+        except RevisionCompacted as error:
+            # This group's revisions after a shard has moved away mean nothing for that shard's keys.
+            oldest = error.extra.get("oldest")
+            if isinstance(oldest, int) and (moved_at := self._moved_away_at(start, end)):
+                error.extra["oldest"] = min(oldest, moved_at)
+            raise
         exact = [
             revision if pin.revision is not None or await archive.is_exact(revision) else 0
             for pin, revision in zip(pins, revisions, strict=True)
@@ -229,6 +236,16 @@ class HistoryReader:
         await self._archive.require(revision, deadline)
         return revision
 
+    def _moved_away_at(self, start: bytes, end: bytes | None) -> int:
+        """Return the revision at which the range's only shard left this group, or 0."""
+        if (shards := self._sharding.shards) is None:
+            return 0
+        try:
+            shard = shard_of_range(start, end) or 0
+        except SeveralShards:
+            return 0
+        return 0 if shards.serving[shard] else shards.held[shard].frozen_at
+
     def _own_revision(self, revision: int, start: bytes, end: bytes | None) -> int:
         """Translates a revision of a range to the revision at which this group must read its history.
 
@@ -246,7 +263,9 @@ class HistoryReader:
                 is_unconcerned = held == Holding() or 0 < held.frozen_at <= revision
                 revision = self._store.revision if is_unconcerned else min(revision, self._store.revision)
             elif self._lost_ms and revision < held.left_at:
-                raise self._lost()
+                error = self._lost()
+                error.extra["oldest"] = held.left_at
+                raise error
             # After a loss, the shard's owner refuses each revision for which another group is needed.
             timeline = self._machine.timeline
             if timeline.is_whole or (self._lost_ms and not shards.serving[shard]):

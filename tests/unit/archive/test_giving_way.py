@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-import raftkv.client.recipes
+import raftkv
 from raftkv.archive import backfill, file, range_gaps
 from raftkv.archive.range_gaps import RECIPE_PREFIXES, key_range, prefix_range, with_gaps
 from raftkv.archive.records import RangeGap
@@ -174,8 +174,9 @@ def test_gaps_of_leased_keys_stay_few_and_leave_out_settings() -> None:
         assert not any(gap.has(setting) for gap in gaps)
 
 
-def test_all_recipes_give_way() -> None:
-    sources = "".join(each.read_text() for each in Path(raftkv.client.recipes.__file__).parent.rglob("*.py"))
-    assert {b"%s/{" % each.encode() for each in re.findall(r"prefix_of\(\W([\w-]+)", sources)} == {
-        *RECIPE_PREFIXES
-    }
+def test_all_recipes_and_plugins_give_way() -> None:
+    package = Path(raftkv.__file__).parent
+    paths = [*package.glob("client/recipes/**/*.py"), *package.glob("contrib/**/*.py")]
+    sources = "".join(path.read_text() for path in paths)
+    kinds = re.findall(r"prefix_of\(\W([\w-]+)", sources) + re.findall(r'f"([\w-]+)/\{\{', sources)
+    assert {b"%s/{" % kind.encode() for kind in kinds} == set(RECIPE_PREFIXES)
