@@ -75,7 +75,7 @@ services:
     restart: on-failure
     environment: {RAFTKV_ENDPOINTS: "http://g1-n1:8000,http://g1-n2:8000,http://g1-n3:8000"}
     entrypoint: [sh, -c]
-    command: ["raftkv shards add g2 http://g2-n1:8000,http://g2-n2:8000,http://g2-n3:8000 && raftkv shards rebalance"]
+    command: ["raftkv shards add --yes g2 http://g2-n1:8000,http://g2-n2:8000,http://g2-n3:8000 && raftkv shards rebalance"]
 
 volumes:
   g1-n1:

@@ -111,6 +111,9 @@ class ClusterObserver:
         self._views = {name: NodeView(name, None, None, "no response yet", now_s) for name in endpoints}
         self._asked: set[str] = set()
 
+        # A message for each other group of a sharded store that is down, by the group's name.
+        self.group_outages: Mapping[str, str] = {}
+
         # The last known leader and its term.
         self._leader: tuple[str, int] | None = None
 
@@ -160,6 +163,17 @@ class ClusterObserver:
             was = ", the leader," if leads else ""
             events.append(ClusterEvent(now_s, "lost", f"{before.name}{was} doesn't respond: {reason}"))
         return self._remembered(events + self._leadership(now_s))
+
+    def groups_checked(self, outages: Mapping[str, str] | None, now_s: float) -> list[ClusterEvent]:
+        """Update ``group_outages``, and return the changes. None means that the check failed."""
+        if outages is None:
+            return []
+        before = self.group_outages
+        self.group_outages = outages
+        events = [ClusterEvent(now_s, "lost", outages[name]) for name in outages if name not in before]
+        for name in sorted(before.keys() - outages.keys()):
+            events.append(ClusterEvent(now_s, "returned", f"group {name} is no longer down"))
+        return self._remembered(events)
 
     def _leadership(self, now_s: float) -> list[ClusterEvent]:
         leader = leader_of(self.views)

@@ -28,6 +28,7 @@ from raftkv.kv.commands.steps import Fence, Freeze, Import
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.sharding import copying
 from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
+from raftkv.kv.machine.sharding.pins import PinnedShard, collect_pins
 from raftkv.kv.machine.shards import GroupStatus, Shards
 from raftkv.kv.store.history import Compacted
 from raftkv.kv.store.lease import MIN_ID
@@ -157,8 +158,13 @@ class OwnGroup:
         return copying.read_rows(self._machine, frozenset(shards), after)
 
     async def pinned(self, shards: Sequence[int], /, *, deadline: float) -> list[int]:
-        found = await TimeSlice().collect(copying.pinned(self._machine))
-        return sorted(set(shards).intersection(found))
+        return sorted(set(shards).intersection(await self.pins(deadline=deadline)))
+
+    async def pins(self, *, deadline: float) -> dict[int, PinnedShard]:
+        """Return the pinned shards by number. 0.3.0 lacks this method."""
+        shards: dict[int, PinnedShard] = {}
+        await TimeSlice().collect(collect_pins(self._machine, shards))
+        return shards
 
     async def changes(
         self, shards: Sequence[int], since: Sequence[int], /, *, deadline: float
@@ -306,6 +312,10 @@ def _client_method(
     return call
 
 
+def _read_pins(result: Any) -> dict[int, PinnedShard]:
+    return {shard: PinnedShard._make(fields) for shard, fields in result.items()}
+
+
 def _read_frozen(result: Any) -> tuple[copying.Piece, copying.Rest]:
     changes, rest = result
     return copying.Piece._make(changes), copying.Rest._make(rest)
@@ -325,6 +335,7 @@ class GroupClient:
     is_empty = _client_method(OwnGroup.is_empty)
     steps = _client_method(OwnGroup.steps)
     pinned = _client_method(OwnGroup.pinned)
+    pins = _client_method(OwnGroup.pins, _read_pins)
     rows = _client_method(OwnGroup.rows, copying.Piece._make)
     changes = _client_method(OwnGroup.changes, copying.Piece._make)
     freeze = _client_method(OwnGroup.freeze, _read_frozen)

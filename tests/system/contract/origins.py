@@ -86,7 +86,7 @@ async def _build(store: Store) -> None:
     for number, size in enumerate(others, 2):
         nodes = store.plan_group(name := f"g{number}", size)
         await store.start(nodes)
-        await store.command("shards", "add", name, urls(nodes))
+        await store.command("shards", "add", "--yes", name, urls(nodes))
         store.groups[name] = nodes
     if configuration.is_sharded:
         await store.move_to(store.owners[0].group)

@@ -218,7 +218,7 @@ async def a_watch_ends_with_its_permission(store: Store) -> None:
 async def a_removed_group_admits_no_deleted_user(store: Store) -> None:
     user = await store.add_user("former", may("read,write,watch", ""))
     async with store.spare_cluster() as node, store.shard_at_rest():
-        await store.command("shards", "add", "removed", node.url)
+        await store.command("shards", "add", "--yes", "removed", node.url)
         await store.eventually(partial(store.connect(user, node).get, store.key()))
         await store.command("shards", "remove", "removed")
         await store.rest(store.admin).request("DELETE", "/v1/users/former")

@@ -35,7 +35,7 @@ async def etcds_api_needs_a_single_group(store: Store) -> None:
 async def leases_from_etcd_need_a_single_group(store: Store) -> None:
     async with store.spare_cluster() as node:
         with refused(saying="clients of etcd's API have leases here"):
-            await store.command("shards", "add", "g2", node.url)
+            await store.command("shards", "add", "--yes", "g2", node.url)
         await store.rest(store.root, node).put("still", "a cluster of its own")
     await store.opened(Etcd, store.app, store.entries).renew(store.earlier.lease)
 
@@ -46,7 +46,7 @@ async def leases_from_etcd_need_a_single_group(store: Store) -> None:
 async def an_import_needs_a_single_group(store: Store) -> None:
     async with store.spare_cluster() as home, store.spare_cluster() as other:
         command = partial(store.command, user=store.root, at=[home])
-        await command("shards", "add", "g2", other.url)
+        await command("shards", "add", "--yes", "g2", other.url)
         with etcd(store.directory / "another-etcd") as source:
             source.etcdctl("put", "imported", "v")
             with refused(saying="this one is sharded"):

@@ -15,7 +15,6 @@ from click.testing import Result
 
 from raftkv import Client, Item, Put, Txn
 from raftkv.cli.coordination import environment
-from raftkv.cli.data import sync as sync_module
 from raftkv.errors import NoQuorum
 from tests.support.api.history import Store
 from tests.support.api.node import LIMITS, RestNode
@@ -80,7 +79,7 @@ def before_writing(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]
 
 
 def on_question(monkeypatch: pytest.MonkeyPatch, action: Callable[[], object]) -> None:
-    monkeypatch.setattr(sync_module, "_has_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.confirmation._has_terminal", lambda: True)
     monkeypatch.setattr(click, "confirm", lambda *_, **__: action())
 
 
@@ -129,7 +128,7 @@ def test_a_dry_run_and_a_check_only_show_the_differences(shell: Shell) -> None:
 def test_nothing_is_written_without_consent(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     assert "add --yes" in sync(shell, NEW, "", 2).stderr
     shell.run(f"sync {P} s.json", "y\n", code=2)
-    monkeypatch.setattr(sync_module, "_has_terminal", lambda: True)
+    monkeypatch.setattr("raftkv.cli.confirmation._has_terminal", lambda: True)
     shell.run(f"sync {P} s.json", "n\n", code=1)
     assert values(shell) == {}
     shell.run(f"sync {P} s.json", "y\n")

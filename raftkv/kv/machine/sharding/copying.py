@@ -11,7 +11,6 @@ last row or result can exceed that, and has already fitted into an entry before.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from itertools import takewhile
 from typing import Any, NamedTuple
 
 from raftkv.kv.commands.steps import MAX_SWEPT, MovedLease, MovedRow
@@ -86,17 +85,6 @@ def read_rows(state: State, shards: Collection[int], after: bytes) -> Piece:
             found.append((key, row))
             size_bytes += len(key) + len(row)
     return _piece(state, found, None, is_last=True)
-
-
-def pinned(state: State) -> Iterator[int | None]:
-    """Yields the shards that can't move yet (see ``Pinned``), with repetitions. The state may change
-    meanwhile.
-    """
-    first = _first(state)
-    for lease, _ in takewhile(lambda each: each[0] < first, state.leases.rows()):
-        # Let the caller pause, even if none of the leases has keys.
-        yield None
-        yield from map(shard_of_row, state.store.leased(lease))
 
 
 def read_changes(state: State, shards: Collection[int], since: Sequence[int]) -> Piece:

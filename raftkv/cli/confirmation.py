@@ -1,0 +1,18 @@
+"""Confirmation prompts of commands that have ``--yes``."""
+
+from __future__ import annotations
+
+import sys
+
+import click
+
+
+def require_confirmation(question: str, output: str) -> None:
+    """Prompt on stderr. Raises ``click.Abort`` if declined, or ``click.UsageError`` if nobody can answer."""
+    if output == "json" or not _has_terminal():
+        raise click.UsageError("Nothing was changed. Without a terminal, or with --output json, add --yes.")
+    click.confirm(question, abort=True, err=True)
+
+
+def _has_terminal() -> bool:
+    return sys.stdin is not None and sys.stdin.isatty()
