@@ -47,8 +47,8 @@ s3Secret: ""
 backup:
   # With s3://BUCKET/PATH, a Deployment keeps a continuous backup there.
   url: ""
-  # How long each moment can be restored.
-  retain: 7d
+  # How long restore points are kept, such as 30d. By default, as stored with the backup, or 7d for a new backup.
+  retain: ""
   # Each snapshot passes through a temporary volume of storage.size.
   resources:
     requests: {cpu: 100m, memory: 256Mi}

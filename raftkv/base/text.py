@@ -39,6 +39,14 @@ def exact_duration(duration_ms: float) -> str:
     return f"{duration_ms:.15g}ms" if duration_ms else "0s"
 
 
+def duration_in_words(duration_ms: int) -> str:
+    """Return an exact duration such as "1 day" or "90 minutes"."""
+    for unit, unit_ms in (("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)):
+        if duration_ms % unit_ms == 0:
+            return counted(duration_ms // unit_ms, unit)
+    return counted(duration_ms, "millisecond")
+
+
 def rough_age(age_ms: float) -> str:
     """Returns an age such as "45s", "90m", "30h" or "7d".
 

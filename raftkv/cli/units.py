@@ -32,6 +32,14 @@ def parse_duration(value: str | float) -> float:
         raise click.BadParameter(str(error)) from None
 
 
+def parse_retention(value: str | float) -> float:
+    """Like ``parse_duration``, but require a unit: reading "7" as seconds would delete a week of data."""
+    text = str(value).strip()
+    if re.fullmatch(r"[0-9.]+", text):
+        raise click.BadParameter(f"{text} needs a unit, such as {text}d for days or {text}s for seconds")
+    return parse_duration(text)
+
+
 def exact_size(size_bytes: int) -> str:
     """Return a size as one would type it, such as 64MiB or 1.5MiB. Nothing is rounded."""
     for unit, unit_bytes in (("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)):

@@ -47,7 +47,9 @@ spec:
           {{- end }}
           env:
             - {name: RAFTKV_ENDPOINTS, value: {{ include "raftkv.url" . | quote }}}
-            - {name: RAFTKV_RETAIN, value: {{ .Values.backup.retain | quote }}}
+            {{- with .Values.backup.retain }}
+            - {name: RAFTKV_RETAIN, value: {{ . | quote }}}
+            {{- end }}
             - {name: RAFTKV_METRICS_LISTEN, value: "0.0.0.0:9180"}
             - {name: TMPDIR, value: /data}
             {{- include "raftkv.clientEnv" . | nindent 12 }}

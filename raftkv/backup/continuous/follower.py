@@ -17,6 +17,7 @@ from raftkv.backup.continuous.copier import Copier, Diverged
 from raftkv.backup.continuous.keeper import ROUND_S, Keeper
 from raftkv.backup.continuous.metrics import Metrics
 from raftkv.backup.continuous.notices import Notices
+from raftkv.backup.continuous.retention import RetentionPolicy
 from raftkv.backup.errors import BackupError, DestinationUnavailable, Full
 from raftkv.backup.group_reader import GroupReader
 from raftkv.base.text import format_duration
@@ -114,11 +115,13 @@ class Follower:
         bucket: Bucket,
         *,
         every_s: float,
-        retain_s: float,
+        retain_s: float | None,
         inform: Callable[[str], None],
         warn: Callable[[str], None],
     ) -> None:
         """Prepare a backup with a snapshot every ``every_s``, which keeps each moment for ``retain_s``.
+
+        Without ``retain_s``, the retention that is stored in the bucket applies.
 
         ``inform`` gets a message when a group has caught up, and ``warn`` after a failure. Both are called
         from several threads.
@@ -127,7 +130,9 @@ class Follower:
         self.metrics = Metrics(self._lags_s, self._is_ready)
         self._inform, self._notices = inform, Notices(warn)
         self._client, self._bucket, self._every_s = client, bucket, every_s
-        self._keeper = Keeper(bucket, self._copiers, self.metrics, retain_s=retain_s, warn=self._warn)
+        self._retain_s = retain_s
+        self._retention = RetentionPolicy(bucket, inform, lambda text: self._notices.warn("", text))
+        self._keeper = Keeper(bucket, self._copiers, self.metrics, retention=self._retention, warn=self._warn)
         self._home_id = ""
 
         # The groups by cluster id. Several threads read this dict, so it is replaced and never changed.
@@ -199,6 +204,7 @@ class Follower:
         with closing(_Remote(self._client, home.cluster_id, home.urls)) as remote:
             self._retry_at_startup(remote.check_permission)
             chains = self._retry_at_startup(self._claim)
+            self._retry_at_startup(lambda: self._retention.start(self._retain_s))
             table = self._retry_at_startup(remote.table)
             self._follow_groups(table, chains)
             self._threads.append(in_background(self._keep))

@@ -15,6 +15,7 @@ from raftkv.backup.continuous.bucket import Bucket, Unusable
 from raftkv.backup.continuous.catalog import Chain, chains_of, is_object
 from raftkv.backup.continuous.copier import Copier
 from raftkv.backup.continuous.metrics import Metrics
+from raftkv.backup.continuous.retention import RetentionPolicy
 
 ROUND_S = 5.0
 """How often to call ``check``, ``tidy`` and ``read_back``."""
@@ -40,7 +41,7 @@ class Keeper:
         copiers: Callable[[], Mapping[str, Copier | None]],
         metrics: Metrics,
         *,
-        retain_s: float,
+        retention: RetentionPolicy,
         warn: Callable[[str], None],
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
@@ -48,7 +49,9 @@ class Keeper:
         self.is_full = False
         """Set this when the bucket has refused a write for lack of space."""
         self._bucket, self._copiers, self._metrics = bucket, copiers, metrics
-        self._retain_ms, self._warn, self._clock = int(retain_s * 1000), warn, clock
+        self._retention = retention
+        self._warn = warn
+        self._clock = clock
         self._sizes: dict[str, int] = {}
         self._listed_s = -inf
         self._is_tidy = True
@@ -104,6 +107,7 @@ class Keeper:
             # A snapshot that is being stored needs objects that look useless until it is complete.
             copier = self._copiers().get(cluster_id)
             self._delete_expired(cluster_id, is_full=is_full and not (copier and copier.is_taking_snapshot))
+        self._retention.save()
         for chain in self._sound_chains(self._sizes).values():
             for problem in upkeep.merge(self._bucket, chain, self._now_ms(chain)):
                 self._note_damage(problem.name)
@@ -124,7 +128,9 @@ class Keeper:
             self._is_readable(name)
 
     def _list(self) -> dict[str, int]:
-        return {name: size for name, size in self._bucket.sizes().items() if is_object(name)}
+        sizes = self._bucket.sizes()
+        self._retention.refresh(sizes)
+        return {name: size for name, size in sizes.items() if is_object(name)}
 
     def _is_readable(self, name: str) -> bool:
         try:
@@ -171,10 +177,13 @@ class Keeper:
 
     def _expired(self, chain: Chain, *, is_full: bool) -> dict[str, None]:
         """Return the names of the expired objects as keys, in the order in which to delete them."""
+        retain_ms = self._retention.duration_ms
+        if retain_ms is None:
+            return {}
         now_ms = int(time.time() * 1000) if is_full else self._now_ms(chain)
         is_followed = chain.cluster_id in self._copiers()
         return dict.fromkeys(
-            upkeep.expired(chain, now_ms - self._retain_ms, now_ms, is_followed=is_followed, is_full=is_full)
+            upkeep.expired(chain, now_ms - retain_ms, now_ms, is_followed=is_followed, is_full=is_full)
         )
 
     def _now_ms(self, chain: Chain) -> int:

@@ -71,6 +71,8 @@ def test_the_chart_has_the_version_of_raftkv() -> None:
     [
         ("members=4", "members"),
         ("replicas=5", "replicas"),
+        ("backup.retain=1.5", "retain"),
+        ("options.archive-retention=7", "archive-retention"),
         ("backup.url=s3://b/prod/,restore.from=s3://b/prod", "needs a new path"),
         ("restore.from=/data/monday.snap,restore.at=2026-12-27T09:00:00Z", "Add --set restore.at="),
     ],

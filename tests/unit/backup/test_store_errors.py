@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.backup.store_errors import explanation
+from raftkv.backup.errors import BackupError, DestinationUnavailable
+from raftkv.backup.store_errors import explained, explanation
 
 WRONG_REGION = "<Message>The region 'us-east-1' is wrong; expecting 'eu-west-1'</Message>"
 
@@ -23,3 +24,18 @@ def test_a_response_becomes_a_sentence(code: str, rest: str, wanted: str) -> Non
     text = f"GET https://s3.example/a - status code: 400:\n<Error><Code>{code}</Code>{rest}</Error>"
     assert wanted in explanation(text)
     assert "<" not in explanation(text)
+
+
+@pytest.mark.parametrize(
+    ("text", "is_transient"),
+    [
+        ("HttpError { kind: Timeout }", True),
+        ("status code: 503 <Code>SlowDown</Code>", True),
+        ("status code: 403 <Code>AccessDenied</Code>", False),
+        ("HttpError { InvalidCertificate(UnknownIssuer) }", False),
+    ],
+)
+def test_only_outages_are_transient(text: str, is_transient: bool) -> None:
+    with pytest.raises(BackupError) as raised, explained("s3://a/b"):
+        raise OSError(text)
+    assert isinstance(raised.value, DestinationUnavailable) == is_transient

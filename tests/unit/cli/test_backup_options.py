@@ -33,3 +33,13 @@ def test_a_directory_that_cannot_be_created(tmp_path: Path) -> None:
 )
 def test_options_that_dont_fit(options: str) -> None:
     assert run("backup", *options.split()).exit_code == 2
+
+
+@pytest.mark.parametrize(
+    ("command", "option"),
+    [("backup x", "retain"), ("serve", "history-retention"), ("serve", "archive-retention")],
+)
+def test_retention_requires_unit(command: str, option: str) -> None:
+    result = run(*command.split(), f"--{option}", 7)
+    assert result.exit_code == 2
+    assert "7 needs a unit" in result.output

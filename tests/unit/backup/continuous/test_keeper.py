@@ -16,8 +16,11 @@ from raftkv.backup.continuous.bucket import Bucket
 from raftkv.backup.continuous.keeper import ROUND_S, Keeper
 from raftkv.backup.continuous.metrics import Metrics
 from raftkv.backup.continuous.notices import Notices
+from raftkv.backup.continuous.retention import RetentionPolicy
 from raftkv.backup.errors import Full
 from tests.support.backup.world import HOME_ID, HOUR_MS, World, copy, written
+
+DAY_S = 86_400
 
 
 class SmallStore(MemoryStore):
@@ -37,14 +40,17 @@ class Kept(World):
         self.store = self.small = SmallStore()
         self.bucket = Bucket("there", self.store)
         self.metrics, self.ahead_ms = Metrics(), 0
+        self.messages: list[str] = []
 
-    def start(self, retain_s: float = 1e6) -> None:
-        self.running = self.copier()
+    def start(self, retain_s: float | None = 1e6, *, copies: bool = True) -> None:
+        retention = RetentionPolicy(self.bucket, self.messages.append, self.warnings.append)
+        retention.start(retain_s)
+        self.running = self.copier(copies=copies)
         self.keeper = Keeper(
             self.bucket,
             lambda: {HOME_ID: self.running},
             self.metrics,
-            retain_s=retain_s,
+            retention=retention,
             warn=self.warnings.append,
             clock=lambda: self.now_ms / 1000,
         )
@@ -245,3 +251,55 @@ def test_a_new_cause_is_shown_at_once() -> None:
     now_s += 60
     notices.warn("g1", "a-5.log: refused")
     assert [each[:3] for each in shown] == ["a-1", "ano", "a-3", "a-4", "a-5"]
+
+
+@pytest.mark.parametrize(("retain_s", "days"), [(None, 7), (9 * DAY_S, 9)])
+def test_restart_uses_stored_retention(world: Kept, retain_s: int | None, days: int) -> None:
+    world.start(retain_s)
+    times = written(world, 14, apart_ms=24 * HOUR_MS, every_s=1)
+    world.start(None)
+    world.keep()
+    assert f"{days} days (stored with the backup)" in world.messages[-1]
+    assert times[0] < world.chain().periods()[0].first_ms < times[-days]
+
+
+@pytest.mark.parametrize("is_full", [False, True])
+def test_existing_backup_without_retention_deletes_nothing(world: Kept, is_full: bool) -> None:
+    times = written(world, 5, apart_ms=1000 * HOUR_MS, every_s=1)
+    for _ in range(2):
+        world.start(None)
+        world.keeper.is_full = is_full
+        world.keep()
+        assert "no stored retention" in world.warnings.pop()
+    assert world.value_at(times[0]) == 0
+
+
+def test_running_process_adopts_replaced_retention(world: Kept) -> None:
+    times = written(world, 5, apart_ms=HOUR_MS, every_s=1)
+    world.start(180)
+    first = world.keeper
+    world.start(DAY_S)
+    assert "1 day (--retain, previously 3 minutes)" in world.messages[-1]
+    first.check()
+    first.tidy()
+    assert world.value_at(times[0]) == 0
+    assert [name for name in world.bucket.sizes() if "retention" in name] == ["retention-2-86400000.raftkv"]
+
+
+def test_shorter_retention_frees_full_bucket_and_is_then_stored(world: Kept) -> None:
+    world.start(DAY_S)
+    written(world, 5, apart_ms=HOUR_MS, every_s=1)
+    world.small.max_objects = len(world.bucket.sizes())
+    world.start(60, copies=False)
+    assert "isn't stored yet" in world.warnings[-1]
+    world.keep()
+    world.start(None)
+    assert "1 minute (stored" in world.messages[-1]
+
+
+def test_retention_is_stored_again_in_emptied_bucket(world: Kept) -> None:
+    world.start(DAY_S)
+    world.bucket.delete(list(world.bucket.sizes()))
+    world.keep()
+    world.start(None)
+    assert "1 day (stored" in world.messages[-1]
