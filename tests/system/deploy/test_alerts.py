@@ -529,8 +529,7 @@ async def test_a_backup_that_loses_objects_runs_out_of_space_lags_and_stops(tmp_
                     minutes.write(".")
                 return (await scrape(backup, {}))["raftkv_backup_lag_seconds"] > 60
 
-            await until(lambda: any((tmp_path / "backup").glob("*.snap")), "the first snapshot")
-            await until(is_recent, "the backup is recent")
+            await until_positive(backup, "raftkv_backup_ready")
             await prometheus.scrape()
             prometheus.hold(minutes=20)
             prometheus.expect_none_so_far()
