@@ -153,6 +153,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
                     self._skipped.add((entry.key, entry.mod_revision))
                     continue
                 try:
+                    if self._skip_restored_runs(job, item, entry):
+                        continue
                     if self._write(job_id, item, job.as_read, _due(began + self._takeover), _RESERVE):
                         jobs.append(job)
                 except raftkv.TooLarge as error:
@@ -181,6 +183,30 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
             return datetime.now(UTC) + _RETRY
         due = min(self._planned, self._added)
         return None if due == _NEVER else _EPOCH + timedelta(microseconds=int(due))
+
+    def _skip_restored_runs(self, job: _StoredJob, item: raftkv.Item | None, entry: raftkv.Item) -> bool:
+        """Skip the runs that were due between a backup and its restore. Return whether any were skipped."""
+        # ``replace_existing`` rewrites the job at startup, but its index entry keeps its ``create_revision``.
+        restore = self._client.restore_since(entry.key, entry.create_revision)
+        if restore is None or (restore.time is not None and job.next_run_time > restore.time):
+            return False
+        if restore.time is None or not job.coalesce:
+            logger.warning("raftkv was restored or recovered, so the job %r may repeat runs", job.id)
+            return False
+        next_run_time = job.next_run_time
+        while next_run_time is not None and next_run_time <= restore.time:
+            next_run_time = job.trigger.get_next_fire_time(next_run_time, restore.time)
+        logger.warning(
+            "Skipping the runs of the job %r from %s to %s, which may have happened before raftkv was "
+            "restored or recovered. Repeat lost work by hand",
+            job.id,
+            job.next_run_time,
+            restore.time,
+        )
+
+        # A job without further runs is paused instead of removed, so that it can still be run by hand.
+        self._write(job.id, item, job.as_read | {"next_run_time": next_run_time}, _due(next_run_time))
+        return True
 
     def _can_submit(self, job: Job) -> bool:
         """Says whether an executor would take the job. If none did, the scheduler would drop the run."""

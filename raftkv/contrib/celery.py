@@ -27,6 +27,9 @@ logger = logging.getLogger(__name__)
 _RETRY_S = 1.0
 # Celery names an entry after its arguments, which may be too long for a key.
 _MAX_NAME_BYTES = 200
+_SKIPPED_AFTER_RESTORE = (
+    "Skipping %s, which may have been sent before raftkv was restored or recovered. Repeat lost work by hand"
+)
 
 
 class RaftkvScheduler(Scheduler):  # type: ignore[misc]
@@ -102,6 +105,8 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         entry.total_run_count = last.json()["count"]
         is_due, wait_s = self._is_due_at(entry, datetime.fromisoformat(last.json()["at"]), now)
         if is_due:
+            if self._skip_restored_runs(entry, last):
+                return 0.0
             count = entry.total_run_count + 1
             note_key = f"{self._prefix}unsent/{_name(entry)}/{count}"
             task_id = entry.options.get("task_id") or str(uuid4())
@@ -110,6 +115,27 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             if txn.commit().succeeded and not self._send(entry, note_key, task_id):
                 self._drop(unsent)
         return float(self.max_interval if wait_s is None else wait_s)
+
+    def _skip_restored_runs(self, entry: ScheduleEntry, last: raftkv.Item) -> bool:
+        """Skip the runs that were due between a backup and its restore. Return whether there were any."""
+        restore = self._client.restore_since(last.key, last.mod_revision)
+        if restore is None:
+            return False
+        last_run_at = datetime.fromisoformat(last.json()["at"])
+        if restore.time is None or restore.time < last_run_at:
+            logger.warning("raftkv was restored at an unknown time, so %s may repeat a run", entry.name)
+            return False
+        was_due, _ = self._is_due_at(entry, last_run_at, restore.time)
+        if not was_due:
+            return False
+        skipped_until = restore.time
+        if isinstance(entry.schedule, interval) and entry.schedule.run_every and not entry.schedule.relative:
+            # Keep the interval's phase, so that later runs aren't postponed.
+            skipped_until -= (restore.time - last_run_at) % entry.schedule.run_every
+        logger.warning(_SKIPPED_AFTER_RESTORE, f"the runs of {entry.name} until {skipped_until}")
+        txn = self._client.txn().when(raftkv.ModRevision(last.key) == last.mod_revision)
+        txn.then(raftkv.Put(last.key, _last_run(skipped_until, entry.total_run_count + 1))).commit()
+        return True
 
     def _is_due_at(self, entry: ScheduleEntry, last: datetime, now: datetime) -> tuple[bool, float | None]:
         """Asks the entry's schedule, which sees ``now`` instead of this host's time."""
@@ -145,6 +171,10 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         *older, note = sorted(overdue, key=lambda note: int(note.key.rpartition("/")[2]))
         self._drop(older)
         task_id = note.json()["task_id"]
+        if self._client.restore_since(note.key, note.mod_revision):
+            logger.warning(_SKIPPED_AFTER_RESTORE, f"the task {task_id} of {entry.name}")
+            self._drop([note])
+            return
         txn = self._client.txn().when(raftkv.ModRevision(note.key) == note.mod_revision)
         if txn.then(raftkv.Put(note.key, _note(now, task_id))).commit().succeeded:
             logger.warning("Taking over the task %s of %s, which may have been sent", task_id, entry.name)

@@ -17,12 +17,12 @@ from itertools import islice
 
 import msgpack
 
+from raftkv.base.revision_time import revision_from_time
 from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.kv.machine.snapshot import PIECE_VALUES, PLAIN_VERSION, VERSION, read_head, unpack
 from raftkv.kv.store.lease import MAX_CHOSEN_ID
 from raftkv.kv.store.row import MAX_REVISION
 
-_EPOCH_S = 1_767_225_600  # 2026-01-01 UTC
 _BUMP_WITHOUT_CLOCK = 1_000_000_000
 
 
@@ -33,7 +33,7 @@ def unused_revision(known: int, now_s: float) -> int:
     is the number of microseconds since 2026: no cluster writes that fast. Floats represent it exactly until
     2311.
     """
-    by_clock = int((now_s - _EPOCH_S) * 1_000_000)
+    by_clock = revision_from_time(now_s)
     return by_clock if by_clock > known else known + _BUMP_WITHOUT_CLOCK
 
 

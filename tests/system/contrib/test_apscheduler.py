@@ -21,6 +21,7 @@ from apscheduler.schedulers.base import BaseScheduler
 import raftkv.contrib.apscheduler
 from raftkv import Client, Permission, TooLarge, Unreachable
 from raftkv.contrib.apscheduler import RaftkvJobStore
+from tests.support.contrib.restores import fake_restore
 from tests.support.contrib.secured import ROOT_TOKEN, client_with
 from tests.support.waiting import DEADLINE_S, block_until, until
 
@@ -107,6 +108,46 @@ def add_daily(scheduler: BaseScheduler, function: Any = work, **more: Any) -> No
 
 def fail(*_: object, **__: object) -> None:
     raise Unreachable("no node responds")
+
+
+def test_runs_before_restore_are_skipped(
+    pair: tuple[Stepped, Stepped],
+    client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+) -> None:
+    one, other = pair
+    add_daily(one)
+    one.add_job(work, id="before", args=["before"], run_date=START)
+    one.add_job(work, id="after", args=["after"], run_date=START + DAY + 2 * HOUR)
+    fake_restore(monkeypatch, client, "apscheduler/{default}/", START + DAY + HOUR)
+    Clock.time = START + DAY + 3 * HOUR
+    add_daily(other, replace_existing=True)
+    other.step(Clock.time)
+    one.step(Clock.time)
+    assert runs == ["after"]
+    assert "by hand" in caplog.text
+    assert one.get_job("before").next_run_time is None
+    one.step(START + 2 * DAY)
+    assert runs == ["after", "run"]
+
+
+@pytest.mark.parametrize(("coalesce", "restored_at"), [(False, START + HOUR), (True, None)])
+def test_catching_up_after_restore_warns(
+    *,
+    pair: tuple[Stepped, Stepped],
+    client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    coalesce: bool,
+    restored_at: datetime | None,
+) -> None:
+    scheduler, _ = pair
+    add_daily(scheduler, coalesce=coalesce)
+    fake_restore(monkeypatch, client, "apscheduler/{default}/", restored_at)
+    scheduler.step(START + 2 * HOUR)
+    assert runs == ["run"]
+    assert "may repeat" in caplog.text
 
 
 def test_the_calls_of_users(pair: tuple[Stepped, Stepped], client: Client) -> None:

@@ -13,6 +13,7 @@ from celery.beat import Scheduler, Service
 from celery.schedules import crontab
 
 from raftkv import Client, Permission, Unreachable
+from tests.support.contrib.restores import fake_restore
 from tests.support.contrib.secured import client_with
 
 PREFIX = "celery-beat/{shop}/"
@@ -100,6 +101,42 @@ def test_only_one_of_two_simultaneous_beats_sends(
     monkeypatch.setitem(vars(beats.client), "txn", overtaken)
     beats.tick(DAY + HOUR, one)
     assert len(beats.sent) == 1
+
+
+@pytest.mark.parametrize("schedule", [DAY, crontab(minute=0, hour=0)])
+@pytest.mark.parametrize("has_unsent_run", [False, True])
+def test_runs_before_restore_are_skipped(
+    beats: Beats,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    schedule: object,
+    has_unsent_run: bool,
+) -> None:
+    beat = beats.start(schedule)
+    if has_unsent_run:
+        beats.is_broker_down = True
+        beats.tick(DAY, beat)
+        beats.is_broker_down = False
+    fake_restore(monkeypatch, beats.client, PREFIX, START + 2 * DAY + HOUR)
+    beats.tick(2 * DAY + 2 * HOUR, beat, beat)
+    assert not beats.sent
+    assert "by hand" in caplog.text
+    beats.tick(3 * DAY, beat, beat)
+    assert len(beats.sent) == 1
+
+
+@pytest.mark.parametrize("restored_at", [START + HOUR, None])
+def test_run_is_sent_if_restore_time_is_earlier_or_unknown(
+    beats: Beats,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    restored_at: datetime | None,
+) -> None:
+    beat = beats.start()
+    fake_restore(monkeypatch, beats.client, PREFIX, restored_at)
+    beats.tick(DAY + HOUR, beat)
+    assert len(beats.sent) == 1
+    assert ("may repeat" in caplog.text) == (restored_at is None)
 
 
 def test_a_failed_send_is_taken_over(beats: Beats) -> None:

@@ -1,0 +1,20 @@
+"""A restored cluster's first revision is a timestamp. Nodes encode it, and clients decode it."""
+
+from __future__ import annotations
+
+_EPOCH_S = 1_767_225_600  # 2026-01-01 UTC
+
+# This timestamp predates the first release, so smaller revisions come from ``--bump-revision``.
+_MIN_TIMESTAMP_REVISION = 10**13
+
+
+def revision_from_time(unix_s: float) -> int:
+    """Return the number of microseconds since 2026."""
+    return int((unix_s - _EPOCH_S) * 1_000_000)
+
+
+def time_from_revision(revision: int) -> float | None:
+    """Return the Unix time that ``revision`` encodes, or None if it is too small to be a timestamp."""
+    if revision < _MIN_TIMESTAMP_REVISION:
+        return None
+    return _EPOCH_S + revision / 1_000_000

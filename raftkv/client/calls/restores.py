@@ -1,0 +1,31 @@
+"""Describes the restore that created a cluster."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import UTC, datetime
+
+from raftkv.base.revision_time import time_from_revision
+
+_MAX_CLOCK_SKEW_S = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class RestoreInfo:
+    """A restore or recovery, which may have lost writes.
+
+    Attributes:
+        revision: The first revision of the restored cluster.
+        time: When that cluster first started, in UTC. None if unknown, as after ``--bump-revision``.
+    """
+
+    revision: int
+    time: datetime | None
+
+
+def describe_restore(revision: int, now_s: float) -> RestoreInfo:
+    """Describe the restore whose first revision is ``revision``. ``now_s`` is the cluster's Unix time."""
+    restored_s = time_from_revision(revision)
+    if restored_s is None or restored_s > now_s + _MAX_CLOCK_SKEW_S:
+        return RestoreInfo(revision, None)
+    return RestoreInfo(revision, datetime.fromtimestamp(min(restored_s, now_s), UTC))

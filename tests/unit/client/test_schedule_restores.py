@@ -1,0 +1,115 @@
+"""Schedules whose state comes from a backup. A run is due every ten seconds, counted from ``EPOCH_S``."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any
+
+import pytest
+
+from raftkv import AsyncClient, Run
+from raftkv.kv.machine.restore import unused_revision
+from tests.support.api.node import EPOCH_MS, RestNode
+
+# The virtual clock starts at this time.
+LOOP_START_S = 1000
+EPOCH_S = EPOCH_MS / 1000 + LOOP_START_S
+PREFIX = "schedules/{invoices}/"
+
+
+async def sleep_until(time_s: float) -> None:
+    await asyncio.sleep(LOOP_START_S + time_s - asyncio.get_running_loop().time())
+
+
+async def run_between(
+    client: AsyncClient, start_s: float, end_s: float, *, run_s: float = 0, **options: Any
+) -> list[float]:
+    """Run a scheduler, and return the due times of its runs."""
+    due_times = []
+
+    async def send(run: Run) -> None:
+        due_times.append(run.due.timestamp() - EPOCH_S)
+        await asyncio.sleep(run_s)
+
+    await sleep_until(start_s)
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout_at(LOOP_START_S + end_s):
+            await client.schedule("invoices", "*/10 * * * * *", send, **options)
+    return due_times
+
+
+def mark_restored(node: RestNode, *, at_s: float = 0, revision: int = 0) -> None:
+    store = node.service.machine.store
+    store.revision = revision or unused_revision(store.revision, EPOCH_S + at_s)
+    store.restored_revision = store.revision
+
+
+async def statuses(client: AsyncClient) -> list[tuple[float, str]]:
+    runs = await client.schedule_runs("invoices")
+    return [(run.due.timestamp() - EPOCH_S, run.status) for run in reversed(runs)]
+
+
+@pytest.mark.parametrize("options", [{}, {"retry": True}, {"missed": "skip"}])
+async def test_latest_run_before_restore_is_interrupted_and_not_repeated(
+    node: RestNode, client: AsyncClient, options: dict[str, Any], caplog: pytest.LogCaptureFixture
+) -> None:
+    await run_between(client, 1, 2)
+    mark_restored(node, at_s=21)
+    assert await run_between(client, 22, 25, **options) == []
+    assert (await client.schedules())["invoices"].last_run.status == "interrupted"
+    assert await run_between(client, 26, 32, **options) == [30]
+    assert await statuses(client) == [(20, "interrupted"), (30, "succeeded")]
+    assert caplog.text.count("by hand") == 1
+
+
+async def test_missed_all_catches_up_with_warning(
+    node: RestNode, client: AsyncClient, caplog: pytest.LogCaptureFixture
+) -> None:
+    await run_between(client, 1, 2)
+    mark_restored(node, at_s=21)
+    assert await run_between(client, 22, 25, missed="all") == [10, 20]
+    assert "may repeat" in caplog.text
+
+
+@pytest.mark.parametrize(("restored_s", "skipped"), [(5, []), (15, [(10, "interrupted")])])
+async def test_late_scheduler_makes_up_for_run_after_restore(
+    node: RestNode, client: AsyncClient, restored_s: int, skipped: list[tuple[int, str]]
+) -> None:
+    await run_between(client, 1, 2)
+    mark_restored(node, at_s=restored_s)
+    assert await run_between(client, 22, 25) == [20]
+    assert await statuses(client) == [*skipped, (20, "succeeded")]
+
+
+async def test_unfinished_run_in_backup_is_not_retried(node: RestNode, client: AsyncClient) -> None:
+    assert await run_between(client, 1, 11, run_s=5, retry=True) == [10]
+    mark_restored(node, at_s=12)
+    assert await run_between(client, 13, 15, retry=True) == []
+    assert await run_between(client, 16, 19, retry=True) == []
+    assert await statuses(client) == [(10, "interrupted")]
+
+
+@pytest.mark.parametrize("revision", [10**6, 2 * 10**13, 10**15])
+@pytest.mark.parametrize("resumed_s", [3, 13])
+async def test_bumped_revision_skips_runs_until_scheduler_resumes(
+    node: RestNode, client: AsyncClient, revision: int, resumed_s: int
+) -> None:
+    await run_between(client, 1, 2)
+    mark_restored(node, revision=revision)
+    assert await run_between(client, resumed_s, resumed_s + 2) == []
+    assert await run_between(client, 22, 25) == [20]
+
+
+async def test_own_run_on_old_cluster_after_restore_is_not_repeated(
+    node: RestNode, client: AsyncClient
+) -> None:
+    scheduler = asyncio.create_task(run_between(client, 1, 19, ttl=3))
+    await sleep_until(2)
+    backup = await client.get(f"{PREFIX}state")
+    await sleep_until(11)
+    await client.delete_prefix(f"{PREFIX}runs/")
+    await client.put(backup.key, backup.value)
+    mark_restored(node, at_s=5)
+    await client.revoke(node.service.machine.leases.next_id - 1)
+    assert await scheduler == [10]
+    assert await statuses(client) == [(10, "interrupted")]
