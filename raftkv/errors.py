@@ -195,7 +195,8 @@ class UnsupportedMediaType(RaftkvError):
 class WrongCluster(RaftkvError):
     """The node belongs to another cluster than the one that the client has used so far.
 
-    ``extra`` has the node's ``cluster_id``, and its ``previous_cluster_ids``.
+    ``extra`` has the node's ``cluster_id``, and its ``previous_cluster_ids``: the clusters that it was
+    restored from or has replaced.
     """
 
     status, code, title = 421, "wrong_cluster", "This node belongs to another cluster"

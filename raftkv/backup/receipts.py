@@ -38,9 +38,10 @@ def check_no_receipt(source: str, name: str) -> None:
         if not location_of(place).is_file():
             return
     raise BackupError(
-        f"These options have restored it before, as {place} shows. Restoring it again would lose all writes "
-        "since then. If other members still have their data, start them. Otherwise, restore the newest "
-        "backup. To repeat the earlier restore anyway, change --restore-name"
+        f"These options have restored it before, as {place} shows. That receipt also applies to a newer "
+        "backup with the same name. If other members still have their data, start them, because a restore "
+        "loses all writes since the backup. Otherwise, check that this is the backup you want, and set "
+        "--restore-name (RAFTKV_RESTORE_NAME) to a new value on all members"
     )
 
 

@@ -1,11 +1,11 @@
-"""The cluster that a client uses: the first one that answered, or one that was restored or recovered from it.
+"""The cluster that a client uses: the first one that answered, or its successor after a restore or recovery.
 
 Its id is sent with each request, so that nodes of other clusters reject it (``api/http/origin_check.py``).
 """
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 HEADER = "Raftkv-Cluster"
@@ -46,6 +46,8 @@ class KnownCluster:
     def __init__(self) -> None:
         # The id is "" until a node has answered.
         self.id = ""
+        # Called after a switch to a successor, in the task or thread that made it. Used as an ordered set.
+        self.switch_listeners: dict[Callable[[], object], None] = {}
 
     def hear(self, cluster_id: str) -> bool:
         """Notes the ``cluster_id`` of an answer, which may be "". Returns False if it is another cluster."""
@@ -55,10 +57,12 @@ class KnownCluster:
     def follow(self, asked_for: str, refusal: Mapping[str, Any]) -> bool:
         """Handles a node's rejection, ``refusal``, of a request for the cluster ``asked_for``.
 
-        Returns whether to retry, which is so if the node's cluster was created from the known cluster, and
-        replaces it.
+        Returns whether to retry, which is so if the node's cluster was created from the known cluster's
+        data, or has replaced it on the same nodes.
         """
         cluster_id, previous = refusal.get("cluster_id"), refusal.get("previous_cluster_ids")
         if isinstance(cluster_id, str) and isinstance(previous, list) and self.id in previous:
             self.id = cluster_id
+            for listener in self.switch_listeners.copy():
+                listener()
         return cluster_id == self.id != asked_for

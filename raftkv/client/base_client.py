@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from functools import partial
 from typing import Any, Self
 
+from raftkv.base.cluster_id import KnownCluster
 from raftkv.client.http.availability import ConnectionState
 from raftkv.client.http.caller import Caller
 from raftkv.client.recipes.life_cycle import LifeCycle
@@ -32,6 +33,10 @@ class BaseClient:
         This returns at once, so any thread or signal handler may call it.
         """
         self._life.stop()
+
+    @property
+    def _known_cluster(self) -> KnownCluster:
+        return self._caller.cluster
 
     def _setbacks_of(self, what: str) -> Setbacks:
         return self._caller.setbacks_of(what)

@@ -140,6 +140,11 @@ class OpenNode(Protocol):
         ...
 
     @property
+    def replaced_cluster_ids(self) -> Sequence[str]:
+        """The other clusters that ran on these nodes before a restore. Their data may be unrelated."""
+        ...
+
+    @property
     def leader(self) -> NodeId | None:
         """The leader, as far as this node knows."""
         ...

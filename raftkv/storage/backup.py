@@ -47,7 +47,7 @@ class BackupSummary:
 
     # The node that the backup was taken from, and its cluster.
     source: FileOwner
-    # ``cluster_ids`` has the id of the source's cluster, and the ids of the clusters that its data came from.
+    # ``cluster_ids`` has the id of the source's cluster, and its predecessors (``consensus/lineage.py``).
     cluster_ids: tuple[str, ...]
     # The last entry that the backup covers.
     meta: SnapshotMeta

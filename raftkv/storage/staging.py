@@ -74,6 +74,19 @@ def replaced_cluster_ids(files: Files, directory: Path) -> list[str]:
     return found
 
 
+def recent_cluster_ids(files: Files, directory: Path, limit: int) -> tuple[str, ...]:
+    """Return the id of the cluster in ``directory``, then the id of the cluster that it replaced, and so on.
+    The result ends after ``limit`` ids, or at the first folder that is missing or unreadable.
+    """
+    cluster_ids: list[str] = []
+    folder = directory
+    with suppress(StartError):
+        while len(cluster_ids) < limit and (identity := read_identity(files, folder)) and identity.cluster_id:
+            cluster_ids.append(identity.cluster_id)
+            folder = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"
+    return tuple(cluster_ids)
+
+
 def _move(files: Files, source: Path, target: Path) -> None:
     """Move a node's files. Other files, such as certificates or a backup, stay where they are."""
     if names := list(filter(_NODE_FILE.match, files.names(source))):

@@ -87,7 +87,7 @@ class OriginCheck:
         service = self._service
         known = headers.get(HEADER, service.cluster_id)
         if known != service.cluster_id and not self._sharding.has_group(known):
-            previous = list(service.previous_cluster_ids)
+            previous = [*service.previous_cluster_ids, *service.replaced_cluster_ids]
             if known not in previous:
                 self._require_table()
             raise WrongCluster(

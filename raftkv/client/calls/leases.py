@@ -10,6 +10,7 @@ from functools import partial
 from types import TracebackType
 from typing import Protocol, TypeVar
 
+from raftkv.base.cluster_id import KnownCluster
 from raftkv.base.durations import Duration, limit, seconds
 from raftkv.client.encoding import Key
 from raftkv.client.errors import Unreachable
@@ -26,13 +27,14 @@ T = TypeVar("T")
 # A lease is renewed this many times per TTL.
 _RENEWALS = 3
 _MIN_PAUSE_S = 0.05
+_CLUSTER_SWITCHED = "the cluster was restored from a backup or recovered"
 
 
 class LeaseCalls(Protocol):
     """The methods of the client that a kept lease needs."""
 
     @property
-    def cluster_id(self) -> str: ...
+    def _known_cluster(self) -> KnownCluster: ...
 
     async def grant(
         self, ttl: Duration, *, key: Key | None = None, timeout: Duration | None = None
@@ -54,7 +56,8 @@ class AsyncKeptLease(Background):
 
     It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
     was *sent*. That is never later than the cluster ends it, however slow the network is. A suspend of
-    the machine counts toward the TTL. The lease is also lost when the cluster is restored or recovered.
+    the machine counts toward the TTL. The lease is also lost as soon as the client switches to a restored or
+    recovered cluster.
 
     A call into C code that doesn't release the interpreter lock stops the renewals, so the TTL must be longer
     than any such call.
@@ -78,6 +81,8 @@ class AsyncKeptLease(Background):
         self._why_give_up = why_give_up
         self.ttl_s = seconds(ttl)
         self._lease: int | None = None
+        # The id of the cluster that granted the lease.
+        self._cluster_id = ""
         # This is when the grant or the last confirmed renewal was sent.
         self._renewed: Instant | None = None
         self._has_ended = False
@@ -104,7 +109,7 @@ class AsyncKeptLease(Background):
     @property
     def valid_until(self) -> float:
         """The ``time.monotonic()`` until which the lease certainly lives, or ``-inf`` if it is lost."""
-        if self._lease is None or self._has_ended:
+        if self._lease is None or self._has_ended or self._has_switched_cluster:
             return float("-inf")
         return float("inf") if self._survives_outages else self.renewed_until
 
@@ -116,7 +121,13 @@ class AsyncKeptLease(Background):
     @property
     def why_lost(self) -> str:
         """If the lease is lost, a text that says when and why."""
+        if not self._why_lost and self._has_switched_cluster:
+            return _CLUSTER_SWITCHED
         return self._why_lost or f"the lease was not renewed within its TTL of {self.ttl_s:g} s"
+
+    @property
+    def _has_switched_cluster(self) -> bool:
+        return bool(self._cluster_id) and self._calls._known_cluster.id not in ("", self._cluster_id)
 
     def check(self) -> None:
         """Make sure that the lease is still alive. This sends no request.
@@ -164,9 +175,21 @@ class AsyncKeptLease(Background):
         Raises:
             RaftkvError: The lease wasn't granted, for one of the reasons that the client's ``grant`` lists.
         """
+        if self._has_ended:
+            # After a cluster switch, the previous lease's renewal may still be scheduled.
+            await super().stop()
         self._has_ended = False
         self._tracked_tokens = frozenset()
-        self._lease, sent = await self._grant(timeout)
+
+        # If the client switches clusters during the request, either one may have granted the lease.
+        cluster = self._calls._known_cluster
+        while True:
+            cluster_id = cluster.id
+            lease, sent = await self._grant(timeout)
+            if cluster_id in ("", cluster.id):
+                break
+        self._lease = lease
+        self._cluster_id = cluster_id or cluster.id
 
         # A slow grant leaves little of the TTL, so renew at once. This happens if one node hung, and another
         # granted the lease later.
@@ -223,6 +246,8 @@ class AsyncKeptLease(Background):
         self._changed.notify()
 
     def _lose(self, reason: str) -> None:
+        if self._has_ended:
+            return
         self._why_lost = f"{reason} (noticed at {datetime.fromtimestamp(time.time(), UTC):%F %T} UTC)"
         purpose = "" if self._key is None else f" for {self._key!r}"
         logger.warning("Lease %d%s is lost, and so is all that it holds: %s", self.id, purpose, reason)
@@ -230,10 +255,24 @@ class AsyncKeptLease(Background):
 
     def _keep(self, lease: int) -> None:
         setbacks = self._calls._setbacks_of(f"the renewal of lease {lease}")
-        renew = partial(self._renew, lease, self._calls.cluster_id, setbacks)
+        renew = partial(self._renew, lease, setbacks)
         self._refusal = None
-        self._task = self._runtime.repeat(renew, self._next_pause())
-        self._task.add_done_callback(lambda _: setbacks.clear())
+        task = self._runtime.repeat(renew, self._next_pause())
+        self._task = task
+        listeners = self._calls._known_cluster.switch_listeners
+
+        def check_cluster() -> None:
+            # Waiters in another event loop or in the parent process can't be woken from here.
+            if self._has_switched_cluster and self._runtime.owns(task):
+                self._lose(_CLUSTER_SWITCHED)
+
+        def clean_up(_: object) -> None:
+            listeners.pop(check_cluster, None)
+            setbacks.clear()
+
+        listeners[check_cluster] = None
+        task.add_done_callback(clean_up)
+        check_cluster()
 
     def _next_pause(self, delay_s: float | None = None) -> Pause:
         """Returns the pause before the next renewal. Without ``delay_s``, that is the regular one."""
@@ -248,9 +287,10 @@ class AsyncKeptLease(Background):
         lane = self._calls._group_of(self.id), int(self.ttl_s).bit_length()
         return Pause(max(0.0, min(delay_s, left_s)), left_s, lane)
 
-    async def _renew(self, lease: int, cluster: str, setbacks: Setbacks) -> Pause | None:
+    async def _renew(self, lease: int, setbacks: Setbacks) -> Pause | None:
         """Tries one renewal. Returns the pause before the next one, or None if the lease is lost."""
-        if not (reason := self._why_give_up()):
+        reason = _CLUSTER_SWITCHED if self._has_switched_cluster else self._why_give_up()
+        if not reason:
             sent = Instant()
 
             # Read these first: the response may lack an entry that is created while the renewal is in flight.
@@ -269,8 +309,8 @@ class AsyncKeptLease(Background):
                 # The client was closed.
                 reason = f"the lease can't be renewed: {error}"
             else:
-                if self._calls.cluster_id != cluster:
-                    reason = "the cluster was restored from a backup or recovered"
+                if self._has_switched_cluster:
+                    reason = _CLUSTER_SWITCHED
                 elif renewal.fencing_tokens is not None and tracked_tokens.difference(renewal.fencing_tokens):
                     reason = "its entry was removed by a forced release or resignation"
                 else:

@@ -38,7 +38,7 @@ class KeptLease(_Renewed[AsyncKeptLease]):
 
     It counts as lost when the cluster says so, or when the TTL has passed since the last confirmed renewal
     was *sent*. That is never later than the cluster ends it, however slow the network is. It is also lost
-    when the cluster is restored or recovered.
+    as soon as the client switches to a restored or recovered cluster.
 
     A call into C code that doesn't release the interpreter lock stops the renewals, so the TTL must be longer
     than any such call.

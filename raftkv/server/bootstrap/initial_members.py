@@ -89,9 +89,12 @@ class Bootstrap:
         begin: Callable[[NewCluster], Awaitable[NodeIdentity]],
         new_id: Callable[[], str],
         moment: RestoredMoment | None = None,
+        replaces: tuple[str, ...] = (),
     ) -> None:
         """``begin`` makes this node's log begin, durably, and returns its identity in the new cluster.
         ``new_id`` returns a random id. ``moment`` is set if the node has restored a backup by itself.
+        ``replaces`` has the clusters that this node belonged to before that restore, newest first. Only the
+        creator's list is used, because nodes of 0.3.0 reject new fields in bootstrap messages.
         """
         self._own = own_initial_member(config, identity, moment)
         self._moment, self._restores_latest = moment, config.restores_latest
@@ -100,6 +103,7 @@ class Bootstrap:
 
         # The ids of the clusters that the restored data comes from.
         self._former_ids = data.cluster_ids if data else ()
+        self._replaces = replaces
 
         self._min_revision = data.min_revision if data else 0
         self._ask = ask
@@ -241,12 +245,19 @@ class Bootstrap:
             min_revision = max(min_revision, unused_revision(0, time.time()))
         initial_members = [self._own, *self._present]
         cluster_id = self._own.restore + self._new_id()[len(self._own.restore) :]
-        beginning = make_beginning(initial_members, cluster_id, self._former_ids, min_revision)
+        beginning = make_beginning(
+            initial_members, cluster_id, self._former_ids, min_revision, self._replaces
+        )
         identity = await self._begin(beginning)
         # The cluster exists now. An initial member that doesn't receive this will ask any member.
         logger.info(
             "Cluster created", cluster_id=beginning.cluster_id, members=list(self._own.initial_members)
         )
+        if self._moment is not None and not self._replaces:
+            logger.warning(
+                "This node had no data, so it doesn't know which cluster the restore replaces. Restart "
+                "clients that have used a later cluster than the backup's, such as that of a previous restore"
+            )
         told = encode_answer(beginning)
         await asyncio.gather(*(self._ask_one(node, told) for node in self._addresses))
         return identity

@@ -109,9 +109,10 @@ async def found(
     *,
     directory: Path,
     moment: RestoredMoment | None = None,
+    replaces: tuple[str, ...] = (),
 ) -> NodeIdentity:
     """Create the cluster of ``config.cluster`` with the other initial members, in ``directory``. For
-    ``moment`` and the errors, see ``Bootstrap``.
+    ``moment``, ``replaces`` and the errors, see ``Bootstrap``.
     """
 
     async def begin(beginning: NewCluster) -> NodeIdentity:
@@ -127,6 +128,7 @@ async def found(
         begin=begin,
         new_id=lambda: random_id(files),
         moment=moment,
+        replaces=replaces,
     )
     if len(config.cluster) == 1:
         return await bootstrap.run()

@@ -24,6 +24,7 @@ import msgspec
 
 from raftkv.base.logs import get_logger
 from raftkv.config import Config
+from raftkv.consensus.lineage import MAX_REPLACED_IDS
 from raftkv.errors import StartError
 from raftkv.server.bootstrap import joining
 from raftkv.server.bootstrap.discovery import Discovery
@@ -41,7 +42,13 @@ from raftkv.storage.bootstrap import open_identity
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, random_id, read_identity
 from raftkv.storage.segment import EXIT_UNUSABLE, disk_errors
-from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install, replaced_cluster_ids
+from raftkv.storage.staging import (
+    STAGING_NAME,
+    discard_staged,
+    maybe_install,
+    recent_cluster_ids,
+    replaced_cluster_ids,
+)
 
 logger = get_logger(__name__)
 
@@ -177,6 +184,7 @@ class _Restore:
     async def run(self) -> NodeIdentity:
         """Return the identity of the staged directory, once it belongs to the restored cluster."""
         config, files = self._config, self._files
+        replaces = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
         try:
             moment = self._staged_moment() or await self._stage(await self._first_moment())
             while True:
@@ -190,6 +198,7 @@ class _Restore:
                         self._on_waiting,
                         directory=self._staging,
                         moment=moment,
+                        replaces=replaces,
                     )
                 except OtherMoment as other:
                     moment = await self._stage(other.moment)
@@ -240,7 +249,8 @@ class _Restore:
         if any(each.startswith(config.restore_mark) for each in replaced):
             raise _refusal(
                 "These options have restored it before, and a later restore has replaced that data. Remove "
-                "them to keep the current data. To repeat the earlier restore anyway, change --restore-name"
+                "them to keep the current data. To restore anyway, set --restore-name (RAFTKV_RESTORE_NAME) "
+                "to a new value on all members"
             )
         logger.info("Restoring the backup", backup=config.restore_from, moment=wanted or "latest")
         discard_staged(config.data_dir)

@@ -26,9 +26,9 @@ from typing import Any
 import msgspec
 
 from raftkv.config import Config
+from raftkv.consensus.lineage import new_lineage
 from raftkv.consensus.log import Log
 from raftkv.consensus.membership import (
-    MAX_CLUSTER_IDS,
     check_address,
     check_name,
     decode_membership,
@@ -165,9 +165,10 @@ def make_beginning(
     cluster_id: str,
     former_ids: Sequence[str],
     min_revision: int = 0,
+    replaces: Sequence[str] = (),
 ) -> NewCluster:
-    """Return the new cluster of all ``initial_members``, with its first entries. ``former_ids`` are the ids
-    of the clusters that their starting data comes from.
+    """Return the new cluster of all ``initial_members``, with its first entries. ``former_ids`` is the
+    lineage of their starting data. ``replaces`` has the clusters that ran on these nodes, newest first.
     """
     addresses = {str(each.node): each.address for each in initial_members}
     plain = Membership.of(*addresses, addresses=addresses)
@@ -175,7 +176,7 @@ def make_beginning(
         plain.voters,
         addresses=plain.addresses,
         runs=tuple(sorted((each.node, Run(each.directory, 0, "")) for each in initial_members)),
-        cluster_ids=(cluster_id, *former_ids)[:MAX_CLUSTER_IDS],
+        cluster_ids=new_lineage(cluster_id, former_ids, replaces),
     )
     entries = [(EntryKind.CONFIG, encode_membership(membership))]
     level = min(each.level for each in initial_members)

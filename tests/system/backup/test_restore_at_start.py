@@ -56,7 +56,7 @@ async def test_options_that_are_left_in_place_do_not_restore_after_all_disks_are
             await until(lambda: node.leader)
     assert re.search(r"32 bits.*--restore-bump-revision", str(lines))
     shutil.rmtree(config.data_dir)
-    with pytest.raises(StartError, match=r"restored it before.*--restore-name"):
+    with pytest.raises(StartError, match=r"restored it before.*newer backup.*RAFTKV_RESTORE_NAME"):
         async with Node(config) as node:
             await node.wait()
     async with Node(replace(config, restore_name="again")) as node:

@@ -127,6 +127,16 @@ def test_a_second_cluster_starts_from_a_backup(tmp_path: Path) -> None:
         assert "hello" in checkout.paste(ACTIVATE, *steps)
 
 
+@pytest.mark.deep
+def test_restore_drill_can_be_repeated_with_same_file_name(tmp_path: Path) -> None:
+    (drill,) = blocks(section(read("docs/operations/backups.md"), "Try a restore"), "sh")
+    with checkout_in(tmp_path) as checkout:
+        checkout.paste(QUICK_START)
+        for key in ("first-week", "second-week"):
+            back_up = f"raftkv put {key} x >/dev/null\nraftkv backup --force monday.snap\n"
+            assert key in checkout.paste(ACTIVATE, back_up, drill, "kill $!; wait; rm -rf data/restored\n")
+
+
 def test_the_django_task_uses_the_synced_settings(tmp_path: Path) -> None:
     """``e2e versions`` runs this with a Python that has Django 6."""
     pytest.importorskip("django.tasks")

@@ -51,6 +51,7 @@ def test_it_says_what_it_made(file: Path, tmp_path: Path) -> None:
         "starts with 3,000 keys, and continues after revision 3007 (the backup ends at revision 3000)"
         in result.output
     )
+    assert "Restart clients that have used a later cluster" in result.output
     assert started(tmp_path / "n1").machine.store.revision == 3_007
 
 

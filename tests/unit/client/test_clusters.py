@@ -92,6 +92,52 @@ async def test_a_lock_of_the_former_cluster_is_lost() -> None:
             await lock.acquire()
 
 
+async def test_cluster_switch_immediately_loses_locks_and_leases() -> None:
+    async with node(GRANTED, LOCKED, GRANTED, PUT) as server, AsyncClient(server.url) as client:
+        lock = client.lock("l", ttl=6)
+        await lock.acquire()
+        lease = client.kept_lease(6, survives_outages=True)
+        await lease.start()
+        waiters = asyncio.gather(lock.wait_lost(1), lease.wait_lost(1))
+        server.cluster = "new"
+        server.previous = ("old",)
+        await client.put("k", "v")
+        for held in (lock, lease):
+            with pytest.raises(LeaseLost, match="restored from a backup"):
+                held.check()
+        assert all(await waiters)
+        request_count = len(server.requests)
+        await asyncio.sleep(10)
+        assert len(server.requests) == request_count, "a lost lease was renewed"
+        assert not client._known_cluster.switch_listeners
+
+
+async def test_cluster_switch_cancels_lock_block() -> None:
+    async with node(GRANTED, LOCKED, PUT) as server, AsyncClient(server.url) as client:
+
+        async def critical_section() -> None:
+            async with client.lock("l", ttl=6):
+                server.cluster = "new"
+                server.previous = ("old",)
+                await client.put("k", "v")
+                await asyncio.sleep(0.1)
+                pytest.fail("the block continued without its lock")
+
+        with pytest.raises(LockLost, match="restored from a backup"):
+            await critical_section()
+
+
+async def test_lease_is_granted_again_if_client_switches_during_grant() -> None:
+    second_grant = Answer({"lease": 8, "ttl_ms": 6000, "revision": 1}, 201)
+    async with node(PUT, GRANTED, second_grant) as server, AsyncClient(server.url) as client:
+        await client.put("k", "v")
+        server.cluster = "new"
+        server.previous = ("old",)
+        async with client.kept_lease(6) as lease:
+            assert lease.id == 8
+            server.script = [problem(404, "no_such_lease")]
+
+
 async def test_a_watch_of_the_former_cluster_ends() -> None:
     """Whatever revisions the new one has: they may be others."""
     began = Stream('id: 7\nevent: progress\ndata: {"revision":7}\n\n')

@@ -368,6 +368,14 @@ async def test_an_unrelated_cluster_can_not_take_over() -> None:
         await store.admins["other"].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
 
 
+async def test_confirm_does_not_treat_replaced_cluster_as_ancestor() -> None:
+    store = await started()
+    old_home = store.stop(HOME)
+    store.start(HOME, FakeService(cluster_id="other", replaced_cluster_ids=[old_home.cluster_id]))
+    with pytest.raises(ChangeRefused, match="was not restored from the home cluster of these groups"):
+        await store.admins[HOME].confirm(store.deadline, replace=True, addresses={"g2": ["g2"]})
+
+
 async def test_a_step_of_the_old_home_cluster_is_rejected_in_the_log() -> None:
     """It may have been on its way when the new one read what the groups have."""
     store = await started()

@@ -21,7 +21,8 @@ from raftkv.storage.cluster_conflict import record_conflict
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, read_identity, write_identity
 from raftkv.storage.staging import STAGING_NAME, discard_staged, maybe_install
-from tests.support.backup.files import content, sample
+from tests.support.backup.files import OWNER, content, sample
+from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
 from tests.support.waiting import until
 
@@ -160,6 +161,35 @@ async def test_the_options_of_an_earlier_restore_do_not_restore_again(members: M
     del members.nodes[2]
     await members.restart(2)
     assert "new" in await members.keys(2)
+
+
+async def test_clients_follow_repeated_restores(members: Members) -> None:
+    await members.restart(0, 1, 2, restore_from="backup", restore_at="3m")
+    await members.put("old")
+    async with members.nodes[1].client() as active, members.nodes[2].client() as idle:
+        assert await active.get("old")
+        assert await idle.get("old")
+        for age in ("4m", "5m"):
+            await members.restart(0, 1, 2, restore_from="backup", restore_at=age)
+            assert await active.get("old") is None
+
+        # The replaced clusters are part of the replicated state.
+        for folder in members.configs[0].data_dir.glob("replaced-by-*"):
+            shutil.rmtree(folder)
+        await members.restart(0, 1, 2)
+        assert await idle.get("old") is None
+        assert {active.cluster_id, idle.cluster_id} == members.cluster_ids()
+
+    # ``shards confirm`` uses this list as the ancestors.
+    assert members.nodes[0].status()["previous_cluster_ids"] == [OWNER.cluster_id]
+
+
+async def test_only_restore_without_old_data_warns_to_restart_clients(members: Members) -> None:
+    for source, warns in (("monday", True), ("tuesday", False)):
+        with capture_logs() as lines:
+            await members.restart(0, 1, 2, restore_from=source)
+            await members.put("new")
+        assert ("Restart clients" in str(lines)) == warns
 
 
 async def test_restored_data_is_not_given_up_to_join_a_cluster(members: Members) -> None:
