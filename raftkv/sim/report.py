@@ -14,12 +14,16 @@ from multiprocessing import get_context
 from raftkv.sim.history.run import HistoryRun
 from raftkv.sim.probes import record_logs
 from raftkv.sim.run import Simulation
+from raftkv.sim.sharding.first_sharding import FirstShardingRun
 from raftkv.sim.sharding.groups import SimStore
 from raftkv.sim.world.plan import ScheduledFault
 from raftkv.sim.world.story import Story
 
 # By default, one in this many seeds with a single group is a run that checks the history.
 HISTORY_EVERY = 8
+
+# One in this many seeds with two groups lists keys at lagging nodes during the first sharding.
+FIRST_SHARDING_EVERY = 4
 
 Run = Simulation | SimStore | HistoryRun
 
@@ -78,6 +82,8 @@ def _simulation(
 ) -> Run:
     if history or (history is None and groups == 1 and seed % HISTORY_EVERY == HISTORY_EVERY - 1):
         return HistoryRun(seed, only, consensus)
+    if groups == 2 and seed % FIRST_SHARDING_EVERY == FIRST_SHARDING_EVERY - 1:
+        return FirstShardingRun(seed, groups, only, consensus)
     return Simulation(seed, only, consensus) if groups == 1 else SimStore(seed, groups, only, consensus)
 
 

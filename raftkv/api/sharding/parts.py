@@ -31,7 +31,11 @@ async def read_parts(
     sharding = request.database.sharding
     if sharding.shards is None:
         await request.refresh()
-        return [await read()]
+        own = await read()
+
+        # A lagging node may have learned about the shards during either call.
+        if request.database.sharding.shards is None:
+            return [own]
 
     # Each group has its own revisions, so ``min_revision`` is replaced by a read of the current state, which
     # includes all of them.

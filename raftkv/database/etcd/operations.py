@@ -96,9 +96,15 @@ class EtcdOperations:
         """Whether an import has copied only a part of the keys."""
         return self._machine.etcd.last_import.phase == Phase.LOADING
 
+    async def catch_up(self, deadline: float) -> None:
+        """Wait until this node is current. Raises ``CrossShard`` if the store turns out to be sharded."""
+        await self._all.service.barrier(deadline)
+        if self._machine.shards is not None:
+            raise CrossShard(SHARDED)
+
     async def prepare(self, deadline: float) -> None:
         """Return once the other operations may be used."""
-        await self._all.service.barrier(deadline)
+        await self.catch_up(deadline)
         if not self._machine.store.revision:
             await self._all.execute(Etcd(EtcdStart()), deadline=deadline)
 

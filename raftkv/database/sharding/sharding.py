@@ -138,7 +138,10 @@ class Sharding:
 
     @property
     def shards(self) -> Shards | None:
-        """This group's shards, or None if the store has no other groups."""
+        """This group's shards, or None if this node knows of no other groups.
+
+        On a lagging node, None may be outdated: check again after a barrier or a write.
+        """
         return self._machine.shards
 
     @property
@@ -322,7 +325,9 @@ class Sharding:
 
     def stay_check(self, start: bytes, end: bytes | None) -> Callable[[], None]:
         """A function that raises ``ShardMoved`` once the shard of a range has left, even if it is back."""
-        shard = None if self.shards is None else _one_shard(start, end)
+        if self.shards is None:
+            return self._require_unsharded
+        shard = _one_shard(start, end)
         came_at = self.came_at(start, end)
 
         def check() -> None:
@@ -331,6 +336,10 @@ class Sharding:
                 raise self.moved(shard)
 
         return check
+
+    def _require_unsharded(self) -> None:
+        if self.shards is not None:
+            raise ShardMoved("the store was sharded during this read: repeat it", retry_after_ms=10)
 
     def left_at(self, start: bytes, end: bytes | None) -> int | None:
         """Returns the revision at which a range's shard left this group: None if it is here, 0 if unknown."""

@@ -69,7 +69,7 @@ async def keep_alive(call: EtcdCall) -> None:
 
 @method("etcdserverpb.Lease.LeaseTimeToLive", "lease/timetolive", "kv/lease/timetolive", is_read=True)
 async def time_to_live(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.barrier(call.deadline)
+    await call.database.etcd.catch_up(call.deadline)
 
     # As in etcd, only reading the lease's keys needs a permission.
     found = call.context.database.lease(request.ID)
@@ -92,7 +92,7 @@ async def time_to_live(call: EtcdCall, request: Message) -> Fields:
 
 @method("etcdserverpb.Lease.LeaseLeases", "lease/leases", "kv/lease/leases", is_read=True)
 async def list_leases(call: EtcdCall, request: Message) -> Fields:
-    await call.database.service.barrier(call.deadline)
+    await call.database.etcd.catch_up(call.deadline)
     call.allowance.reserve(ITEM_BYTES * call.context.database.statistics().leases)
     ids = await call.database.etcd.lease_ids()
     call.hold(len(ids), 0)

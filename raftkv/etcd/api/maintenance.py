@@ -121,7 +121,7 @@ async def hash_keys(call: EtcdCall, request: Message) -> Fields:
 @asynccontextmanager
 async def _versions(call: EtcdCall) -> AsyncIterator[Versions]:
     call.database.etcd.require_admin()
-    await call.database.service.barrier(call.deadline)
+    await call.database.etcd.catch_up(call.deadline)
     async with call.context.whole_store, aclosing(await call.database.etcd.versions()) as versions:
         yield versions
 

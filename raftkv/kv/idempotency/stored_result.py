@@ -58,6 +58,11 @@ class StoredResult(NamedTuple):
         """The approximate memory use."""
         return len(self.fingerprint) + len(self.result) + _ENTRY_BYTES
 
+    @property
+    def has_shard(self) -> bool:
+        """Whether the result has a mark. Results from before the store was sharded have none."""
+        return len(self.fingerprint) > FINGERPRINT_BYTES
+
     def first_of(self, shards: Collection[int]) -> int | None:
         """Returns the first of ``shards`` that this result must move with.
 

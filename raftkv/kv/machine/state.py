@@ -6,6 +6,7 @@ from raftkv.kv.commands.commands import Sessions
 from raftkv.kv.commands.features import OLDEST_LEVEL
 from raftkv.kv.idempotency.keys import IdempotencyTable
 from raftkv.kv.idempotency.numbers import NumberedKeyTable, parse_numbered_key
+from raftkv.kv.idempotency.stored_result import StoredResult
 from raftkv.kv.machine.etcd_state import EtcdState
 from raftkv.kv.machine.shards import Shards
 from raftkv.kv.machine.timeline import Timeline
@@ -35,9 +36,13 @@ class State:
 
     def knows(self, user: str, key: str) -> bool:
         """Whether a command with this idempotency key was applied, and its result is still stored."""
+        return self.stored_result(user, key) is not None
+
+    def stored_result(self, user: str, key: str) -> StoredResult | None:
+        """Return the result stored for a user's idempotency key, or None. It may have expired."""
         if (by_client := parse_numbered_key(key)) is None:
-            return self.idempotency_keys.get(self.idempotency_keys.named(user, key)) is not None
-        return self.numbered_keys.get(self.numbered_keys.named(user, by_client)) is not None
+            return self.idempotency_keys.get(self.idempotency_keys.named(user, key))
+        return self.numbered_keys.get(self.numbered_keys.named(user, by_client))
 
     def shows(self, lease: int, known: Lease) -> bool:
         """Whether readers see a lease.

@@ -3,33 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
-from dataclasses import dataclass, field
 
 import pytest
 
 from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.groups import Groups
-from tests.support.api.node import FakeService
+from tests.support.api.lagging import Behind
 from tests.support.virtual_time import MemoryLoop
-
-
-@dataclass
-class Behind(FakeService):
-    """Applies the commands in ``missed`` at the first barrier or proposal."""
-
-    missed: list[bytes] = field(default_factory=list)
-
-    async def _catch_up(self) -> None:
-        while self.missed:
-            await super().propose(self.missed.pop(0))
-        self.staleness = 0.0
-
-    async def barrier(self, deadline: float, *, by_lease: bool = False) -> None:
-        await self._catch_up()
-
-    async def propose(self, command: bytes, deadline: float = 0.0) -> object:
-        await self._catch_up()
-        return await super().propose(command, deadline)
 
 
 @pytest.fixture

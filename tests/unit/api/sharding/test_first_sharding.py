@@ -1,0 +1,148 @@
+"""Requests that overlap the first sharding: at lagging nodes, and as retries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import closing
+from math import inf
+from typing import Any
+
+import pytest
+
+from raftkv.database.batches import PART_OPERATIONS
+from raftkv.errors import ShardMoved
+from raftkv.kv.commands.commands import Batch
+from raftkv.kv.commands.operations import Increment
+from tests.support.api.groups import KEY, Groups
+from tests.support.api.lagging import Behind
+from tests.support.api.node import RestNode
+from tests.support.virtual_time import MemoryLoop
+
+KEYS = ["a", KEY]
+INCREMENTS = [{"increment": {"key": key}} for key in KEYS]
+
+
+@pytest.fixture
+def groups(loop: MemoryLoop) -> Iterator[Groups]:
+    with closing(Groups(loop, is_joined=False)) as groups:
+        yield groups
+
+
+def shard(groups: Groups, *, move: bool = True) -> None:
+    added = groups.ask(groups.home, "POST", "/v1/groups", {"name": "g2", "urls": [groups.other.url]})
+    assert added.status == 200
+    groups.settle()
+    if move:
+        groups.move("g2")
+
+
+def lag(node: RestNode) -> None:
+    """Restart ``node`` with none of its log applied."""
+    old = node.service
+    service = Behind(
+        cluster_id=old.cluster_id, other_groups=old.other_groups, staleness=50.0, missed=old.commands
+    )
+    node.restart(service)
+
+
+def post(groups: Groups, node: RestNode, path: str, body: Any, key: str | None = "once") -> Any:
+    groups.headers = [("Idempotency-Key", key)] if key else []
+    response = groups.ask(node, "POST", path, body)
+    groups.headers = []
+    return response.json
+
+
+def counters(groups: Groups) -> list[int]:
+    return [int(groups.ask(groups.home, "GET", f"/v1/kv/{key}").body) for key in KEYS]
+
+
+@pytest.mark.parametrize(("path", "field"), [("/v1/kv?start=a&end=l", "items"), ("/v1/queues", "queues")])
+def test_lagging_node_lists_all_groups(groups: Groups, path: str, field: str) -> None:
+    for key in KEYS:
+        groups.ask(groups.home, "PUT", f"/v1/kv/{key}", b"")
+        groups.ask(groups.home, "POST", f"/v1/queues/{key}/jobs", {"value": ""})
+    shard(groups)
+    for node in (groups.home, groups.other):
+        lag(node)
+        assert len(groups.ask(node, "GET", path).json[field]) == 2
+
+
+def test_view_fails_after_first_sharding(groups: Groups) -> None:
+    post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS})
+    view = groups.home.service.database.view(b"a", None)
+    shard(groups)
+    with pytest.raises(ShardMoved):
+        groups.home.run(view.rows(10, None, reverse=False))
+
+
+@pytest.mark.parametrize("key", [None, "once"])
+@pytest.mark.parametrize("repeats", [1, PART_OPERATIONS])
+def test_lagging_node_applies_whole_batch(groups: Groups, key: str | None, repeats: int) -> None:
+    shard(groups)
+    lag(groups.home)
+    results = post(groups, groups.home, "/v1/batch", {"ops": INCREMENTS * repeats}, key)["results"]
+    assert all("increment" in result for result in results)
+    assert counters(groups) == [repeats, repeats]
+
+
+def test_lagging_node_reads_whole_batch(groups: Groups) -> None:
+    shard(groups)
+    lag(groups.home)
+    response = post(groups, groups.home, "/v1/batch", {"ops": [{"get": {"key": key}} for key in KEYS]})
+    assert all("get" in result for result in response["results"])
+
+
+@pytest.mark.parametrize(("method", "suffix"), [("GET", ""), ("POST", "/keepalive"), ("DELETE", "")])
+def test_lagging_node_finds_lease_in_home_cluster(groups: Groups, method: str, suffix: str) -> None:
+    lease = post(groups, groups.home, "/v1/leases", {"ttl": "1h"})["lease"]
+    shard(groups)
+    lag(groups.other)
+    assert groups.ask(groups.other, method, f"/v1/leases/{lease}{suffix}").status == 200
+
+
+@pytest.mark.parametrize("move", [False, True])
+@pytest.mark.parametrize(
+    ("path", "body", "field"),
+    [
+        ("/v1/txn", {"then": INCREMENTS}, "results"),
+        ("/v1/leases", {"ttl": "1h"}, "lease"),
+        ("/v1/leases", {"ttl": "1h", "key": KEY}, "lease"),
+        ("/v1/batch", {"ops": INCREMENTS}, "results"),
+        ("/v1/batch", {"ops": [{"txn": {"then": INCREMENTS}}]}, "results"),
+        ("/v1/batch", {"ops": INCREMENTS * PART_OPERATIONS}, "revision"),
+    ],
+)
+def test_retry_returns_first_result(groups: Groups, path: str, body: Any, field: str, move: bool) -> None:
+    first = post(groups, groups.home, path, body)[field]
+    shard(groups, move=move)
+    lag(groups.home)
+    for node in (groups.home, groups.home, groups.other):
+        assert post(groups, node, path, body).get(field) == first
+
+
+def test_grant_is_retried_at_lagging_node(groups: Groups) -> None:
+    shard(groups)
+    grant = {"ttl": "1h", "key": "a"}
+    lease = post(groups, groups.home, "/v1/leases", grant)["lease"]
+    lag(groups.home)
+    assert post(groups, groups.home, "/v1/leases", grant).get("lease") == lease
+    assert post(groups, groups.home, "/v1/leases", grant | {"ttl": "2h"})["code"] == "token_reused"
+
+
+def test_partly_applied_batch_is_not_applied_again(groups: Groups) -> None:
+    half = PART_OPERATIONS // 2
+    part = Batch([Increment(key.encode(), 1) for key in KEYS] * half)
+    groups.home.run(groups.home.service.database.execute(part, deadline=inf, idempotency_key="once"))
+    shard(groups)
+    for node in (groups.home, groups.other):
+        assert post(groups, node, "/v1/batch", {"ops": INCREMENTS * PART_OPERATIONS})["outcome"] == "unknown"
+    assert counters(groups) == [half, half]
+
+
+def test_new_cross_shard_write_is_not_applied(groups: Groups) -> None:
+    shard(groups, move=False)
+    for node in (groups.home, groups.other):
+        error = post(groups, node, "/v1/txn", {"then": INCREMENTS})
+        assert (error["code"], error["outcome"]) == ("cross_shard", "not_applied")
+        batch = post(groups, node, "/v1/batch", {"ops": [{"txn": {"then": INCREMENTS}}]})
+        assert batch["results"][0]["error"]["code"] == "cross_shard"

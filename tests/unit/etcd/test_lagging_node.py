@@ -1,0 +1,21 @@
+"""etcd's API on a node that learns during a call that the store is sharded."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.kv.commands import steps
+from raftkv.kv.machine.sharding.moves import execute
+from tests.support.api.node import RestNode
+from tests.support.etcd.servers import Server
+
+
+@pytest.mark.parametrize("path", ["lease/leases", "lease/timetolive", "auth/user/delete"])
+def test_call_is_rejected_after_catching_up(
+    node: RestNode, gateway: Server, monkeypatch: pytest.MonkeyPatch, path: str
+) -> None:
+    async def catch_up(deadline: float) -> None:
+        execute(node.service.machine, "its id", steps.Begin("g1", []))
+
+    monkeypatch.setattr(node.service, "barrier", catch_up)
+    assert "shard" in gateway.call(path).get("message", "")
