@@ -1,7 +1,10 @@
-"""A process of a small shop: ``python shop_program.py web|worker|scheduler|backup [ARGUMENT...]``.
+"""A process of a small shop: ``python shop_program.py ROLE [ARGUMENT...]``.
+
+The soak test uses the roles ``web``, ``worker``, ``scheduler`` and ``backup``. Where the cluster is restored
+and sharded, ``cashier``, ``payer`` and ``invoicer`` replace the first three: they tolerate a lost lease.
 
 The last release runs it, too. It finds the cluster in the usual variables, runs until SIGTERM, and prints
-a line of JSON for each piece of work. It handles no errors, so a call that fails ends it or is logged. Its
+a line of JSON for each piece of work. Any other call that fails ends the process, or is logged. Its
 keys are a fixed set, so the store doesn't grow.
 """
 
@@ -18,18 +21,24 @@ import sys
 import threading
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
-from raftkv import AsyncClient, Client, Increment, Job, Put, Run
+from raftkv import AsyncClient, Client, ConditionFailed, Increment, Job, JobLost, LockLost, Put, Run
 
 NAME = "shop"
 SETTINGS, PRICE = "config/", "config/price"
 CATALOG, ORDERS = "shop/catalog/", "shop/orders"
 PAYMENTS, REVENUE, RUNS = "shop/{shop}/payments", "shop/{shop}/revenue", "shop/runs"
+SALES = "shop/{shop}/sales"
+BILLED = "shop/{shop}/billed"
 ARTICLES = 16
 RUN_EVERY_S = 2
 
 # This only turns a hang into a failure. No timeout or TTL may run out on a busy machine.
 DEADLINE_S = 60.0
+
+# After a restore, the leases in the backup must expire before work can continue.
+SHORT_TTL_S = 10.0
 
 _ORDER_PAUSE_S = 0.7
 _HEALTH_PAUSE_S = 1.0
@@ -61,7 +70,7 @@ def keep_reporting_health(client: Client) -> None:
 
 def price_setting(client: Client) -> Callable[[], int]:
     """Return a function that tells the current price."""
-    from pydantic import BaseModel  # noqa: PLC0415 - only the web process needs it
+    from pydantic import BaseModel  # noqa: PLC0415 - most roles don't need it
 
     from raftkv.settings import LiveSettings  # noqa: PLC0415
 
@@ -96,6 +105,31 @@ def web(client: Client) -> None:
             time.sleep(_ORDER_PAUSE_S)
 
 
+def cashier(client: Client) -> None:
+    """Take orders while holding the lock, and acquire it again when it is lost."""
+    signals: list[int] = []
+    signal.signal(signal.SIGTERM, lambda number, _: signals.append(number))
+    current_price = price_setting(client)
+    queue = client.queue(NAME)
+    number = 0
+    while not signals:
+        lock = client.lock(NAME, ttl=SHORT_TTL_S)
+        with suppress(LockLost, ConditionFailed), lock:
+            while not signals:
+                number += 1
+                price = current_price()
+                lock.check()
+                totals = Increment(SALES), Increment(BILLED, price)
+                queue.put({"number": number, "amount": price}, when=[lock.held()], writes=totals)
+                report("order", number=number, price=price, fencing_token=lock.fencing_token)
+                time.sleep(_ORDER_PAUSE_S)
+
+
+def invoice(run: Run) -> None:
+    """Stand in for an effect outside of the store, which a restore doesn't undo."""
+    report("run", due_s=int(run.due.timestamp()))
+
+
 def pay(job: Job) -> None:
     order = job.json()
     if order["number"] % _UNUSUAL == 2:
@@ -105,6 +139,11 @@ def pay(job: Job) -> None:
     else:
         job.ack(Increment(PAYMENTS), Increment(REVENUE, order["amount"]))
         report("payment", number=order["number"])
+
+
+def pay_unless_lost(job: Job) -> None:
+    with suppress(JobLost):
+        pay(job)
 
 
 async def scheduler() -> None:
@@ -141,6 +180,12 @@ def main(role: str, *arguments: str) -> None:
         keep_reporting_health(client)
         if role == "web":
             web(client)
+        elif role == "cashier":
+            cashier(client)
+        elif role == "invoicer":
+            client.schedule(NAME, f"*/{RUN_EVERY_S} * * * * *", invoice, ttl=SHORT_TTL_S)
+        elif role == "payer":
+            client.queue(NAME, ttl=SHORT_TTL_S).work(pay_unless_lost)
         else:
             client.queue(NAME, ttl=DEADLINE_S).work(pay)
 

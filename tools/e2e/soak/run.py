@@ -35,8 +35,6 @@ CYCLES = 5
 # The shop adds more than this to the log.
 _LOG_BYTES_PER_S = 2_000
 
-_POLL_S = 0.25
-
 # A node caches this many events of watches.
 _CACHED_EVENTS = 4_096
 
@@ -238,7 +236,7 @@ class Soak:
             dues = [shop.latest(name, "run").get("due_s", 0) for name in ("scheduler-1", "scheduler-2")]
             return found if max(dues) >= began_s else [*found, "the schedule"]
 
-        await self._until_none(idle, "these don't work")
+        await self._shop.until_none(idle, "these don't work")
 
     async def _check_health(self) -> None:
         """Check that no warning remains, that nobody has logged an error, and that the proxy is used."""
@@ -251,7 +249,7 @@ class Soak:
                 found.append("the backup lags")
             return found
 
-        await self._until_none(warnings, "warnings remain")
+        await self._shop.until_none(warnings, "warnings remain")
         self._check_logs()
         await self._site.check_credentials()
         assert await metric(self._cluster, CALLS), "no call has used a WebSocket"
@@ -292,7 +290,7 @@ class Soak:
         names = sorted((*LASTING, *DEPLOYED))
         for name in (each for each in names if not each.startswith("worker")):
             await self._shop.stop(name)
-        await self._until_none(unfinished, "jobs remain")
+        await self._shop.until_none(unfinished, "jobs remain")
         for name in (each for each in names if each.startswith("worker")):
             await self._shop.stop(name)
         await self._shop.stop(BACKUP)
@@ -302,7 +300,7 @@ class Soak:
         async def warnings() -> list[str]:
             return list((await self._site.warnings()).values())
 
-        await self._until_none(warnings, "warnings remain")
+        await self._shop.until_none(warnings, "warnings remain")
         self._check_logs()
         revision = (await self._cluster.running_status(self._site.lasting))["revision"]
         self._say("restore the backup")
@@ -380,15 +378,7 @@ class Soak:
         async def missing() -> list[str]:
             return [] if await condition() else [what]
 
-        await self._until_none(missing, "this is missing")
-
-    async def _until_none(self, problems: Callable[[], Awaitable[list[str]]], what: str) -> None:
-        """Wait until there are no ``problems``. Unlike ``until``, this asks rarely, and names those left."""
-        deadline_s = self._now_s + DEADLINE_S
-        while found := await problems():
-            self._shop.check_running()
-            assert self._now_s < deadline_s, f"after {DEADLINE_S:g} s, {what}: {'; '.join(found)}"
-            await asyncio.sleep(_POLL_S)
+        await self._shop.until_none(missing, "this is missing")
 
 
 async def _items_of(cluster: Cluster) -> dict[str, dict[str, Any]]:

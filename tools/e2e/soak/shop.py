@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
+import time
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Any
 
 from raftkv import AsyncClient, Permission
 from raftkv.client.http.credentials import TOKEN_VARIABLE
+from tests.support.waiting import DEADLINE_S
 from tools.e2e.builds import Build
 from tools.e2e.clients import shop_program
 from tools.e2e.clients.shop_program import (
@@ -33,6 +36,8 @@ DEPLOYED = tuple(f"{role}-2" for role in ROLES)
 BACKUP = "backup"
 
 QUEUE = f"queues/{{{NAME}}}/"
+
+_POLL_S = 0.25
 
 Report = dict[str, Any]
 
@@ -82,6 +87,14 @@ class Shop:
     def check_running(self) -> None:
         for program in self.running.values():
             program.check()
+
+    async def until_none(self, problems: Callable[[], Awaitable[list[str]]], what: str) -> None:
+        """Wait until there are no ``problems``. Unlike ``until``, this asks rarely, and names those left."""
+        deadline_s = time.monotonic() + DEADLINE_S
+        while remaining := await problems():
+            self.check_running()
+            assert time.monotonic() < deadline_s, f"after {DEADLINE_S:g} s, {what}: {'; '.join(remaining)}"
+            await asyncio.sleep(_POLL_S)
 
     def check_logs(self) -> None:
         """A process may warn of an outage, but may log no error."""
