@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from raftkv import AsyncClient, Run
+from raftkv import AsyncClient, Run, Txn, TxnResult
 from raftkv.kv.machine.restore import unused_revision
 from tests.support.api.node import EPOCH_MS, RestNode
 
@@ -113,3 +113,26 @@ async def test_own_run_on_old_cluster_after_restore_is_not_repeated(
     await client.revoke(node.service.machine.leases.next_id - 1)
     assert await scheduler == [10]
     assert await statuses(client) == [(10, "interrupted")]
+
+
+async def test_claim_retried_at_restored_cluster_does_not_hide_restore(
+    node: RestNode, client: AsyncClient, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The backup contains the scheduler's leadership, so that condition alone would accept the claim."""
+    scheduler = asyncio.create_task(run_between(client, 1, 35))
+    await sleep_until(2)
+    backup = await client.get(f"{PREFIX}state")
+    await sleep_until(11)
+    commit = client.commit
+
+    async def commit_after_restore(txn: Txn) -> TxnResult:
+        monkeypatch.setattr(client, "commit", commit)
+        await client.delete_prefix(f"{PREFIX}runs/")
+        await client.put(backup.key, backup.value)
+        await sleep_until(22)
+        mark_restored(node, at_s=21)
+        return await client.commit(txn)
+
+    monkeypatch.setattr(client, "commit", commit_after_restore)
+    assert await scheduler == [10, 30]
+    assert await statuses(client) == [(20, "interrupted"), (30, "succeeded")]
