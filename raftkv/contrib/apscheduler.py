@@ -40,6 +40,9 @@ _BATCH_JOBS = 20
 # A claim reserves room for the next run time. Otherwise, a full store could accept each claim and refuse its
 # end, which would repeat the run again and again. Unpickling ignores these bytes.
 _RESERVE = b" " * 200
+_MAY_REPEAT = "raftkv was restored or recovered, so the job %r may repeat runs"
+# A run that starts later than this counts as overdue.
+_ON_TIME = timedelta(seconds=1)
 _RETRY = timedelta(seconds=1)
 
 
@@ -188,14 +191,20 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
         """Skip the runs that were due between a backup and its restore. Return whether any were skipped."""
         # ``replace_existing`` rewrites the job at startup, but its index entry keeps its ``create_revision``.
         restore = self._client.restore_since(entry.key, entry.create_revision)
-        if restore is None or (restore.time is not None and job.next_run_time > restore.time):
+        if restore is None:
             return False
-        if restore.time is None or not job.coalesce:
-            logger.warning("raftkv was restored or recovered, so the job %r may repeat runs", job.id)
+        if restore.time is None or (not job.coalesce and job.next_run_time <= restore.time):
+            logger.warning(_MAY_REPEAT, job.id)
             return False
         next_run_time = job.next_run_time
         while next_run_time is not None and next_run_time <= restore.time:
             next_run_time = job.trigger.get_next_fire_time(next_run_time, restore.time)
+
+        # The old cluster may have outlived ``restore.time``, and started a run that is overdue here.
+        if next_run_time is not None and next_run_time < datetime.now(UTC) - _ON_TIME:
+            logger.warning(_MAY_REPEAT, job.id)
+        if job.next_run_time > restore.time:
+            return False
         logger.warning(
             "Skipping the runs of the job %r from %s to %s, which may have happened before raftkv was "
             "restored or recovered. Repeat lost work by hand",

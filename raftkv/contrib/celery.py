@@ -25,6 +25,8 @@ import raftkv
 logger = logging.getLogger(__name__)
 
 _RETRY_S = 1.0
+# A run that is sent later than this counts as overdue.
+_ON_TIME = timedelta(seconds=1)
 # Celery names an entry after its arguments, which may be too long for a key.
 _MAX_NAME_BYTES = 200
 _SKIPPED_AFTER_RESTORE = (
@@ -105,7 +107,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
         entry.total_run_count = last.json()["count"]
         is_due, wait_s = self._is_due_at(entry, datetime.fromisoformat(last.json()["at"]), now)
         if is_due:
-            if self._skip_restored_runs(entry, last):
+            if self._skip_restored_runs(entry, last, now):
                 return 0.0
             count = entry.total_run_count + 1
             note_key = f"{self._prefix}unsent/{_name(entry)}/{count}"
@@ -116,7 +118,7 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
                 self._drop(unsent)
         return float(self.max_interval if wait_s is None else wait_s)
 
-    def _skip_restored_runs(self, entry: ScheduleEntry, last: raftkv.Item) -> bool:
+    def _skip_restored_runs(self, entry: ScheduleEntry, last: raftkv.Item, now: datetime) -> bool:
         """Skip the runs that were due between a backup and its restore. Return whether there were any."""
         restore = self._client.restore_since(last.key, last.mod_revision)
         if restore is None:
@@ -127,15 +129,23 @@ class RaftkvScheduler(Scheduler):  # type: ignore[misc]
             return False
         was_due, _ = self._is_due_at(entry, last_run_at, restore.time)
         if not was_due:
+            self._warn_if_overdue(entry, last_run_at, now)
             return False
         skipped_until = restore.time
         if isinstance(entry.schedule, interval) and entry.schedule.run_every and not entry.schedule.relative:
             # Keep the interval's phase, so that later runs aren't postponed.
             skipped_until -= (restore.time - last_run_at) % entry.schedule.run_every
         logger.warning(_SKIPPED_AFTER_RESTORE, f"the runs of {entry.name} until {skipped_until}")
+        self._warn_if_overdue(entry, skipped_until, now)
         txn = self._client.txn().when(raftkv.ModRevision(last.key) == last.mod_revision)
         txn.then(raftkv.Put(last.key, _last_run(skipped_until, entry.total_run_count + 1))).commit()
         return True
+
+    def _warn_if_overdue(self, entry: ScheduleEntry, last_run_at: datetime, now: datetime) -> None:
+        """Warn of an overdue run after a restore: the old cluster may still have been serving at its time."""
+        is_overdue, _ = self._is_due_at(entry, last_run_at, max(last_run_at, now - _ON_TIME))
+        if is_overdue:
+            logger.warning("raftkv was restored or recovered, so %s may repeat an overdue run", entry.name)
 
     def _is_due_at(self, entry: ScheduleEntry, last: datetime, now: datetime) -> tuple[bool, float | None]:
         """Asks the entry's schedule, which sees ``now`` instead of this host's time."""

@@ -132,7 +132,9 @@ def test_runs_before_restore_are_skipped(
     assert runs == ["after", "run"]
 
 
-@pytest.mark.parametrize(("coalesce", "restored_at"), [(False, START + HOUR), (True, None)])
+@pytest.mark.parametrize(
+    ("coalesce", "restored_at"), [(False, START + HOUR), (True, None), (True, START - HOUR)]
+)
 def test_catching_up_after_restore_warns(
     *,
     pair: tuple[Stepped, Stepped],
@@ -148,6 +150,23 @@ def test_catching_up_after_restore_warns(
     scheduler.step(START + 2 * HOUR)
     assert runs == ["run"]
     assert "may repeat" in caplog.text
+
+
+@pytest.mark.parametrize("is_overdue", [False, True])
+def test_run_after_skipped_run_warns_only_if_overdue(
+    pair: tuple[Stepped, Stepped],
+    client: Client,
+    monkeypatch: pytest.MonkeyPatch,
+    caplog: pytest.LogCaptureFixture,
+    is_overdue: bool,
+) -> None:
+    scheduler, _ = pair
+    add_daily(scheduler)
+    fake_restore(monkeypatch, client, "apscheduler/{default}/", START + HOUR)
+    for _ in range(2):
+        scheduler.step(START + DAY + is_overdue * HOUR)
+    assert runs == ["run"]
+    assert ("may repeat" in caplog.text) == is_overdue
 
 
 def test_the_calls_of_users(pair: tuple[Stepped, Stepped], client: Client) -> None:

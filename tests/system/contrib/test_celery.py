@@ -126,17 +126,19 @@ def test_runs_before_restore_are_skipped(
 
 
 @pytest.mark.parametrize("restored_at", [START + HOUR, None])
+@pytest.mark.parametrize("is_overdue", [False, True])
 def test_run_is_sent_if_restore_time_is_earlier_or_unknown(
     beats: Beats,
     monkeypatch: pytest.MonkeyPatch,
     caplog: pytest.LogCaptureFixture,
     restored_at: datetime | None,
+    is_overdue: bool,
 ) -> None:
     beat = beats.start()
     fake_restore(monkeypatch, beats.client, PREFIX, restored_at)
-    beats.tick(DAY + HOUR, beat)
+    beats.tick(DAY + is_overdue * HOUR, beat)
     assert len(beats.sent) == 1
-    assert ("may repeat" in caplog.text) == (restored_at is None)
+    assert ("may repeat" in caplog.text) == (restored_at is None or is_overdue)
 
 
 def test_a_failed_send_is_taken_over(beats: Beats) -> None:

@@ -81,6 +81,24 @@ async def test_late_scheduler_makes_up_for_run_after_restore(
     assert await statuses(client) == [*skipped, (20, "succeeded")]
 
 
+@pytest.mark.parametrize("missed", ["once", "all"])
+@pytest.mark.parametrize(("resumed_s", "warnings"), [(6, 0), (12, 1)])
+async def test_overdue_run_after_restore_warns(
+    *,
+    node: RestNode,
+    client: AsyncClient,
+    caplog: pytest.LogCaptureFixture,
+    missed: str,
+    resumed_s: int,
+    warnings: int,
+) -> None:
+    await run_between(client, 1, 2)
+    mark_restored(node, at_s=5)
+    assert await run_between(client, resumed_s, 15, missed=missed) == [10]
+    assert await run_between(client, 22, 25, missed=missed) == [20]
+    assert caplog.text.count("may repeat") == warnings
+
+
 async def test_unfinished_run_in_backup_is_not_retried(node: RestNode, client: AsyncClient) -> None:
     assert await run_between(client, 1, 11, run_s=5, retry=True) == [10]
     mark_restored(node, at_s=12)
