@@ -8,19 +8,26 @@ that a typing error doesn't go unnoticed.
 from __future__ import annotations
 
 from contextlib import suppress
+from datetime import timedelta
+from functools import cache
 from pathlib import Path
 from typing import Any, NoReturn
 
 import click
 from click.core import ParameterSource
 
+from raftkv.base.text import duration_in_words
 from raftkv.base.text_files import decode_text
 from raftkv.cli.ambient_options import is_ambient
+from raftkv.cli.units import lacks_unit, parse_duration
 
 CONFIG_META = "raftkv.config"
 """Key of the file's path in ``ctx.meta``, for a command that starts others."""
 
 _BY_PRECEDENCE = (ParameterSource.COMMANDLINE, ParameterSource.ENVIRONMENT, ParameterSource.DEFAULT_MAP)
+
+# A config file from 0.3.0 must still start a node, so it may give these in plain seconds.
+_NODE_RETENTIONS = ("history_retention", "archive_retention")
 
 
 class CommandLineOption(click.Option):
@@ -142,12 +149,15 @@ class _Reader:
             if word in given
         }
 
-    def _default_for(self, option: click.Option, value: object) -> object:
+    def _default_for(self, option: click.Option, value: Any) -> object:
         """Return ``value`` for click's ``default_map``, or a callable that rejects it for its wrong type.
 
         Click's converters expect text, and crash on some TOML types. Click only calls the callable if it
         needs the value, so a mistake in another command's table doesn't prevent a node from starting.
         """
+        if option_word(option) in _NODE_RETENTIONS and lacks_unit(value):
+            # Warn once, and only if the command uses the value.
+            return cache(lambda: self._read_unitless_retention(option, value))
         if isinstance(value, str):
             return [value] if option.multiple else value
 
@@ -164,6 +174,17 @@ class _Reader:
         except (TypeError, ValueError, AttributeError, OverflowError):
             return reject
         return value
+
+    def _read_unitless_retention(self, option: click.Option, value: str | float) -> timedelta:
+        """Read ``value`` as seconds, and print a warning with the retention in words."""
+        retention_s = parse_duration(value)
+        if not self._root.resilient_parsing:
+            click.echo(
+                f"Warning: {self._path}: {option.opts[0].lstrip('-')} = {value} has no unit, so it means "
+                f'{duration_in_words(round(retention_s * 1000))}. Add a unit, as in "{value}s" or "7d"',
+                err=True,
+            )
+        return timedelta(seconds=retention_s)
 
     def _error(self, what: str) -> click.UsageError:
         return click.UsageError(f"{self._path}: {what}", self._root)

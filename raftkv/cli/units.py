@@ -6,7 +6,7 @@ import re
 
 import click
 
-from raftkv.base.durations import seconds
+from raftkv.base.durations import Duration, seconds
 
 _SIZE = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,9})?) ?([KMGT])(i?)B", re.IGNORECASE)
 
@@ -32,12 +32,21 @@ def parse_duration(value: str | float) -> float:
         raise click.BadParameter(str(error)) from None
 
 
-def parse_retention(value: str | float) -> float:
+def lacks_unit(value: object) -> bool:
+    """Return whether ``value`` is a plain non-negative number, or the text of one."""
+    return re.fullmatch(r"[0-9]+(\.[0-9]+)?", str(value).strip()) is not None
+
+
+def parse_retention(value: Duration) -> float:
     """Like ``parse_duration``, but require a unit: reading "7" as seconds would delete a week of data."""
-    text = str(value).strip()
-    if re.fullmatch(r"[0-9.]+", text):
-        raise click.BadParameter(f"{text} needs a unit, such as {text}d for days or {text}s for seconds")
-    return parse_duration(text)
+    if lacks_unit(value):
+        raise click.BadParameter(f"{value} needs a unit, such as {value}d for days or {value}s for seconds")
+    try:
+        return seconds(value)
+    except ValueError:
+        raise click.BadParameter(
+            f"{value!r} is not a retention: use a number with one unit, such as 90m (minutes), 12h or 30d"
+        ) from None
 
 
 def exact_size(size_bytes: int) -> str:

@@ -43,3 +43,9 @@ def test_retention_requires_unit(command: str, option: str) -> None:
     result = run(*command.split(), f"--{option}", 7)
     assert result.exit_code == 2
     assert "7 needs a unit" in result.output
+
+
+def test_invalid_retention_does_not_suggest_plain_seconds() -> None:
+    result = run("backup", "x", "--retain", "2w")
+    assert result.exit_code == 2
+    assert "use a number with one unit" in result.output
