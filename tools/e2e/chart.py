@@ -3,8 +3,8 @@
 No acknowledged write may be lost, and no call may fail, except during the restore.
 
 It uses the cluster that kubectl points to, and DRAINS ONE OF ITS MACHINES. It must run inside that cluster's
-network, with its DNS, and needs kubectl, helm and minio. "install" deletes the namespace if it exists. The
-other steps use what an earlier run has left there.
+network, with its DNS, and needs kubectl, helm and minio. "install" and "restore" delete the namespace. All
+steps but "install" use what an earlier run has left there.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ import json
 import os
 import re
 import secrets
+import select
 import shlex
 import shutil
 import socket
@@ -24,6 +25,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -36,6 +38,7 @@ PAGE = "docs/operations/kubernetes.md"
 WRITE_PAUSE_S = 0.1
 DEADLINE_S = 180.0
 DRAIN_S = 20
+EXAMPLE_TIME = "2026-12-27T09:00:00Z"
 # These values fit a small machine, and end the check of a wrong image sooner.
 SMALL = "--set resources.requests.cpu=100m,resources.requests.memory=256Mi,checkTimeoutSeconds=45"
 
@@ -57,6 +60,7 @@ class Shell:
 
     def __init__(self, directory: Path, namespace: str) -> None:
         self.directory = directory
+        self.namespace = namespace
         self.examples: dict[str, str] = {}
         """For each example on the page, such as an image, the text that replaces it."""
         self._env = {**os.environ, "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}"}
@@ -83,22 +87,32 @@ class Shell:
 class Writer:
     """Writes a new key ten times a second, with the client's default settings."""
 
-    def __init__(self, client: Client) -> None:
-        self._client = client
+    def __init__(self, connect: Callable[[], Client]) -> None:
+        self._connect = connect
         self._prefix = f"shop/{secrets.token_hex(4)}/"
         self._stop = threading.Event()
-        self._thread = threading.Thread(target=self._write)
         self.acknowledged: dict[str, tuple[float, float]] = {}
         """For each key, the times at which its write began and ended."""
         self.failures: list[str] = []
 
     def __enter__(self) -> Writer:
-        self._thread.start()
+        self.start()
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.stop()
+
+    def start(self) -> None:
+        """Start writing with a new client."""
+        self._client = self._connect()
+        self._stop.clear()
+        self._thread = threading.Thread(target=self._write)
+        self._thread.start()
+
+    def stop(self) -> None:
         self._stop.set()
         self._thread.join()
+        self._client.close()
 
     def _write(self) -> None:
         while not self._stop.wait(WRITE_PAUSE_S):
@@ -136,7 +150,8 @@ class Steps:
 
     def wrong_image(self) -> None:
         upgrade, rollback = commands("Update")
-        wrong, before = upgrade.replace(":0.2.1", ":0.2.1-missing").rstrip(), self._pods()
+        wrong = re.sub(r"image=\S+", r"\g<0>-missing", upgrade).rstrip()
+        before = self._pods()
         self._return_to_this_revision()
         self._shell.run(wrong, fails=True)
         assert self._pods() == before, "a pod was restarted"
@@ -191,35 +206,89 @@ class Steps:
     def new_ca(self) -> None:
         self._shell.run("".join(commands("Replace the CA")))
         self._shell.run("kubectl exec raftkv-0 -- cat /tls/ca.crt | cmp - new/ca.crt")
+        assert "File exists" in self._shell.run(commands("Replace the CA")[1], fails=True)
         self._expect_members(3)
 
     def restore(self) -> None:
-        shell, writer = self._shell, self._writer
-        path = f"prod-{secrets.token_hex(4)}"
-        shell.examples["s3://backups/prod"] = f"s3://backups/{path}"
-        with _minio(shell):
+        shell = self._shell
+        shell.examples["s3://backups/prod"] = f"s3://backups/prod-{secrets.token_hex(4)}"
+        start_backup, save_file, save_secrets = commands("Back up")
+        from_s3, copy_file, from_file, reinstall = commands("Restore")
+        with _minio(shell) as host:
             shell.run("kubectl delete secret raftkv-s3 --ignore-not-found")
-            shell.run("".join(commands("Back up")))
-            writer.wait_for_more()
-            time.sleep(10)
-            moment = int(time.time())
-            shell.examples["2026-12-27T09:00:00Z"] = f"{datetime.fromtimestamp(moment, UTC):%FT%TZ}"
-            writer.wait_for_more()
-            assert not writer.failures, writer.failures
-            began = time.time()
-            shell.run(commands("Restore")[0])
-            ended = time.time()
-            writer.wait_for_more()
-            self._check_restored(moment, began, ended)
-            logs = "kubectl logs --selector app.kubernetes.io/component=backup --container backup || true"
-            wait_until(
-                lambda: f"up to date in s3://backups/{path}-2" in shell.run(logs), "the backup continues"
-            )
+            shell.run(start_backup + save_secrets)
+            self._writer.stop()
+            shell.run(save_file)
+            file_time = time.time()
+            self._writer.start()
+            self._expect_refusal(from_s3.replace(EXAMPLE_TIME, "2020-01-01T00:00Z"), "The backup begins at")
+            earlier = datetime.now(UTC).replace(microsecond=0)
+            self._writer.wait_for_more()
+            later = datetime.now(UTC).replace(microsecond=0)
+            self._upgrade_with_unresponsive_s3(host)
+
+            self._restore_to(later.timestamp(), from_s3.replace(EXAMPLE_TIME, later.isoformat()))
+            again = from_s3.replace(EXAMPLE_TIME, earlier.isoformat()).replace("prod-2", "prod-2b")
+            self._restore_to(earlier.timestamp(), again)
+            self._expect_refusal(from_file.replace("--set restore.at= ", ""), "Add --set restore.at=")
+            self._restore_to(file_time, copy_file + from_file)
+            self._restore_into_new_namespace(reinstall)
             shell.run("helm upgrade raftkv deploy/chart --reuse-values --wait --set backup.url=")
         # The restore values are still in place, and the backup is gone.
         shell.run("kubectl delete pod raftkv-1")
         self._expect_members(3)
         self.lost_disk()
+
+    def _expect_refusal(self, script: str, reason: str) -> None:
+        before = self._pods()
+        output = self._shell.run(script, fails=True)
+        assert reason in output, output
+        assert self._pods() == before, "a pod was restarted"
+        say(f"  refused: {reason}")
+
+    def _upgrade_with_unresponsive_s3(self, host: str) -> None:
+        """Check that Helm fails, and that the working backup keeps running."""
+        shell = self._shell
+        backup_pods = "kubectl get pods --selector app.kubernetes.io/component=backup"
+        (working,) = shell.json(backup_pods)["items"]
+        self._return_to_this_revision()
+        with socket.create_server((host, 0)) as unresponsive:
+            shell.run(
+                f"sed 's/{host}:.*/{host}:{unresponsive.getsockname()[1]}/' s3.env >unresponsive.env\n"
+                "kubectl create secret generic unresponsive --from-env-file unresponsive.env"
+            )
+            self._expect_refusal(
+                "helm upgrade raftkv deploy/chart --reuse-values --wait --timeout 45s "
+                "--set s3Secret=unresponsive",
+                "raftkv-backup",
+            )
+            assert select.select([unresponsive], [], [], 0)[0], "the new backup never connected"
+            pods = shell.json(backup_pods)["items"]
+            ready = [
+                pod["metadata"]["name"] for pod in pods if pod["status"]["containerStatuses"][0]["ready"]
+            ]
+            assert ready == [working["metadata"]["name"]], ready
+        shell.run(f"{commands('Update')[1]}kubectl delete secret unresponsive")
+
+    def _restore_to(self, moment: float, script: str) -> None:
+        """Run a restore, which the running client must follow."""
+        assert not self._writer.failures, self._writer.failures
+        began = time.time()
+        self._shell.run(script)
+        ended = time.time()
+        self._writer.wait_for_more()
+        self._check_restored(moment, began, ended)
+        assert not self._writer.lost(), "writes before the restored point in time are missing"
+
+    def _restore_into_new_namespace(self, script: str) -> None:
+        """Lose everything except the backup and the saved Secrets. The client keeps its CA and token."""
+        self._writer.stop()
+        # A graceful shutdown copies the last writes.
+        self._shell.run("kubectl delete deployment raftkv-backup --cascade=foreground")
+        _install(self._shell, script)
+        self._writer.start()
+        assert not self._writer.lost(), "writes are missing in the new installation"
+        say("  restored into a new installation")
 
     def _check_restored(self, moment: float, began: float, ended: float) -> None:
         """Check that the writes after ``moment`` are gone, and forget what the restore may have undone."""
@@ -260,8 +329,8 @@ STEPS = ["install", *(name.replace("_", "-") for name in vars(Steps) if not name
 
 
 @contextmanager
-def _minio(shell: Shell) -> Iterator[None]:
-    """Run MinIO where the pods reach it, with the bucket "backups", and write ``s3.env``."""
+def _minio(shell: Shell) -> Iterator[str]:
+    """Run MinIO where the pods reach it, with the bucket "backups", and write ``s3.env``. Yield its host."""
     with socket.socket(type=socket.SOCK_DGRAM) as route:
         route.connect((shell.json("kubectl get pod raftkv-0")["status"]["podIP"], 8000))
         host, (port,) = route.getsockname()[0], free_ports(1)
@@ -280,29 +349,29 @@ def _minio(shell: Shell) -> Iterator[None]:
     command = ["minio", "server", "--quiet", "--address", f"{host}:{port}", str(bucket.parent)]
     with subprocess.Popen(command, env=os.environ | env, stdout=subprocess.DEVNULL) as server:
         try:
-            yield
+            yield host
         finally:
             server.kill()
 
 
-def _install(shell: Shell, namespace: str) -> None:
+def _install(shell: Shell, script: str) -> None:
+    """Run ``script``, which installs the chart, in an empty namespace."""
+    namespace = shell.namespace
     shell.run(
         f"kubectl delete namespace {namespace} --ignore-not-found; kubectl create namespace {namespace}"
     )
     # The chart must work under the strictest rules for pods.
     shell.run(f"kubectl label namespace {namespace} pod-security.kubernetes.io/enforce=restricted")
-    shell.run(commands("Install")[1].replace("--wait", f"--wait {SMALL}"))
+    shell.run(script.replace("--wait", f"--wait {SMALL}"))
 
 
-@contextmanager
-def _page_client(shell: Shell) -> Iterator[Client]:
-    """Yield a client with the credentials and the variables of the page."""
+def _client_factory(shell: Shell) -> Callable[[], Client]:
+    """Return a function that creates a client with the credentials and the variables of the page."""
     credentials, variables = commands("Connect a client")
     shell.run(credentials)
     found = dict(re.findall(r"RAFTKV_(\w+)=(.*)", shell.run(f"{variables}env")))
     ca, token = shell.directory / found["CA"], shell.directory / found["TOKEN_FILE"]
-    with Client(found["ENDPOINTS"], ca=ca, token=token) as client:
-        yield client
+    return partial(Client, found["ENDPOINTS"], ca=ca, token=token)
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -332,9 +401,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
         }
         if "install" in steps:
             began = time.time()
-            _install(shell, options.namespace)
+            _install(shell, commands("Install")[1])
             say(f"install: {time.time() - began:.0f} s")
-        writer = stack.enter_context(Writer(stack.enter_context(_page_client(shell))))
+        writer = stack.enter_context(Writer(_client_factory(shell)))
         for name in (name for name in steps if name != "install"):
             began = time.time()
             getattr(Steps(shell, writer, options.image), name.replace("-", "_"))()
