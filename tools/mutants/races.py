@@ -225,6 +225,28 @@ def candidate_learns_of_a_new_voter(cluster: ScriptedCluster) -> None:
     expect_all_data(cluster, cluster.members(), 0)
 
 
+@checked_scenario(size=5)
+def best_log_arrives_second(cluster: ScriptedCluster) -> None:
+    """A Paxos candidate adopts a log from its first promise. Only the second has all committed entries."""
+    leader, other, up_to_date, lagging, candidate = _leader_first(cluster)
+    cluster.wait(SETTLE_MS)
+    stop(cluster, candidate)
+    cluster.put(leader, b"on four nodes")
+    cluster.wait(SETTLE_MS)
+    stop(cluster, lagging)
+    cluster.put(leader, b"on three nodes")
+    stop(cluster, leader, other)
+
+    # Only the candidate reaches a majority, and a slow disk delays the better promise.
+    cluster.network.cut([(up_to_date.name, lagging.name), (lagging.name, up_to_date.name)])
+    up_to_date.slow_ms = 20.0
+    lagging.start()
+    candidate.start()
+    cluster.wait(SETTLE_MS)
+    cluster.network.heal_all()
+    cluster.start()
+
+
 @checked_scenario(size=5, replaces_members=True, outage_ms=10.0, timeout_ms=5_000.0)
 def replaced_member_leads(cluster: ScriptedCluster) -> None:
     """A member was down while another got a new data directory. It must accept that one as its leader."""
