@@ -131,9 +131,21 @@ def test_the_name_of_an_option_says_which_kind_of_value_it_takes() -> None:
             assert re.fullmatch(r"[0-9]{1,3}|[0-9.]+([KMG]iB|ms|[smhd])", str(option.default)), where
 
 
-def test_sizes_and_durations_take_units_and_plain_numbers() -> None:
+def test_sizes_and_durations_take_units() -> None:
     assert set(values("SIZE", "1MiB")) == set(values("SIZE", "1048576")) == {1 << 20}
-    assert values("DURATION", "2m") == values("DURATION", "120000ms") == values("DURATION", "120")
+    assert values("DURATION", "2m") == values("DURATION", "120000ms")
+
+
+def test_plain_number_means_seconds_except_for_retention() -> None:
+    rejecting = set()
+    for context, option in OPTIONS:
+        if option.metavar == "DURATION":
+            with_unit = option.process_value(context, "2m")
+            try:
+                assert option.process_value(context, "120") == with_unit
+            except click.BadParameter:
+                rejecting.add(option.opts[0])
+    assert rejecting == {"--retain", "--history-retention", "--archive-retention"}
 
 
 @pytest.fixture
