@@ -260,6 +260,23 @@ def replaced_member_leads(cluster: ScriptedCluster) -> None:
     assert replaced.leads, f"{away.name} has needed another leader"
 
 
+@checked_scenario()
+def follower_disk_is_rolled_back(cluster: ScriptedCluster) -> None:
+    """A follower gets a disk copy made since its last start. Only its acknowledgements reveal the loss."""
+    leader, follower, other = _leader_first(cluster)
+    cluster.wait(SETTLE_MS)
+    old_disk = follower.copy_disk()
+    write(cluster, range(2))
+    stop(cluster, follower)
+    follower.replace_disk(old_disk, is_foreign=False)
+    follower.start()
+    cluster.wait_until(
+        lambda: follower.peers is not None and leader.name in follower.peers.rejections(),
+        f"{leader.name} accepts {follower.name}, which has lost acknowledged entries",
+    )
+    expect_all_data(cluster, [leader, other], 1)
+
+
 @bootstrap_scenario
 def disk_is_lost_during_the_creation(cluster: ScriptedCluster) -> None:
     """An initial member loses its disk while the first entries are on their way. It must not accept them."""
