@@ -7,3 +7,4 @@ from .simulation import ServiceError as ServiceError
 from .simulation import Sim as Sim
 from .simulation import SimulationFailed as SimulationFailed
 from .simulation import simulate as simulate
+from .state_machine import check_state_machine as check_state_machine

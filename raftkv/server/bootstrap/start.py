@@ -81,7 +81,8 @@ class Start:
 
 def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachine | None = None) -> Start:
     """Recover the data directory, which the caller has locked, into ``machine``, which must be empty. This
-    takes seconds for a million keys, so don't block an event loop. Raises ``StartError``.
+    takes seconds for a million keys, so don't block an event loop. Raises ``StartError`` or
+    ``CustomMachineError``.
     """
     directory, owner = config.data_dir, identity.owner
     if not numbered_segments(files.names(directory)) and find_manifest(files, directory, owner)[0] is None:
@@ -113,7 +114,11 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     # Without a snapshot, the members come from the log's first entry.
     membership, size_bytes = NO_MEMBERS, 0
     if opened.snapshot is not None:
-        membership, size_bytes = restore_machine(machine, opened.snapshots, opened.snapshot)
+        try:
+            membership, size_bytes = restore_machine(machine, opened.snapshots, opened.snapshot)
+        except Exception:
+            opened.wal.close()
+            raise
     _report(config, opened, applied, entries)
     registered = Configurations(membership, applied.index, durable.entries).current.run(owner.node_id)
     # NB: until a new member has caught up, its log may have a former member with the same id.

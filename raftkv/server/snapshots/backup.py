@@ -6,12 +6,13 @@ from collections.abc import Generator, Iterator
 
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Index, SnapshotMeta
-from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, TooManyRequests
-from raftkv.kv.machine.custom_machine import HostMachine
+from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, SnapshotFailed, TooManyRequests
+from raftkv.kv.machine.custom_machine import CustomMachineError, HostMachine
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import Export
 from raftkv.replica.excerpt import Excerpt, stamp_of
 from raftkv.replica.replica import Replica
+from raftkv.server.machine_errors import log_machine_error
 from raftkv.server.snapshots.throttle import Throttle
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
@@ -67,6 +68,10 @@ def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> Machine
     meta = replica.node.log.meta_at(applied)
     try:
         export = machine.export()
+    except CustomMachineError as error:
+        message = f"no backup was made: {error}"
+        log_machine_error(message, error)
+        raise SnapshotFailed(message) from error
     except RuntimeError as error:
         raise TooManyRequests(str(error), retry_after_ms=_RETRY_AFTER_MS) from None
     return MachineBackup(owner, meta, export, encode_membership(replica.node.membership_at(applied)))

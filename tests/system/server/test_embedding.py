@@ -55,12 +55,14 @@ DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "embedding.md"
 async def test_the_documents_examples_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ports = free_ports(2)
     text = DOCUMENT.read_text().replace(":8001", f":{ports[0]}").replace(":9001", f":{ports[1]}")
-    program, replay = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    program, check, replay = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     printed = text.split("prints\n\n```\n")[1].split("```")[0]
     namespace: dict[str, Any] = {"__name__": "example"}
     exec(compile(program, "docs/guide/embedding.md", "exec"), namespace)
     async with asyncio.timeout(DEADLINE_S):
         await namespace["main"](tmp_path)
     assert capsys.readouterr().out == printed
+    exec(compile(check, "docs/guide/embedding.md", "exec"), namespace)
+    namespace["test_accounts_can_be_replicated"]()
     exec(compile(replay, "docs/guide/embedding.md", "exec"), namespace)
     namespace["test_old_commands_keep_their_meaning"]()

@@ -9,7 +9,7 @@ import pytest
 
 from raftkv.kv.commands.commands import BatchId
 from raftkv.kv.commands.results import CustomResult, Malformed, PutResult
-from raftkv.kv.machine.custom_machine import Guest, HostMachine
+from raftkv.kv.machine.custom_machine import CustomMachineError, Guest, HostMachine
 from raftkv.kv.machine.machine import KvMachine
 from tests.support.kv.encoded import encode_batch_of, encode_custom, encode_once, encode_put
 from tests.support.kv.words import Words
@@ -75,7 +75,7 @@ def test_a_result_that_could_not_be_kept_is_a_bug(result: Any) -> None:
         def apply(self, time_ms: int, command: bytes) -> int:
             return result  # type: ignore[no-any-return]
 
-    with pytest.raises(TypeError, match="a state machine's result must be"):
+    with pytest.raises(CustomMachineError, match="a state machine's result must be"):
         Host(Bad()).do(encode_custom(b"one"))
 
 
@@ -137,6 +137,27 @@ def test_a_guest_that_is_not_whole_is_refused(chunks: list[object]) -> None:
     with pytest.raises(ValueError, match="custom state machine"):
         restoring.feed(last)
     assert words.words == ["before"]
+
+
+def test_text_snapshot_of_earlier_release_is_restored_as_utf8() -> None:
+    words = Words()
+    restoring = HostMachine(words).restorer()
+    restoring.feed(msgpack.packb(["guest", 5, 3, "café "]))
+    restoring.feed(msgpack.packb(["guest", 5, 0, "thé"]))
+    for chunk in KvMachine().export():
+        restoring.feed(chunk)
+    restoring.finish()
+    assert words.words == ["café", "thé"]
+
+
+def test_restore_that_returns_new_instance_is_an_error() -> None:
+    class Factory(Words):
+        @classmethod
+        def restore(cls, data: bytes) -> Any:
+            return cls()
+
+    with pytest.raises(CustomMachineError, match="must change self in place"):
+        copy(HostMachine(Words()), Factory())
 
 
 def test_nothing_is_restored_from_half_a_snapshot() -> None:

@@ -1,0 +1,86 @@
+"""A determinism and snapshot check for custom state machines."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterable
+from typing import Any
+
+from raftkv.kv.machine.custom_machine import Guest, apply_guest, restore_guest, snapshot_guest
+
+
+def check_state_machine(
+    factory: Callable[[], Guest], commands: Iterable[bytes], *, ignore: Collection[str] = ()
+) -> None:
+    """Check that a custom state machine is deterministic, and that its snapshots are complete.
+
+    Applies the commands to fresh instances, with and without a snapshot round trip between commands. Compares
+    results, snapshots, and the attributes that support ``==``. All instances run in this process, so a
+    dependency on ``hash()``, set order or the date can go unnoticed.
+
+    Args:
+        factory: Returns a new, empty state machine. Usually your class.
+        commands: The commands, in order. Their ``time_ms`` is 1000, 2000, and so on.
+        ignore: Names of attributes that aren't replicated state, such as caches.
+
+    Raises:
+        AssertionError: The instances differ. The message names the command and the first difference.
+        Exception: A method failed in a way that would stop a node. The original error is the ``__cause__``.
+    """
+    original = factory()
+    twin = factory()
+    restored = factory()
+    restore_guest(restored, snapshot_guest(original))
+
+    # Like a lagging follower, this instance restores snapshots over its earlier state.
+    follower = factory()
+
+    for number, command in enumerate(commands, start=1):
+        where = f"command {number} ({command!r:.200})"
+        nondeterministic = f"{where}: two fresh instances differ, so the state machine isn't deterministic"
+        incomplete = f"{where}: a round trip through snapshot() and restore() changes the state"
+        merged = f"{where}: restore() doesn't replace all earlier state"
+
+        time_ms = 1000 * number
+        result = apply_guest(original, time_ms, command)
+        _assert_equal(nondeterministic, "the result", result, apply_guest(twin, time_ms, command))
+        snapshot = snapshot_guest(original)
+        _assert_equal(nondeterministic, "the snapshot", snapshot, snapshot_guest(twin))
+        _assert_equal(incomplete, "the result", result, apply_guest(restored, time_ms, command))
+
+        data = snapshot_guest(restored)
+        restored = factory()
+        restore_guest(restored, data)
+        restore_guest(follower, data)
+
+        # Attributes that differ even between identical runs, such as locks, can't be compared.
+        state = {name: value for name, value in _attributes(original).items() if name not in ignore}
+        comparable = [name for name in state if _is_equal(state[name], getattr(twin, name, None))]
+        for problem, instance in ((incomplete, restored), (merged, follower)):
+            for name in comparable:
+                _assert_equal(problem, f"attribute {name!r}", state[name], getattr(instance, name, "<unset>"))
+
+            # Snapshots are only the fallback, because pickle can encode equal states differently.
+            if not state or len(comparable) < len(state):
+                _assert_equal(problem, "the snapshot", snapshot, snapshot_guest(instance))
+
+
+def _attributes(instance: object) -> dict[str, Any]:
+    """Return the instance's attributes, including those in ``__slots__``."""
+    state: Any = object.__getstate__(instance)
+    if isinstance(state, tuple):
+        attributes, slots = state
+        return {**(attributes or {}), **slots}
+    return state or {}
+
+
+def _is_equal(left: object, right: object) -> bool:
+    try:
+        return bool(left == right)
+    except (TypeError, ValueError):
+        # Arrays compare element by element, and the result has no truth value.
+        return False
+
+
+def _assert_equal(problem: str, subject: str, expected: object, actual: object) -> None:
+    if not _is_equal(expected, actual):
+        raise AssertionError(f"{problem}: {subject} is {actual!r:.1000} instead of {expected!r:.1000}")

@@ -1,0 +1,131 @@
+"""Bugs in a custom state machine are reported with their traceback, and lose no data."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from raftkv import Node
+from raftkv.config import Config
+from raftkv.errors import RaftkvError, ShuttingDown, StartError
+from tests.support.kv.words import Words
+from tests.support.server.embedded import configs
+from tests.support.virtual_time import after
+from tests.support.waiting import DEADLINE_S
+
+
+def break_method(machine: Words, method: str, error: Exception) -> Words:
+    def buggy_method(*args: object) -> None:
+        raise error
+
+    setattr(machine, method, buggy_method)
+    return machine
+
+
+async def take_snapshot(node: Node) -> None:
+    await node._started.service.take_snapshot(after(DEADLINE_S * 1000))
+
+
+async def wait_for_cause(node: Node, method: str) -> BaseException | None:
+    with pytest.raises(StartError, match=rf"Words\.{method}\(\) failed") as raised:
+        await asyncio.wait_for(node.wait(), DEADLINE_S)
+    assert raised.value.exit_code == 70
+    return raised.value.__cause__
+
+
+async def words_after_restart(config: Config) -> list[str]:
+    machine = Words()
+    async with Node(config, machine) as node:
+        await node.barrier()
+    return machine.words
+
+
+async def test_apply_error_is_printed_and_chained_live_and_in_replay(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Hide pytest's handlers, as in a program that doesn't configure logging.
+    monkeypatch.setattr(logging.getLogger("raftkv.server"), "propagate", False)
+    (config,) = configs(tmp_path, 1)
+    for is_replay in (False, True):
+        error = KeyError("bug")
+        node = Node(config, break_method(Words(), "apply", error))
+        await node.start()
+        with pytest.raises(ShuttingDown) as raised:
+            await (node.barrier() if is_replay else node.propose(b"one"))
+        assert raised.value.__cause__ is error
+        assert node.leader is None
+        assert await wait_for_cause(node, "apply") is error
+        assert capsys.readouterr().err.count("in buggy_method") == 1
+    assert await words_after_restart(config) == ["one"]
+
+
+async def test_text_snapshot_fails_start_before_cluster_exists(tmp_path: Path) -> None:
+    machine: Any = Words()
+    machine.snapshot = lambda: "text"
+    with pytest.raises(StartError, match="must return bytes, not str"):
+        async with Node(configs(tmp_path, 3)[0], machine):
+            pass
+
+
+@pytest.mark.parametrize("error", [None, RuntimeError("bug")], ids=["text", "exception"])
+async def test_snapshot_error_stops_node_and_keeps_log(tmp_path: Path, error: Exception | None) -> None:
+    (config,) = configs(tmp_path, 1)
+    node = Node(config, Words())
+    await node.start()
+    await node.propose(b"one")
+    if error is None:
+        node.machine.snapshot = lambda: "text"
+    else:
+        break_method(node.machine, "snapshot", error)
+    with pytest.raises(RaftkvError):
+        await take_snapshot(node)
+    assert node.leader is None
+    assert isinstance(await wait_for_cause(node, "snapshot"), TypeError if error is None else RuntimeError)
+    assert await words_after_restart(config) == ["one"]
+
+
+@pytest.mark.parametrize("error", [ValueError("bug"), OSError("bug")])
+async def test_restore_error_at_startup_is_not_corruption(
+    tmp_path: Path, error: Exception, caplog: pytest.LogCaptureFixture
+) -> None:
+    (config,) = configs(tmp_path, 1)
+    async with Node(config, Words()) as node:
+        await node.propose(b"one")
+        await take_snapshot(node)
+        await node.propose(b"two")
+    with pytest.raises(StartError, match=r"Words\.restore\(\) failed") as raised:
+        await Node(config, break_method(Words(), "restore", error)).start()
+    assert raised.value.__cause__ is error
+    assert "in buggy_method" in caplog.text
+    assert await words_after_restart(config) == ["one", "two"]
+    assert "damaged" not in caplog.text
+
+
+async def test_restore_error_during_snapshot_install_stops_only_follower(tmp_path: Path) -> None:
+    members = configs(tmp_path, 3, snapshot_margin_bytes=0, max_kept_log_bytes=1)
+    async with Node(members[0], Words()) as first, Node(members[1], Words()) as second:
+        assert await words_after_restart(members[2]) == []
+        for word in (b"one", b"two"):
+            await first.propose(word)
+        for node in (first, second):
+            await node.barrier()
+            await take_snapshot(node)
+        error = ValueError("bug")
+        follower = Node(members[2], break_method(Words(), "restore", error))
+        await follower.start()
+        assert await wait_for_cause(follower, "restore") is error
+        await first.propose(b"three")
+        assert await words_after_restart(members[2]) == ["one", "two", "three"]
+
+
+async def test_stopped_node_reports_no_leader(tmp_path: Path) -> None:
+    async with Node(configs(tmp_path, 1)[0]) as node:
+        await node.barrier()
+        assert node.status()["role"] == "leader"
+    status = node.status()
+    assert node.leader is None
+    assert (status["role"], status["leader"], status["leader_url"]) == ("stopped", None, None)
