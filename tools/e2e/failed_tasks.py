@@ -113,7 +113,7 @@ def repair_in_browser(url: str, failed: int, pictures: Path) -> None:
         page = browser.new_page()
         page.set_default_timeout(DEADLINE_S * 1000)
         page.goto(f"{url}/ui")
-        click(page, "Jobs")
+        page.locator("header").get_by_role("link", name="Jobs").click()
         click(page, f"{failed} failed in {QUEUE}")
         see(page, "@example.com")
         photograph("jobs")

@@ -5,7 +5,7 @@ import { activityView } from "./activity.js";
 import { clusterView } from "./cluster.js";
 import { coordinationView } from "./coordination.js";
 import { home } from "./http.js";
-import { jobsView } from "./jobs.js";
+import { failedJobsBadge, jobsView } from "./jobs.js";
 import { keysView } from "./keys.js";
 import { connect } from "./model.js";
 import { operationsView } from "./operations.js";
@@ -15,7 +15,7 @@ connect([home]);
 start({
   cluster: { title: "Cluster", show: clusterView },
   keys: { title: "Keys", show: keysView },
-  jobs: { title: "Jobs", show: jobsView },
+  jobs: { title: "Jobs", show: jobsView, loadBadge: failedJobsBadge },
   coordination: { title: "Coordination", show: coordinationView },
   activity: { title: "Activity", show: activityView },
   access: { title: "Access", show: accountsView },

@@ -1,7 +1,7 @@
 // The view of jobs. It has three levels: all queues and schedules, the jobs of one queue, and one job.
 
 import { read, staleness } from "./api.js";
-import { bytesOf, fromText, prefixEnd, queryOf, readable, toText } from "./bytes.js";
+import { bytesOf, fromText, prefixEnd, queryOf, readable, toText, toUrl } from "./bytes.js";
 import { badge, button, field, fill, form, h, notice, number, quiet, report, row, table } from "./dom.js";
 import { listed, liveCard, pageLinks } from "./live.js";
 import { may } from "./model.js";
@@ -11,6 +11,8 @@ import { duration, relativeTime } from "./times.js";
 import { formatted, valueBlock } from "./values.js";
 
 const PAGE_QUEUES = 50;
+// The tab's badge counts at most this many pages of 100 queues.
+const BADGE_PAGES = 10;
 const PREVIEW_CHARACTERS = 100;
 
 // These are the lists of a queue, by their `state` in the API. `heads` are keys of COLUMNS.
@@ -37,6 +39,19 @@ const link = (label, query, more) => h("a", { href: hrefOf(query), ...more }, la
 const preview = (text) => (text.length > PREVIEW_CHARACTERS ? `${text.slice(0, PREVIEW_CHARACTERS)}…` : text);
 const stateOf = ({ state, attempts }) =>
   attempts && ["waiting", "delayed"].includes(state) ? "retrying" : state;
+
+/** Resolves to a badge with the number of failed jobs that the user may read, or to null if there are none. */
+export async function failedJobsBadge() {
+  let failed = 0;
+  let cursor = null;
+  for (let pages = 0; pages < BADGE_PAGES; pages++) {
+    const page = await read("/v1/queues", { cursor });
+    for (const stats of page.queues) failed += stats.dead;
+    cursor = page.cursor;
+    if (!cursor) break;
+  }
+  return failed ? badge("bad", `${number(failed)}${cursor ? "+" : ""} failed`) : null;
+}
 
 export function jobsView(place, signal, { queue: name, state, job, cursor, schedules }) {
   const outcome = h("div", { role: "status", class: "outcome" });
@@ -167,7 +182,7 @@ function jobButtons(queue, job, action) {
 
 async function jobDetails(queue, id, action) {
   const job = await queue.job(id);
-  if (!job) return quiet("This job isn't in the queue. It may be done or cancelled.");
+  if (!job) return finishedJobDetails(queue, id);
   const [task, { title, tone, heads }] = [taskOf(job), STATES[stateOf(job)]];
   const facts = [...new Set([...heads, "Attempts", "Priority"])].filter((head) => head !== "Error");
   const block = (head, text) => text && [h("h3", {}, head), h("pre", {}, text)];
@@ -178,8 +193,38 @@ async function jobDetails(queue, id, action) {
     block("Task", task && `${task.name}(${preview(task.parameters)})`),
     block("Last error", job.error),
     block("Traceback", job.traceback),
+    job.error &&
+      !job.traceback &&
+      quiet("No traceback is stored: there was none, or it was dropped to save space. See the worker's log."),
     h("h3", {}, "Value"),
     valueBlock(formatted(bytesOf(job, "value"))),
+  ];
+}
+
+/** Describes a job that has left its queue. Only a Django task leaves a result. */
+async function finishedJobDetails(queue, id) {
+  const missing = (reason) => quiet(`This job isn't in the queue. ${reason}`);
+  const key = queue.resultKey(id);
+  if (!key) return missing("It may be done or cancelled.");
+  if (!may("read", key))
+    return missing(`To see a Django task's result, you need permission to read ${readable(key)}.`);
+  const item = await read(`/v1/kv/${toUrl(key)}`, { format: "json" }).catch((error) => {
+    if (error.code !== "key_not_found") throw error;
+  });
+  const task = item && taskOf(item);
+  const result = task && JSON.parse(item.value);
+  if (!result?.finished_at)
+    return missing("No result is stored: it was cancelled, or its result has expired or wasn't kept.");
+  // Workers of 0.2.0 also store the results of failed tasks.
+  const state = result.status === "SUCCESSFUL" ? badge("good", "Succeeded") : badge("bad", "Failed");
+  const cells = [state, relativeTime(result.finished_at), result.worker_ids?.at(-1)];
+  return [
+    h("div", {}, staleness(item)),
+    table("Job", ["State", "Finished", "Worker"], [cells]),
+    h("h3", {}, "Task"),
+    h("pre", {}, `${task.name}(${preview(task.parameters)})`),
+    h("h3", {}, "Result"),
+    valueBlock(formatted(bytesOf(item, "value"))),
   ];
 }
 

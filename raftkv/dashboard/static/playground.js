@@ -2,7 +2,7 @@
 
 import { coordinationView } from "./coordination.js";
 import { faultsView } from "./faults.js";
-import { jobsView } from "./jobs.js";
+import { failedJobsBadge, jobsView } from "./jobs.js";
 import { keysView } from "./keys.js";
 import { operationsView } from "./operations.js";
 import { start } from "./shell.js";
@@ -14,7 +14,7 @@ start({
   stories: { title: "Stories", show: storiesView, isIndependent: true },
   traces: { title: "Traces", show: tracesView, isIndependent: true, isRecorded: true },
   keys: { title: "Keys", show: keysView },
-  jobs: { title: "Jobs", show: jobsView },
+  jobs: { title: "Jobs", show: jobsView, loadBadge: failedJobsBadge },
   coordination: { title: "Coordination", show: coordinationView },
   operations: {
     title: "Operations",

@@ -2,29 +2,54 @@
 
 import { request } from "./api.js";
 import { fromText, fromUrl } from "./bytes.js";
-import { button, card, field, fill, form, h, notice, quiet, update } from "./dom.js";
+import { button, card, field, fill, form, h, notice, quiet, repeat, update } from "./dom.js";
 import { health } from "./health.js";
 import { session } from "./http.js";
 import { cluster, follow, reconnect } from "./model.js";
 
 const $ = (selector) => document.querySelector(selector);
 const root = document.documentElement;
+const BADGE_REFRESH_MS = 5000;
 
 /**
  * Starts the page. `views` is {name: {title, show(place, signal, query), isIndependent, isRecorded}}. The
  * address selects a view as #name?query, and the default is the first. `signal` aborts when the user leaves
  * the view. A view with `isIndependent` needs no node to respond, and a view with `isRecorded` isn't about
- * the running cluster.
+ * the running cluster. An optional `loadBadge()` resolves to an element for the view's tab, or to null.
  */
 export function start(views) {
   let [shown, leaving, isOutdated] = [null, null, false];
+  let badges = { user: null, elements: {}, polling: null };
+
+  /** Restarts polling when the user changes, because badges depend on permissions. */
+  function pollBadges() {
+    const user = !cluster.denied && cluster.user ? JSON.stringify(cluster.user) : null;
+    if (user === badges.user) return;
+    badges.polling?.abort();
+    const elements = {};
+    badges = { user, elements, polling: new AbortController() };
+    if (!user) return;
+    for (const [name, { loadBadge }] of Object.entries(views)) {
+      if (!loadBadge) continue;
+      repeat(BADGE_REFRESH_MS, badges.polling.signal, async () => {
+        // The view itself reports errors. The next `draw` shows the badge.
+        elements[name] = await loadBadge().catch(() => null);
+      });
+    }
+  }
 
   function draw() {
     const [wanted, query = ""] = location.hash.slice(1).split("?");
     const name = Object.hasOwn(views, wanted) ? wanted : Object.keys(views)[0];
     const [view, { denied, user }] = [views[name], cluster];
+    pollBadges();
     const links = Object.entries(views).map(([each, { title }]) =>
-      h("a", { href: `#${each}`, "aria-current": each === name && "page" }, title),
+      h(
+        "a",
+        { href: `#${each}`, "aria-current": each === name && "page" },
+        title,
+        badges.elements[each] && [" ", badges.elements[each].cloneNode(true)],
+      ),
     );
     update($("nav"), !denied && links);
     update(

@@ -15,6 +15,9 @@ from raftkv.kv.store.store import Store
 
 _JOBS_SHARE = 0.95
 
+# The share of the remaining capacity for new jobs that one queue's tracebacks may use.
+_TRACEBACKS_SHARE = 0.1
+
 # Short errors may exceed the quota by this much. Most of the reserve for claims remains (``exemptions.py``).
 _SHORT_ERRORS_BYTES = 128 << 10
 
@@ -32,6 +35,13 @@ class JobAdmission:
 
     def admits(self, adds_bytes: int) -> bool:
         return self._used_bytes + self._pending_bytes + adds_bytes <= _JOBS_SHARE * self._quota.limit_bytes
+
+    def admits_traceback(self, record_bytes: int, stored_failures: int) -> bool:
+        """Return whether a queue with ``stored_failures`` may store another complete failure record.
+
+        Assume that its other records have the same size, because summing their sizes would need a scan.
+        """
+        return self.admits(round((stored_failures + 1) * record_bytes / _TRACEBACKS_SHARE))
 
     @property
     def admits_short_error(self) -> bool:

@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import json
 import re
+from bisect import bisect_right
 from datetime import datetime
+from itertools import accumulate
 from typing import NamedTuple
 
 from raftkv.base.queues import MAX_PRIORITY, encodable
 from raftkv.kv.commands.operations import MAX_NUMBER
 
-# JSON needs several bytes for each of these characters.
-_ESCAPED = re.compile(r'[^ -~]|["\\]')
+# The message after an error's type, in ``TYPE: MESSAGE`` or ``TYPE(MESSAGE)``.
+_MESSAGE = re.compile(r"(: |\().*")
 
 
 class FailureRecord(NamedTuple):
@@ -39,8 +41,14 @@ class FailureRecord(NamedTuple):
 
     def cut_to(self, error_bytes: int) -> FailureRecord:
         """Returns the record without its details, and with only the start of its error."""
-        error = _ESCAPED.sub("?", self.error[:error_bytes])
+        # JSON needs several bytes for an escaped character.
+        sizes = accumulate(len(json.dumps(character)) - 2 for character in self.error[:error_bytes])
+        error = self.error[: bisect_right(list(sizes), error_bytes)]
         return self._replace(error=error, traceback="", worker="", started="")
+
+    def without_message(self) -> FailureRecord:
+        """Return the record with an ellipsis for the text that follows its error's type."""
+        return self._replace(error=_MESSAGE.sub(r"\1...", self.error))
 
     @staticmethod
     def parse(value: bytes) -> FailureRecord:

@@ -37,8 +37,7 @@ def client(tmp_path: Path) -> Iterator[Client]:
 
 def visit(page: Page, client: Client, token: str = ROOT_TOKEN) -> None:
     page.add_init_script(f"sessionStorage.setItem('authorization', 'Bearer {token}')")
-    page.goto(f"{client.endpoints[0]}/ui")
-    click(page, "Jobs")
+    page.goto(f"{client.endpoints[0]}/ui#jobs")
 
 
 def rows(page: Page, table: str) -> Locator:
@@ -158,11 +157,28 @@ def test_a_reader_sees_its_queues_and_no_buttons(page: Page, client: Client) -> 
     client.users.set("ada", roles=["reader"])
     visit(page, client, client.tokens.create("ada").token)
     expect(rows(page, "Queues")).to_have_text(["mail0001"])
+    click(page, "Jobs 1 failed")
     click(page, "mail")
     see(page, "OSError")
     expect(page.locator("section button")).to_have_count(0)
+    page.goto(f"{client.endpoints[0]}/ui#jobs?queue=mail&job={TASK_ID}")
+    see(page, "you need permission to read django-tasks/{mail}/")
     page.goto(f"{client.endpoints[0]}/ui#jobs?queue=secret&job=a")
     expect(page.locator("section .notice.bad")).to_be_visible()
+
+
+def test_tab_counts_failed_jobs_of_all_queues(page: Page, client: Client, check_access: Check) -> None:
+    add_dead_letters(client, "first", dict.fromkeys("ab", "x"))
+    for number in range(100):
+        client.queue(f"idle-{number}").pause()
+    add_dead_letters(client, "last", {"a": "x"})
+    visit(page, client)
+    click(page, "Keys")
+    tab = page.locator("header").get_by_role("link", name="Jobs")
+    expect(tab).to_have_text("Jobs 3 failed")
+    check_access()
+    client.delete_prefix("queues/")
+    expect(tab).to_have_text("Jobs")
 
 
 def test_schedules(page: Page, client: Client, check_access: Check) -> None:
@@ -193,3 +209,12 @@ def test_schedules(page: Page, client: Client, check_access: Check) -> None:
     expect(rows(page, "Schedules")).to_have_count(1)
     click(page, "shop.send")
     see(page, "raise OSError(MARKUP)")
+
+    # The same link shows the task's result, until that expires.
+    key = f"django-tasks/{{django.default}}/{TASK_ID}"
+    result = {"task": "shop.send", "args": [], "kwargs": {}, "status": "SUCCESSFUL", "finished_at": due}
+    client.put(key, result | {"worker_ids": ["host:2"]})
+    client.queue("django.default").cancel(TASK_ID)
+    expect(rows(page, "Job")).to_have_text(re.compile("Succeeded.*days agohost:2"))
+    client.delete(key)
+    see(page, "No result is stored")

@@ -29,6 +29,67 @@ async def test_a_job_keeps_its_last_failure(client: AsyncClient, max_attempts: i
     assert "secret" not in job.traceback
 
 
+@pytest.mark.parametrize("place", ["message", "note", "cause", "group"])
+async def test_long_message_keeps_frames_and_type(client: AsyncClient, place: str) -> None:
+    text = "Bad gateway\n" * 2000
+
+    def call_provider() -> None:
+        error = OSError("short" if place == "note" else text)
+        if place == "note":
+            error.add_note(text)
+        raise error
+
+    async def pay(_: AsyncJob) -> None:
+        try:
+            call_provider()
+        except OSError as error:
+            if place == "cause":
+                raise RuntimeError(text) from error
+            if place == "group":
+                raise ExceptionGroup(text, [error]) from None
+            raise
+
+    queue = client.queue("q", max_attempts=1)
+    job_id = await queue.put("")
+    await queue.work(pay, until_empty=True)
+    traceback = (await queue.job(job_id)).traceback
+    for expected in ("in pay", "in call_provider", "OSError: ", "characters omitted"):
+        assert expected in traceback
+
+
+@pytest.mark.parametrize("max_attempts", [1, 2])
+async def test_tracebacks_leave_capacity_for_new_jobs(
+    client: AsyncClient, node: RestNode, max_attempts: int
+) -> None:
+    async def fail(_: AsyncJob) -> None:
+        raise OSError("x" * 7000)
+
+    node.service.database.quota.limit_bytes = 500_000
+    queue = client.queue("q", max_attempts=max_attempts, backoff=3600)
+    ids = [await queue.put("") for _ in range(60)]
+    await queue.work(fail, max_jobs=len(ids))
+    assert node.store.size_bytes < 100_000
+    jobs = [await queue.job(job_id) for job_id in ids]
+    assert any("in fail" in job.traceback for job in jobs)
+    assert all(job.error.startswith("OSError('xxx") and job.worker for job in jobs)
+
+    other_queue = client.queue("other")
+    job_id = await other_queue.put("")
+    await other_queue.work(fail, max_jobs=1)
+    assert "in fail" in (await other_queue.job(job_id)).traceback
+
+
+@pytest.mark.parametrize(
+    "error_type", ["shop.payments.providers.exceptions.CardDeclinedError: ", "Überzogen("]
+)
+async def test_full_store_keeps_error_type(client: AsyncClient, node: RestNode, error_type: str) -> None:
+    queue = client.queue("q")
+    await queue.put("", id="a")
+    node.service.database.quota.limit_bytes = 1
+    await (await queue.get()).give_up(error_type + "ü" * 500)
+    assert (await queue.job("a")).error.startswith(error_type)
+
+
 async def test_a_time_limit_shows_where_a_coroutine_has_waited(
     client: AsyncClient, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -2,16 +2,47 @@
 
 from __future__ import annotations
 
+import re
 import sys
+from itertools import groupby
 from traceback import format_exception, format_stack
+
+from raftkv.base.queues import MAX_TRACEBACK_CHARACTERS, encodable
+
+# In an exception group, each line has a margin.
+_FRAME = re.compile(r'[ |]+File "')
+
+# A long message keeps this many characters at each end.
+_KEPT_CHARACTERS = 500
 
 
 def traceback_of(error: BaseException) -> str:
-    """Returns the traceback from the user's function on, or "" if raftkv alone has raised the error."""
+    """Returns the traceback from the user's function on, or "" if raftkv alone has raised the error.
+
+    A job stores only the end of an oversized traceback, so its messages are shortened to keep the frames.
+    """
     trace = error.__traceback__
     while trace is not None and str(trace.tb_frame.f_globals.get("__name__")).startswith("raftkv."):
         trace = trace.tb_next
-    return "" if trace is None else "".join(format_exception(type(error), error, trace))
+    if trace is None:
+        return ""
+    chunks = [encodable(chunk) for chunk in format_exception(type(error), error, trace)]
+    if sum(map(len, chunks)) <= MAX_TRACEBACK_CHARACTERS:
+        return "".join(chunks)
+
+    # Each line of a note is a separate chunk, so all text between two frames is shortened together.
+    sections = groupby(chunks, key=lambda chunk: bool(_FRAME.match(chunk)))
+    return "".join(
+        "".join(section) if is_frame else _shorten("".join(section)) for is_frame, section in sections
+    )
+
+
+def _shorten(message: str) -> str:
+    omitted = len(message) - 2 * _KEPT_CHARACTERS
+    marker = f" [... {omitted:,} characters omitted ...] "
+    if omitted <= len(marker):
+        return message
+    return message[:_KEPT_CHARACTERS] + marker + message[-_KEPT_CHARACTERS:]
 
 
 def stack_of(thread_id: int) -> str:
