@@ -25,7 +25,9 @@ DOCUMENTED = {"_asdict", "_current_frames", "_exit", "_fields", "_getframe", "_m
 # APScheduler's ``BaseJobStore`` demands that a store sets these on its jobs, from its own attributes. And no
 # public call tells whether a scheduler has a job's executor, without which it deletes the job.
 DEMANDED = {
-    PACKAGE / "contrib/apscheduler.py": {"_alias", "_jobstore_alias", "_scheduler", "_lookup_executor"}
+    PACKAGE / "contrib/apscheduler.py": {"_alias", "_jobstore_alias", "_scheduler", "_lookup_executor"},
+    # No public name tells whether Django runs tests. test_django_isolation.py fails if this one changes.
+    PACKAGE / "contrib/django/conf.py": {"_TestState"},
 }
 
 

@@ -13,4 +13,5 @@ LOGGING = {
 
 INSTALLED_APPS = ["raftkv.contrib.django"]
 TASKS = {"default": {"BACKEND": "raftkv.contrib.django.tasks.TaskBackend"}}
+TEST_RUNNER = "raftkv.contrib.django.testing.TestRunner"
 RAFTKV_SCHEDULES = {"nightly": {"CALL": "shop.tasks.send_report", "CRON": "0 3 * * *"}}

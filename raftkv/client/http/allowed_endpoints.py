@@ -25,5 +25,7 @@ def check(endpoint: str) -> None:
         raise Absent(
             "nothing was sent, because a test with raftkv's fixtures may only use its own clusters. Give "
             "this client the fixture raftkv_endpoints. If it is created on import, set 'raftkv_isolation = "
-            "session' in pytest's configuration. To allow other endpoints, mark the test raftkv_not_isolated"
+            "session' in pytest's configuration. To allow other endpoints, mark the test "
+            "raftkv_not_isolated. With Django's 'manage.py test', use raftkv.contrib.django.client, and "
+            "wrap objects that are created on import in SimpleLazyObject"
         )
