@@ -1,4 +1,4 @@
-"""Restores a backup to a temporary cluster, and compares the keys.
+"""Restores a backup to a temporary cluster, and compares the keys and any custom state.
 
 The nodes run in this process, on free ports of the loopback interface. Keys that are attached to a lease
 aren't compared: they may be deleted as soon as the cluster runs.
@@ -42,6 +42,24 @@ class Content(NamedTuple):
 
     keys: int
     digest: str
+    # The SHA-256 of the custom state, or None without a custom state machine.
+    custom_digest: str | None
+
+
+class _OpaqueStateMachine:
+    """Holds custom state in place of the user's state machine, whose code isn't available."""
+
+    def __init__(self) -> None:
+        self._data = b""
+
+    def apply(self, time_ms: int, command: bytes) -> None:
+        raise ValueError("a trial restore accepts no commands")
+
+    def snapshot(self) -> bytes:
+        return self._data
+
+    def restore(self, data: bytes) -> None:
+        self._data = data
 
 
 def restore_to_temporary_cluster(
@@ -62,10 +80,12 @@ def restore_to_temporary_cluster(
             }
             if len(checksums) > 1:
                 raise BackupError(f"{part.path}: the members would start with different data")
-            restored = _run(_contents(configs))
+            restored = _run(_contents(configs, has_custom_state=expected.custom_digest is not None))
     except OSError as error:
         raise BackupError(f"the backup can't be restored here: {error}") from error
     for node, content in restored.items():
+        if content.custom_digest != expected.custom_digest:
+            raise BackupError(f"{part.path}: the custom state of the restored {node} differs from the backup")
         if content != expected:
             raise BackupError(f"{part.path}: {node} of the restored cluster has other keys than the backup")
     return {"nodes": len(restored), "compared_keys": expected.keys, "keys_sha256": expected.digest}
@@ -95,10 +115,12 @@ def _configs(directory: Path) -> list[Config]:
     ]
 
 
-async def _contents(configs: list[Config]) -> dict[str, Content]:
+async def _contents(configs: list[Config], *, has_custom_state: bool) -> dict[str, Content]:
     """Start the nodes, and return the content of each node once the cluster serves."""
     async with AsyncExitStack() as stack:
-        nodes = [await stack.enter_async_context(Node(config)) for config in configs]
+        nodes = [Node(config, _OpaqueStateMachine() if has_custom_state else None) for config in configs]
+        for node in nodes:
+            await stack.enter_async_context(node)
         for node in nodes:
             await node.barrier(timeout=_TIMEOUT_S)
         return {node.id: await _content_of(node, config) for node, config in zip(nodes, configs, strict=True)}
@@ -126,7 +148,8 @@ def _content(path: Path, file: ReadFile) -> Content:
     survey = _ContentChecker()
     check_backup(path, file, survey.feed)
     survey.finish()
-    return Content(survey.compared, survey.hash.hexdigest())
+    custom_digest = None if survey.custom_state_bytes is None else survey.custom_hash.hexdigest()
+    return Content(survey.compared, survey.hash.hexdigest(), custom_digest)
 
 
 class _ContentChecker(SnapshotChecker):
@@ -134,6 +157,10 @@ class _ContentChecker(SnapshotChecker):
         super().__init__()
         self.compared = 0
         self.hash = hashlib.sha256()
+        self.custom_hash = hashlib.sha256()
+
+    def _append_custom_state(self, piece: bytes) -> None:
+        self.custom_hash.update(piece)
 
     def _append(self, key: bytes, row: bytes) -> None:
         super()._append(key, row)

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import closing, contextmanager, suppress
 from math import inf
+from pathlib import Path
 from typing import TypeVar
 
 from raftkv import Client, ShardTable
@@ -18,13 +19,16 @@ from raftkv.backup.continuous.keeper import ROUND_S, Keeper
 from raftkv.backup.continuous.metrics import Metrics
 from raftkv.backup.continuous.notices import Notices
 from raftkv.backup.continuous.retention import RetentionPolicy
-from raftkv.backup.errors import BackupError, DestinationUnavailable, Full
+from raftkv.backup.errors import BackupError, DestinationUnavailable, Full, start_errors_translated
 from raftkv.backup.group_reader import GroupReader
 from raftkv.base.text import format_duration
 from raftkv.base.threads import in_background
 from raftkv.client.setbacks import is_temporary
-from raftkv.errors import RaftkvError
+from raftkv.errors import BadRequest, RaftkvError
+from raftkv.kv.machine.custom_chunks import is_custom_chunk
+from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED
 from raftkv.storage.files import ReadFile
+from raftkv.storage.snapshot import SnapshotReader
 
 POLL_S = 1.0
 _TICK_S = 0.1
@@ -54,10 +58,12 @@ class _Remote:
         with closing(self._connect()) as reader, closing(reader.download("linearizable")) as download:
             yield download
 
-    def check_permission(self) -> None:
-        """Request a snapshot, to fail early if the user may not make backups."""
-        with self.snapshot():
-            pass
+    def check_supported(self) -> None:
+        """Request a snapshot, to fail early if the user may not make backups, or there is custom state."""
+        with start_errors_translated(), self.snapshot() as download:
+            reader = SnapshotReader(download, Path("the node's snapshot"))
+            if is_custom_chunk(next(iter(reader), b"")):
+                raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
 
     def close(self) -> None:
         if self._reader is not None:
@@ -202,7 +208,7 @@ class Follower:
         home = known.group(known.home)
         self._home_id = home.cluster_id
         with closing(_Remote(self._client, home.cluster_id, home.urls)) as remote:
-            self._retry_at_startup(remote.check_permission)
+            self._retry_at_startup(remote.check_supported)
             chains = self._retry_at_startup(self._claim)
             self._retry_at_startup(lambda: self._retention.start(self._retain_s))
             table = self._retry_at_startup(remote.table)

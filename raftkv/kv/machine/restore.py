@@ -8,6 +8,8 @@ nothing that clients remember may have another meaning in the new cluster:
 - The history begins anew, with an empty timeline.
 - There are no alarms of etcd's API, and no import is running.
 - There are no sessions: the new nodes have no batches yet, and the old nodes may have had the same names.
+
+The state of a custom state machine is copied unchanged.
 """
 
 from __future__ import annotations
@@ -19,6 +21,7 @@ import msgpack
 
 from raftkv.base.revision_time import revision_from_time
 from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.kv.machine.custom_chunks import is_custom_chunk
 from raftkv.kv.machine.snapshot import PIECE_VALUES, PLAIN_VERSION, VERSION, read_head, unpack
 from raftkv.kv.store.lease import MAX_CHOSEN_ID
 from raftkv.kv.store.row import MAX_REVISION
@@ -43,7 +46,9 @@ def initial_chunks(chunks: Iterable[bytes], min_revision: int) -> Iterator[bytes
     chunks aren't checked here (``snapshot.SnapshotChecker`` does that).
     """
     rest = filter(None, chunks)
-    old = read_head(next(rest, b""))
+    while is_custom_chunk(chunk := next(rest, b"")):
+        yield chunk
+    old = read_head(chunk)
     revision = max(old.revision, min_revision)
     skipped = revision - old.revision
     if revision > MAX_REVISION:

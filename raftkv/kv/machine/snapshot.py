@@ -36,6 +36,7 @@ import msgpack
 from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
 from raftkv.kv.idempotency.numbers import pack_client, unpack_client
 from raftkv.kv.idempotency.stored_result import StoredResult
+from raftkv.kv.machine.custom_chunks import CustomChunkDecoder, StateMachineMismatch, is_custom_chunk
 from raftkv.kv.machine.state import State
 from raftkv.kv.machine.timeline import Timeline
 from raftkv.kv.store.history import History
@@ -362,12 +363,29 @@ class Restore(Generic[Machine]):
 
 
 class SnapshotChecker(Restore[None]):
-    """Checks chunks as ``Restore`` does, but keeps only statistics."""
+    """Checks chunks as ``Restore`` does, but keeps only statistics. Also accepts custom state."""
 
     def __init__(self) -> None:
         super().__init__(lambda machine: None)
         # The number of keys that were fed so far.
         self.keys = 0
+        self._custom_decoder: CustomChunkDecoder | None = None
+
+    def feed(self, chunk: bytes) -> None:
+        if self._custom_decoder is None and self._take == self._take_head and is_custom_chunk(chunk):
+            self._custom_decoder = CustomChunkDecoder()
+        if chunk and self._custom_decoder is not None and not self._custom_decoder.is_complete:
+            self._append_custom_state(self._custom_decoder.decode(chunk))
+        else:
+            super().feed(chunk)
+
+    def _append_custom_state(self, piece: bytes) -> None:
+        """Receive the next piece of the custom state. This is a hook for subclasses."""
+
+    @property
+    def custom_state_bytes(self) -> int | None:
+        """The size of the custom state, or None if the cluster has no custom state machine."""
+        return None if self._custom_decoder is None else self._custom_decoder.size_bytes
 
     @property
     def revision(self) -> int:
@@ -384,6 +402,11 @@ class SnapshotChecker(Restore[None]):
 
 def read_head(chunk: bytes) -> Head:
     """Decode the first chunk. Raises ``UnknownVersion``, or ValueError if it is invalid."""
+    if is_custom_chunk(chunk):
+        raise StateMachineMismatch(
+            "the snapshot has a custom state machine, but this node has none. Start the node from your "
+            "program, with Node(config, machine)"
+        )
     values = unpack(chunk, _MAX_HEAD_VALUES)
     if not values or not all(type(value) is int for value in values):
         raise ValueError("the first chunk has other values than numbers")

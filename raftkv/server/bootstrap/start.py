@@ -25,6 +25,7 @@ from raftkv.consensus.types import (
     SnapshotMeta,
 )
 from raftkv.errors import StartError
+from raftkv.kv.machine.custom_chunks import StateMachineMismatch
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import UnknownVersion
 from raftkv.server.environment import Environment
@@ -34,7 +35,7 @@ from raftkv.storage.identity import NodeIdentity, replacement, started
 from raftkv.storage.manifest import find_manifest
 from raftkv.storage.repair import carry_out, finish_discarding, plan_repair
 from raftkv.storage.salvage import NotRepairable
-from raftkv.storage.segment import EXIT_DAMAGED, DamageError, damaged, newer, numbered_segments
+from raftkv.storage.segment import EXIT_CONFIG, EXIT_DAMAGED, DamageError, damaged, newer, numbered_segments
 from raftkv.storage.snapshot_files import SnapshotFiles
 from raftkv.storage.start import OpenedStorage, open_storage
 from raftkv.storage.wal import Wal
@@ -219,6 +220,8 @@ def restore_machine(
                 restoring.feed(chunk)
                 offset = reader.offset
             restoring.finish()
+        except StateMachineMismatch as error:
+            raise StartError(f"{reader.path}: {error}. The data is intact", EXIT_CONFIG) from error
         except UnknownVersion as error:
             raise newer(reader.path, offset, str(error)) from error
         except ValueError as error:

@@ -10,7 +10,7 @@ from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, SnapshotFaile
 from raftkv.kv.machine.custom_machine import CustomMachineError, HostMachine
 from raftkv.kv.machine.machine import KvMachine
 from raftkv.kv.machine.snapshot import Export
-from raftkv.replica.excerpt import Excerpt, stamp_of
+from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, Excerpt, stamp_of
 from raftkv.replica.replica import Replica
 from raftkv.server.machine_errors import log_machine_error
 from raftkv.server.snapshots.throttle import Throttle
@@ -59,7 +59,11 @@ def backup_of(owner: FileOwner, replica: Replica, machine: KvMachine) -> Machine
     """Return a backup of ``machine``, the state machine of ``replica``, as it is now. Raises the same errors
     as ``NodeInterface.backup``.
     """
-    _check_has_keys(machine)
+    if machine.has_skipped_custom_command:
+        raise BadRequest(
+            "no backup was made: the cluster has a custom state machine, but this node runs without it. "
+            "Back up a member that has it"
+        )
     applied = replica.last_applied
     if not applied:
         raise NoQuorum(
@@ -81,7 +85,8 @@ def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms:
     """Return the applied entries that follow ``after``. Everything that was acknowledged before
     ``confirmed_ms`` (since 1970) must be applied. Raises the same errors as ``NodeInterface.read_log``.
     """
-    _check_has_keys(machine)
+    if isinstance(machine, HostMachine) or machine.has_skipped_custom_command:
+        raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
     log, applied = replica.node.log, replica.last_applied
     if after > applied:
         raise BadRequest(f"entry {after} doesn't exist: the log of this cluster ends at {applied}")
@@ -99,14 +104,6 @@ def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms:
     if has_more:
         confirmed_ms = next(filter(None, map(stamp_of, reversed(entries))), 1) - 1
     return Excerpt(log.meta_at(after), entries, machine.level, confirmed_ms, has_more)
-
-
-def _check_has_keys(machine: KvMachine) -> None:
-    if isinstance(machine, HostMachine):
-        raise BadRequest(
-            "this cluster has a state machine of its own, and backups only support keys. Let your program "
-            "save its state"
-        )
 
 
 def _encoded(encoder: SnapshotEncoder, extra: bytes, export: Export) -> Generator[bytes, None, None]:

@@ -104,12 +104,12 @@ async def a_client_backs_up_only_a_single_group(store: Store) -> None:
 
 
 @promise(
-    "a backup or recovery of a [state machine of your own](../guide/embedding.md)",
+    "a continuous backup or recovery of a [state machine of your own](../guide/embedding.md)",
     when=lambda c: c.api == Api.EMBEDDED,
 )
-async def backups_support_only_keys(store: Store) -> None:
-    path = store.directory / "own-machine.snap"
+async def continuous_backups_support_only_keys(store: Store) -> None:
+    path = store.directory / "own-machine"
     async with store.spare_cluster(Idle()) as node:
         with refused(saying="backups only support keys"):
-            await store.command("backup", path, user=store.root, at=[node])
-    assert not path.exists()
+            await store.command("backup", "--follow", path, user=store.root, at=[node])
+    assert not list(path.glob("*"))

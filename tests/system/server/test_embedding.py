@@ -52,10 +52,31 @@ def test_a_node_logs_to_the_programs_logging_and_prints_nothing_by_itself(tmp_pa
 DOCUMENT = Path(__file__).parents[3] / "docs" / "guide" / "embedding.md"
 
 
+def example(text: str, marker: str) -> str:
+    """Return the first Python block that contains ``marker``."""
+    blocks: list[str] = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    return next(block for block in blocks if marker in block)
+
+
+def test_three_member_example_adds_a_member(tmp_path: Path) -> None:
+    text = DOCUMENT.read_text()
+    addresses = set(re.findall(r":[89]00\d", text))
+    ports = dict(zip(addresses, free_ports(len(addresses)), strict=True))
+    text = re.sub(r":[89]00\d", lambda match: f":{ports[match[0]]}", text)
+    (tmp_path / "accounts.py").write_text(example(text, "class Accounts"))
+    (tmp_path / "members.py").write_text(example(text, "add_self"))
+    output = subprocess.check_output(
+        [sys.executable, "members.py"], cwd=tmp_path, text=True, timeout=DEADLINE_S
+    )
+    assert output == text.split("first run prints\n\n```\n")[1].split("```")[0]
+
+
 async def test_the_documents_examples_run(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     ports = free_ports(2)
     text = DOCUMENT.read_text().replace(":8001", f":{ports[0]}").replace(":9001", f":{ports[1]}")
-    program, check, replay = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
+    program = example(text, "class Accounts")
+    check = example(text, "test_accounts_can_be_replicated")
+    replay = example(text, "RELEASE_1")
     printed = text.split("prints\n\n```\n")[1].split("```")[0]
     namespace: dict[str, Any] = {"__name__": "example"}
     exec(compile(program, "docs/guide/embedding.md", "exec"), namespace)

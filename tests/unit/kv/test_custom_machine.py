@@ -112,7 +112,7 @@ def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
     host.do(encode_put(b"k", b"v"))
     with pytest.raises(ValueError, match="no custom state machine"):
         HostMachine(Words()).restorer().feed(next(plain.export()))
-    with pytest.raises(ValueError, match="first chunk"):
+    with pytest.raises(ValueError, match="this node has none"):
         plain.restorer().feed(next(host.machine.export()))
 
 

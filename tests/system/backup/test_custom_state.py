@@ -1,0 +1,30 @@
+"""The backup commands, for a cluster with a custom state machine."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from raftkv import Node
+from tests.support.backup.commands import run
+from tests.support.kv.words import Words
+from tests.support.server.embedded import configs
+
+
+async def test_commands_save_verify_and_restore_custom_state(tmp_path: Path) -> None:
+    path = tmp_path / "backup.snap"
+    (config,) = configs(tmp_path / "source", 1)
+    async with Node(config, Words()) as node:
+        await node.propose(b"one")
+        result = await asyncio.to_thread(run, "backup", path, "--endpoints", node.url)
+        assert result.exit_code == 0, result.output
+        assert "and the custom state" in result.output
+
+    result = await asyncio.to_thread(run, "snapshot", "verify", "--restore", path)
+    assert result.exit_code == 0, result.output
+    assert "of custom state" in result.output
+
+    (config,) = configs(tmp_path / "restored", 1, restore_from=str(path))
+    async with Node(config, Words()) as node:
+        await node.barrier()
+        assert node.machine.words == ["one"]

@@ -1,0 +1,91 @@
+"""Backups carry the state of a custom state machine."""
+
+from __future__ import annotations
+
+from contextlib import AsyncExitStack, closing
+from pathlib import Path
+
+import pytest
+
+from raftkv import Node, backup
+from raftkv.config import EXIT_CONFIG, Config
+from raftkv.errors import BadRequest, StartError
+from raftkv.kv.machine.custom_chunks import encode_custom_chunks
+from raftkv.kv.machine.machine import KvMachine
+from raftkv.kv.machine.snapshot import SnapshotChecker
+from tests.support.kv.words import Words
+from tests.support.server.embedded import configs
+
+
+async def save_backup(directory: Path, machine: Words | None, words: list[str]) -> Path:
+    (config,) = configs(directory / "source", 1)
+    path = directory / "backup.snap"
+    async with Node(config, machine) as node, node.client() as client:
+        await client.put("key", "value")
+        for word in words:
+            await node.propose(word.encode())
+        with closing(await node.database.backup()) as pieces:
+            path.write_bytes(b"".join(pieces))
+    return path
+
+
+def restore(path: Path, config: Config) -> None:
+    backup.restore(path, config.data_dir, node_id=config.node_id, cluster=f"{config.node_id}=a:1")
+
+
+@pytest.mark.parametrize("words", [[], ["one", "x" * 200_000]], ids=["empty", "several chunks"])
+async def test_restored_members_have_custom_state_and_keys(tmp_path: Path, words: list[str]) -> None:
+    source = Words()
+    path = await save_backup(tmp_path, source, words)
+    assert backup.verify(path)["custom_state_bytes"] == len(source.snapshot())
+    async with AsyncExitStack() as stack:
+        nodes = []
+        for config in configs(tmp_path, 3):
+            restore(path, config)
+            nodes.append(await stack.enter_async_context(Node(config, Words())))
+        await nodes[0].propose(b"new")
+        for node in nodes:
+            await node.barrier()
+            assert node.machine.words == [*words, "new"]
+            assert node.machine.times_ms[0] >= max(source.times_ms, default=0)
+        async with nodes[0].client() as client:
+            assert await client.get("key")
+
+
+@pytest.mark.parametrize("has_custom_state", [True, False])
+async def test_mismatched_node_refuses_restored_data(tmp_path: Path, has_custom_state: bool) -> None:
+    words = ["one"] if has_custom_state else []
+    path = await save_backup(tmp_path, Words() if has_custom_state else None, words)
+    (config,) = configs(tmp_path, 1)
+    restore(path, config)
+    with pytest.raises(StartError, match=r"custom state machine, but this node .* intact") as raised:
+        await Node(config, None if has_custom_state else Words()).start()
+    assert raised.value.exit_code == EXIT_CONFIG
+    machine = Words()
+    async with Node(config, machine if has_custom_state else None) as node:
+        await node.barrier()
+    assert machine.words == words
+
+
+async def test_node_that_skipped_custom_commands_refuses_backup(tmp_path: Path) -> None:
+    (config,) = configs(tmp_path, 1)
+    async with Node(config, Words()) as node:
+        await node.propose(b"one")
+    async with Node(config) as node:
+        await node.barrier()
+        with pytest.raises(BadRequest, match="this node runs without it"):
+            await node.database.backup()
+
+
+async def test_node_with_custom_state_refuses_to_send_its_log(tmp_path: Path) -> None:
+    (config,) = configs(tmp_path, 1)
+    async with Node(config, Words()) as node, node.client() as client:
+        with pytest.raises(BadRequest, match="continuous backups only support keys"):
+            await client.snapshots.read_log(0)
+
+
+def test_checker_rejects_truncated_custom_state() -> None:
+    checker = SnapshotChecker()
+    checker.feed(next(encode_custom_chunks(bytes(200_000), 0)))
+    with pytest.raises(ValueError, match="is missing"):
+        checker.feed(next(KvMachine().export()))
