@@ -129,3 +129,15 @@ async def test_stopped_node_reports_no_leader(tmp_path: Path) -> None:
     status = node.status()
     assert node.leader is None
     assert (status["role"], status["leader"], status["leader_url"]) == ("stopped", None, None)
+
+
+async def test_snapshot_error_during_backup_fails_only_backup(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    async with Node(configs(tmp_path, 1)[0], Words()) as node:
+        await node.barrier()
+        break_method(node.machine, "snapshot", RuntimeError("bug"))
+        with pytest.raises(RaftkvError, match=r"no backup was made: Words\.snapshot\(\) failed"):
+            await node._started.service.backup()
+        assert "in buggy_method" in caplog.text
+        assert await node.propose(b"one") == 1
