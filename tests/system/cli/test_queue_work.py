@@ -76,3 +76,10 @@ def test_a_worker_goes_on_when_its_command_is_repaired(node: RestNode, client: C
         assert worker.stdout.readline() == b"hello\n"
         worker.terminate()
         assert worker.wait(DEADLINE_S) == 0
+
+
+def test_worker_hints_at_similar_queue(node: RestNode) -> None:
+    with Client(node.url, learn=False) as client:
+        client.queue("django.mail").put("x")
+    with started(node, *WORK, "--until-empty", "--", "true") as worker:
+        assert b"Did you mean django.mail?" in worker.communicate(timeout=DEADLINE_S)[1]

@@ -1,0 +1,48 @@
+"""Warnings about mistyped queue names. An empty queue has no keys, so an unknown name can't be an error."""
+
+from __future__ import annotations
+
+import re
+from difflib import get_close_matches
+
+from raftkv import Client, RaftkvError
+from raftkv.cli.client_log import warn
+from raftkv.cli.output import printable
+from raftkv.client.encoding import key_bytes
+
+# In an outage, the check delays the command's own error by this long.
+_TIMEOUT_S = 2.0
+_MIN_SIMILARITY = 0.75
+_MAX_SUGGESTIONS = 3
+
+
+def warn_if_unknown(client: Client, name: str, *, may_be_new: bool = False) -> None:
+    """Warn about a queue without jobs or workers. With ``may_be_new``, only warn if a similar one exists."""
+    timeout_s = min(_TIMEOUT_S, client.timeout_s)
+    try:
+        stats = client.queue(name).stats(timeout=timeout_s)
+        if stats.waiting or stats.delayed or stats.running or stats.dead:
+            return
+        queues = client.queues(timeout=timeout_s)
+    except RaftkvError:
+        # The command may still succeed, for example for a user who may only write.
+        return
+
+    # An empty queue is listed if it has a worker, but also if a mistyped name was paused.
+    if name in queues and not stats.paused:
+        return
+    similar = [printable(key_bytes(other)) for other in queues if _is_similar(name, other)]
+    problem = f"Warning: the queue {printable(key_bytes(name))} is unknown or empty."
+    if similar:
+        warn(f"{problem} Did you mean {' or '.join(similar[:_MAX_SUGGESTIONS])}?")
+    elif not may_be_new:
+        warn(f"{problem} To see all queues, run: raftkv queue list")
+
+
+def _is_similar(name: str, other: str) -> bool:
+    """Check whether ``name`` could be ``other`` with a typo, or without a namespace such as ``django.``."""
+    # Numbered queues, such as mail-1 and mail-2, are distinct on purpose.
+    if re.split(r"\d+", name) == re.split(r"\d+", other):
+        return False
+    parts = zip(reversed(name.lower().split(".")), reversed(other.lower().split(".")), strict=False)
+    return all(get_close_matches(part, [other_part], cutoff=_MIN_SIMILARITY) for part, other_part in parts)
