@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from functools import partial
 from inspect import iscoroutinefunction, signature
 from typing import Any
 
@@ -13,6 +12,7 @@ from django.utils.module_loading import import_string
 
 import raftkv
 from raftkv.contrib.django.conf import arguments_of, client, full_name
+from raftkv.contrib.django.context import task_context
 from raftkv.contrib.django.databases import fresh_connections
 
 _OPTIONS = ("call", "cron", "timezone", "missed", "retry", "max_attempts", "ttl", "grace", "time_limit")
@@ -44,7 +44,11 @@ def _schedule(name: str, entry: dict[str, Any]) -> Callable[[], None]:
         raftkv.check_schedule(**{option: value for option, value in options.items() if option != "retry"})
     except (TypeError, ValueError) as error:
         raise ImproperlyConfigured(f"{where} is invalid: {error}") from error
-    return lambda: client.schedule(full_name(name), function=partial(_run, name, path, target), **options)
+
+    def run_isolated(run: raftkv.Run) -> None:
+        task_context().run(_run, name, path, target, run)
+
+    return lambda: client.schedule(full_name(name), function=run_isolated, **options)
 
 
 def _needs_arguments(target: Any) -> bool:

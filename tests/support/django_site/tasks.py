@@ -4,11 +4,17 @@ import asyncio
 import os
 import sys
 import threading
+from contextvars import ContextVar
 
-from django.db import connection
+from django.core.cache import caches
+from django.db import connection, connections
 from django.tasks import TaskContext, task
+from django.utils import timezone, translation
 
 from raftkv.contrib.django import client
+
+tenant = ContextVar("tenant", default="nobody")
+used_connections: list[tuple[object, object]] = []
 
 
 @task
@@ -52,6 +58,26 @@ def cancel_itself(context: TaskContext) -> None:
 def revoke_leases() -> None:
     for item in client.scan("django-tasks/"):
         client.revoke(item.lease)
+
+
+@task
+def switch_context() -> list[str]:
+    """Change the language, the time zone and a context variable. Return their previous values."""
+    previous = [translation.get_language(), timezone.get_current_timezone_name(), tenant.get()]
+    translation.activate("fr")
+    timezone.activate("Europe/Paris")
+    tenant.set("ada")
+    return previous
+
+
+@task
+async def switch_context_async() -> object:
+    return switch_context.func()
+
+
+@task
+def record_connections() -> None:
+    used_connections.append((connections["default"], caches["default"]))
 
 
 @task

@@ -11,25 +11,31 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
+from functools import partial
 from importlib import import_module
 from pathlib import Path
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
 import django
 import pytest
 from django.apps import apps
+from django.conf.urls.i18n import i18n_patterns
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory, override_settings
+from django.urls import path, resolve
+from django.utils import translation
 from django.utils.decorators import method_decorator
 from django.utils.module_loading import import_string
 from django.views import View
+from django.views.decorators.cache import never_cache
 
 from raftkv.contrib.django import client, limits, rate_limit
 from raftkv.contrib.django.conf import current_client, options
+from raftkv.contrib.django.schedules import schedules as configured_schedules
 from raftkv.launcher import free_ports
 from raftkv.testing import LocalCluster
 from raftkv.testing.isolation import isolated
@@ -148,6 +154,91 @@ def test_classes_that_decorate_an_inherited_method_have_limits_of_their_own() ->
     limited = method_decorator(rate_limit(1, "1h"), name="dispatch")
     views = [limited(type(name, (View,), {"get": staticmethod(page)})).as_view() for name in ("A", "B")]
     assert [visit(each).status_code for each in views * 2] == [200, 200, 429, 429]
+
+
+class TitledPage(View):
+    title = ""
+    get = staticmethod(page)
+
+
+class CallablePage:
+    def __call__(self, request: HttpRequest) -> HttpResponse:
+        return HttpResponse()
+
+
+def without_wraps(view: Any) -> Any:
+    def wrapper(request: HttpRequest) -> Any:
+        return view(request)
+
+    return wrapper
+
+
+def decorated_class_view(name: str, *decorators: Any) -> Any:
+    return method_decorator(decorators, name="dispatch")(type(name, (TitledPage,), {})).as_view()
+
+
+def renamed_class_view(name: str) -> Any:
+    """Build a view as REST framework's ``api_view`` does, which leaves ``__qualname__`` unchanged."""
+    view_class: Any = type("Generated", (TitledPage,), {})
+    view_class.__name__ = name
+    return view_class.as_view()
+
+
+def status_at(url: str, patterns: list[Any]) -> Any:
+    urlconf: Any = ModuleType("urls")
+    urlconf.urlpatterns = patterns
+    match = resolve(url, urlconf)
+    return visit(match.func, resolver_match=match).status_code
+
+
+HOURLY = rate_limit(1, "1h")
+VIEW_FACTORIES: dict[str, Callable[[str], Any]] = {
+    "decorator list": lambda name: decorated_class_view(name, HOURLY, never_cache),
+    "decorator list without wraps": lambda name: decorated_class_view(name, HOURLY, without_wraps),
+    "renamed class": lambda name: HOURLY(renamed_class_view(name)),
+    "as_view arguments": lambda name: HOURLY(never_cache(TitledPage.as_view(title=name))),
+    "closure": lambda _: HOURLY(without_wraps(page)),
+    "partial": lambda _: HOURLY(partial(page)),
+    "callable object": lambda _: HOURLY(CallablePage()),
+    "bound method": lambda _: HOURLY(CallablePage().__call__),
+}
+
+
+@pytest.mark.parametrize("kind", VIEW_FACTORIES)
+def test_rate_limit_scope_is_one_view(kind: str) -> None:
+    # The second round has new view objects, as another process would, and other URL arguments.
+    for number, expected in enumerate((200, 429)):
+        patterns = [path(f"{name}/<int:pk>", VIEW_FACTORIES[kind](name)) for name in "ab"]
+        assert [status_at(f"/{name}/{number}", patterns) for name in "ab"] == [expected] * 2
+
+
+def test_rate_limit_scope_spans_urls_of_one_view() -> None:
+    for view in (HOURLY(page), decorated_class_view("Search", HOURLY, never_cache)):
+        patterns = [path("a", view), path("b", view)]
+        assert [status_at(url, patterns) for url in ("/a", "/b")] == [200, 429]
+
+
+@pytest.mark.parametrize("url_name", [None, "login"])
+def test_rate_limit_scope_spans_languages(url_name: str | None) -> None:
+    patterns = i18n_patterns(path("login", HOURLY(TitledPage.as_view(title="Login")), name=url_name))
+    for language, expected in (("de", 200), ("fr", 429)):
+        with translation.override(language):
+            assert status_at(f"/{language}/login", patterns) == expected
+
+
+def test_scheduled_function_does_not_inherit_context(monkeypatch: pytest.MonkeyPatch) -> None:
+    languages = []
+
+    def switch_language() -> None:
+        languages.append(translation.get_language())
+        translation.activate("de")
+
+    monkeypatch.setattr(COUNT, switch_language)
+    monkeypatch.setattr(current_client(), "schedule", lambda name, function, **_: function(None))
+    with override_settings(RAFTKV_SCHEDULES={"daily": {"CALL": COUNT, "CRON": "@daily"}}):
+        for _ in range(2):
+            configured_schedules()["daily"]()
+    assert languages == ["en-us", "en-us"]
 
 
 def test_an_async_view_is_limited_beside_its_event_loop() -> None:

@@ -480,6 +480,30 @@ def test_a_repeated_run_of_a_schedule_adds_no_task(monkeypatch: pytest.MonkeyPat
     assert counts("ticks/") == ["1", "1"]
 
 
+@pytest.mark.parametrize("concurrency", [1, 2])
+@pytest.mark.parametrize("task", [tasks.switch_context, tasks.switch_context_async], ids=["sync", "async"])
+def test_task_does_not_inherit_context(task: Any, concurrency: int) -> None:
+    results = [task.enqueue() for _ in range(3)]
+    work(f"--concurrency={concurrency}")
+    for result in results:
+        assert refreshed(result).return_value == ["en-us", "America/Chicago", "nobody"]
+
+
+@pytest.mark.parametrize("concurrency", [1, 2])
+def test_tasks_reuse_database_and_cache_connections(concurrency: int) -> None:
+    tasks.used_connections.clear()
+    caches = {
+        "unused": {"BACKEND": "not_installed.Cache"},
+        "default": {"BACKEND": "django.core.cache.backends.locmem.LocMemCache"},
+    }
+    with override_settings(CACHES=caches):
+        for _ in range(5):
+            tasks.record_connections.enqueue()
+        work(f"--concurrency={concurrency}")
+    assert len(tasks.used_connections) == 5
+    assert len(set(tasks.used_connections)) <= concurrency
+
+
 def test_old_connections_are_closed_but_not_that_of_a_test(monkeypatch: pytest.MonkeyPatch) -> None:
     closed_at = []
     connection.ensure_connection()
