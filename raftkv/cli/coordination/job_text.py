@@ -8,12 +8,13 @@ from dataclasses import asdict
 from datetime import datetime
 from urllib.parse import unquote
 
-from raftkv import DeadLetter, JobInfo
+from raftkv import DeadLetter, DeadLetterGroup, JobInfo
 from raftkv.cli.output import plain_columns, printable
 from raftkv.client.encoding import field
 
 JOB_COLUMNS = ("job", "state", "priority", "attempts", "time", "worker", "error", "value")
 LETTER_COLUMNS = ("dead letter", "time", "attempts", "error", "value")
+GROUP_COLUMNS = ("jobs", "task", "error type", "example")
 _PREVIEW_CHARACTERS = 60
 _TASK_ID = re.compile(r"(.+)\.([0-9a-f]{24})", re.DOTALL)
 
@@ -43,6 +44,11 @@ def job_row(job: JobInfo) -> list[str]:
 def letter_row(letter: DeadLetter) -> list[str]:
     """Return the cells for ``LETTER_COLUMNS``."""
     return [_line(letter.id), _time(letter.time), str(letter.attempts), _line(letter.error), _preview(letter)]
+
+
+def group_row(group: DeadLetterGroup) -> list[str]:
+    """Return the cells for ``GROUP_COLUMNS``."""
+    return [str(group.count), _line(group.task), _line(group.error_type), _line(group.example_id)]
 
 
 def job_details(job: JobInfo) -> str:

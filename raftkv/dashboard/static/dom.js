@@ -107,7 +107,7 @@ export function form(label, fields, submit, ...moreButtons) {
 }
 
 /** Asks the user to confirm what will happen. Resolves to whether the user agrees. */
-export function confirmed(question, consequences) {
+export function confirmed(question, consequences, tone = "") {
   const dialog = h(
     "dialog",
     { "aria-labelledby": "question", "aria-describedby": "consequences" },
@@ -115,7 +115,7 @@ export function confirmed(question, consequences) {
     h("p", { id: "consequences" }, consequences),
     row(
       button("Cancel", () => dialog.close()),
-      button("Confirm", () => dialog.close("yes"), { class: "main" }),
+      button("Confirm", () => dialog.close("yes"), { class: `main ${tone}` }),
     ),
   );
   document.body.append(dialog);

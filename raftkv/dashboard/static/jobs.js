@@ -2,10 +2,25 @@
 
 import { read, staleness } from "./api.js";
 import { bytesOf, fromText, prefixEnd, queryOf, readable, toText, toUrl } from "./bytes.js";
-import { badge, button, field, fill, form, h, notice, number, quiet, report, row, table } from "./dom.js";
+import {
+  badge,
+  button,
+  counted,
+  field,
+  fill,
+  form,
+  h,
+  notice,
+  number,
+  quiet,
+  report,
+  row,
+  table,
+  whole,
+} from "./dom.js";
 import { listed, liveCard, pageLinks } from "./live.js";
 import { may } from "./model.js";
-import { Queue } from "./queue.js";
+import { groupTitle, Queue } from "./queue.js";
 import { schedulesCard } from "./schedules.js";
 import { duration, relativeTime } from "./times.js";
 import { formatted, valueBlock } from "./values.js";
@@ -13,6 +28,7 @@ import { formatted, valueBlock } from "./values.js";
 const PAGE_QUEUES = 50;
 // The tab's badge counts at most this many pages of 100 queues.
 const BADGE_PAGES = 10;
+const SHOWN_GROUPS = 20;
 const PREVIEW_CHARACTERS = 100;
 
 // These are the lists of a queue, by their `state` in the API. `heads` are keys of COLUMNS.
@@ -54,12 +70,17 @@ export async function failedJobsBadge() {
 }
 
 export function jobsView(place, signal, { queue: name, state, job, cursor, schedules }) {
+  const queue = name ? new Queue(name) : null;
   const outcome = h("div", { role: "status", class: "outcome" });
   /** Returns a button that reports the result of `work`. Its name for screen readers ends with `subject`. */
-  function action(label, subject, work) {
+  function action(label, subject, work, tone) {
     const onProgress = (text) => fill(outcome, notice("", text));
-    const onclick = () => report(outcome, () => work(onProgress));
-    return button(label, onclick, { "aria-label": subject && `${label} ${subject}`, "data-subject": subject });
+    const onclick = () => report(outcome, () => work(onProgress)).then(() => queue?.invalidateGroups());
+    return button(label, onclick, {
+      class: tone,
+      "aria-label": subject && `${label} ${subject}`,
+      "data-subject": subject,
+    });
   }
 
   if (!name) {
@@ -72,7 +93,6 @@ export function jobsView(place, signal, { queue: name, state, job, cursor, sched
       schedulesCard(signal, schedules, action),
     );
   }
-  const queue = new Queue(name);
   const shown = Object.hasOwn(STATES, state) ? state : "waiting";
   const search = form(
     "Find",
@@ -155,10 +175,13 @@ async function jobList(queue, state, cursor, action) {
         stats.dead > 0 &&
         queue.mayChange && [
           action("Retry all", null, (onProgress) => queue.retryAll(onProgress)),
-          action("Delete all", null, () => queue.deleteAll()),
+          action("Delete all", null, () => queue.deleteAll(), "main bad"),
         ],
       stats.paused && badge("warn", "paused"),
     ),
+    state === "dead" &&
+      stats.dead > 0 &&
+      h("div", {}, groupList(queue, await queue.groups(stats.dead), action)),
     !rows.length && page.cursor
       ? quiet("There are none in this part of the queue. The next page searches further.")
       : h(
@@ -170,13 +193,47 @@ async function jobList(queue, state, cursor, action) {
   ];
 }
 
+function groupList(queue, groups, action) {
+  if (!groups) return quiet("To group failed jobs by task and error type, upgrade all nodes.");
+  const rows = groups.slice(0, SHOWN_GROUPS).map((group) => {
+    const id = bytesOf(group, "example_id");
+    return [
+      group.task || "–",
+      group.error_type || "–",
+      whole(number(group.count)),
+      link(preview(group.example_error) || readable(id), { queue: queue.name, state: "dead", job: id }),
+      queue.mayChange && [
+        action("Retry group", groupTitle(group), (onProgress) => queue.retryGroup(group, onProgress)),
+        action(
+          "Delete group",
+          groupTitle(group),
+          (onProgress) => queue.deleteGroup(group, onProgress),
+          "bad",
+        ),
+      ],
+    ];
+  });
+  const heads = ["Task", "Error type", "Jobs", "Example", "Actions"];
+  const hidden = groups.length - rows.length;
+  return [
+    h("h3", {}, "By task and error type"),
+    h("div", { class: "jobs" }, table("Groups of failed jobs", heads, rows)),
+    hidden > 0 &&
+      notice(
+        "warn",
+        `Not shown: ${counted(hidden, "more group")}. To list all, run: raftkv queue failed ${queue.title}`,
+      ),
+    h("h3", {}, "All failed jobs"),
+  ];
+}
+
 function jobButtons(queue, job, action) {
   const id = bytesOf(job, "id");
   if (!queue.mayChange) return null;
   if (job.state !== "dead") return action("Cancel", readable(id), () => queue.cancel(id));
   return [
     action("Retry", readable(id), () => queue.retry(id)),
-    action("Delete", readable(id), () => queue.delete(id)),
+    action("Delete", readable(id), () => queue.delete(id), "bad"),
   ];
 }
 

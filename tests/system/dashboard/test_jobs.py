@@ -130,6 +130,37 @@ def test_all_pages_of_dead_letters(page: Page, client: Client, name: str, result
     assert client.queue("mail").stats().waiting == waiting
 
 
+def test_group_actions_leave_other_groups_alone(page: Page, client: Client, check_access: Check) -> None:
+    queue = client.queue("shop", ttl=3600)
+    failures = [*[("pay", "Outage")] * 30, ("pay", "Declined"), ("send", "Outage")]
+    for number, (task, error_type) in enumerate(failures):
+        queue.put({"task": task, "args": [number], "kwargs": {}}, id=f"{number:02}")
+        queue.get().give_up(f"{error_type}: order {number}")
+    visit(page, client)
+    click(page, "shop")
+    groups = rows(page, "Groups of failed jobs")
+    expect(groups).to_contain_text(["payOutage30", "payDeclined1", "sendOutage1"])
+    expect(page.get_by_role("button", name="Delete all")).to_have_class("main bad")
+    check_access()
+
+    confirm(page, "Retry group pay: Outage", "Retried 30 jobs.")
+    expect(groups).to_have_count(2)
+    assert [letter.id for letter in queue.dead_letters()] == ["30", "31"]
+    confirm(page, "Delete group send: Outage", "Deleted 1 job.")
+    assert [letter.id for letter in queue.dead_letters()] == ["30"]
+    assert queue.stats().waiting == 30
+
+
+def test_failed_jobs_are_listed_if_node_cannot_group(page: Page, client: Client) -> None:
+    add_dead_letters(client, "mail", {"a": "x"})
+    old_response = {"detail": "the name is one part of the path; write a / in it as %2F"}
+    page.route("**/dead/groups?*", lambda route: route.fulfill(status=400, json=old_response))
+    visit(page, client)
+    click(page, "mail")
+    see(page, "upgrade all nodes")
+    expect(rows(page, "Failed jobs")).to_have_count(1)
+
+
 def test_the_focus_never_passes_to_another_job(page: Page, client: Client) -> None:
     add_dead_letters(client, "mail", {"b": "x"})
     visit(page, client)

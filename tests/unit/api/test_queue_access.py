@@ -44,6 +44,8 @@ def test_each_route_needs_its_permission_and_names_it(root: Curl, actions: str) 
     requests: list[tuple[str, str, dict[str, Any]]] = [
         *(("read", f"GET {path}", {}) for path in ("", "?wait=1s", "/jobs", "/jobs/a", "/jobs?lease=1")),
         ("write", "POST /jobs", {"id": "new", "value": "", "priority": 1, "delay": "1s"}),
+        ("read", "GET /dead/groups", {}),
+        *(("read,write", f"POST /dead/{action}", {"task": "t"}) for action in ("retry", "delete")),
         ("read,write", "POST /take", {"ttl": "1h"}),
         ("read,write", "POST /ack", receipts.pop() | {"next": {"lease": lease}}),
         *(("write", f"POST /{each}", receipts.pop()) for each in ("ack", "fail", "release")),

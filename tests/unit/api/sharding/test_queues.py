@@ -36,6 +36,19 @@ def test_a_queue_is_counted_once_wherever_it_is(groups: Groups, loop: MemoryLoop
     assert (loop.run(use("2")), reported()) == ((2, 0), [None, 2])
 
 
+def test_group_retry_continues_after_shard_move(groups: Groups) -> None:
+    curl = Curl(groups.home)
+    curl.put(*map(str, range(31)))
+    for error in ["Declined", *["Outage"] * 30]:
+        curl.do("POST /fail", receipt=curl.take()["receipt"], error=error, max_attempts=1)
+    cursor = curl.do("POST /dead/retry", error_type="Outage")["cursor"]
+    groups.move("g2")
+    while cursor:
+        cursor = curl.do("POST /dead/retry", error_type="Outage", cursor=cursor)["cursor"]
+    assert curl.counts() == {"waiting": 30, "dead": 1}
+    assert [group["error_type"] for group in curl.do("GET /dead/groups")["groups"]] == ["Declined"]
+
+
 def test_the_list_has_the_queues_of_all_groups_in_pages(groups: Groups) -> None:
     groups.move("g2")
     names = sorted([*"abcxyz", KEY], key=lambda name: name + "}")

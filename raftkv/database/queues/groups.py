@@ -1,0 +1,78 @@
+"""Groups dead letters by task and error type. Both are derived when reading, so no index is stored."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from typing import NamedTuple
+
+import msgspec
+
+from raftkv.database.queues.view import DeadJob
+
+MAX_LABEL_CHARACTERS = 200
+
+_LEADING_TASK = re.compile(rb'\{"task": ?"[^"]{0,2000}(?<!\\)"')
+_ERROR_TYPE_END = re.compile(r"[:(]")
+
+
+class _TaskValue(msgspec.Struct):
+    task: str = ""
+
+
+@dataclass(slots=True)
+class GroupCount:
+    """The number of dead letters with one task and error type, and the first one as an example."""
+
+    task: str
+    error_type: str
+    example_id: bytes
+    example_error: str
+    count: int = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate size in a response."""
+        return len(msgspec.json.encode(self))
+
+
+class GroupFilter(NamedTuple):
+    """Selects dead letters. A field must match exactly, unless it is None."""
+
+    task: str | None
+    error_type: str | None
+
+    def matches(self, job: DeadJob) -> bool:
+        return self.error_type in (None, error_type_of(job)) and self.task in (None, task_of(job))
+
+
+class GroupCursor(NamedTuple):
+    """Where a group's retry or deletion continues.
+
+    Jobs that failed after ``max_revision`` are skipped, so a job that fails again isn't retried in a loop.
+    """
+
+    max_revision: int
+    start_id: bytes
+
+
+def task_of(job: DeadJob) -> str:
+    """Return the field ``task`` of a job that is a JSON object, or "" if there is none."""
+    value = job.item.value
+
+    # Django's tasks begin with this field. Skip their arguments, which may be large or contain NaN.
+    if leading := _LEADING_TASK.match(value):
+        value = leading[0] + b"}"
+    try:
+        return msgspec.json.decode(value, type=_TaskValue).task[:MAX_LABEL_CHARACTERS]
+    except (msgspec.DecodeError, UnicodeError, RecursionError):
+        return ""
+
+
+def error_type_of(job: DeadJob) -> str:
+    """Return the start of an error such as ``OSError('full')`` or ``shop.Declined: card 7``.
+
+    Any other error is its own type, so that unrelated failures don't share a group.
+    """
+    error = job.failure.error[:MAX_LABEL_CHARACTERS]
+    return _ERROR_TYPE_END.split(error, maxsplit=1)[0].strip() or error
