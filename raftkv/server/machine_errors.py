@@ -2,11 +2,16 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
+import math
 import os
 
 from raftkv.errors import StartError
 from raftkv.kv.machine.custom_machine import CustomMachineError
+from raftkv.kv.machine.machine import KvMachine
+
+_REPEAT_INTERVAL_S = 60.0
 
 
 def log_machine_error(message: str, error: CustomMachineError) -> None:
@@ -22,3 +27,29 @@ def report_fatal_machine_error(node_id: str, error: CustomMachineError) -> Start
     failure = StartError(message, os.EX_SOFTWARE)
     failure.__cause__ = error.__cause__
     return failure
+
+
+class SkippedCommandMonitor:
+    """Logs an error repeatedly once a node without a custom state machine has skipped a custom command.
+
+    The node keeps running. Otherwise, one stray command would stop a cluster of plain nodes for good.
+    """
+
+    def __init__(self, node_id: str, machine: KvMachine) -> None:
+        self._node_id = node_id
+        self._machine = machine
+        self._next_report_s = -math.inf
+
+    def after_turn(self) -> None:
+        if not self._machine.has_skipped_custom_command:
+            return
+        now_s = asyncio.get_running_loop().time()
+        if now_s < self._next_report_s:
+            return
+        self._next_report_s = now_s + _REPEAT_INTERVAL_S
+        logging.getLogger(__name__).error(
+            "node %s skips custom commands, because it runs without the cluster's custom state machine. "
+            "Its next snapshot discards them for good. Stop it now, and start it from your program with "
+            "Node(config, machine). If it already has a snapshot, replace the member",
+            self._node_id,
+        )

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
+from raftkv.kv.commands.results import Malformed
 from raftkv.kv.machine.custom_machine import Guest, apply_guest, restore_guest, snapshot_guest
 
 
@@ -24,6 +25,8 @@ def check_state_machine(
 
     Raises:
         AssertionError: The instances differ. The message names the command and the first difference.
+            Also raised if ``apply`` rejects all commands, because that checks nothing.
+        TypeError: A command isn't bytes.
         Exception: A method failed in a way that would stop a node. The original error is the ``__cause__``.
     """
     original = factory()
@@ -34,7 +37,10 @@ def check_state_machine(
     # Like a lagging follower, this instance restores snapshots over its earlier state.
     follower = factory()
 
+    results = []
     for number, command in enumerate(commands, start=1):
+        if not isinstance(command, bytes):
+            raise TypeError(f"commands must be a list of bytes, but command {number} is {command!r:.200}")
         where = f"command {number} ({command!r:.200})"
         nondeterministic = f"{where}: two fresh instances differ, so the state machine isn't deterministic"
         incomplete = f"{where}: a round trip through snapshot() and restore() changes the state"
@@ -42,6 +48,7 @@ def check_state_machine(
 
         time_ms = 1000 * number
         result = apply_guest(original, time_ms, command)
+        results.append(result)
         _assert_equal(nondeterministic, "the result", result, apply_guest(twin, time_ms, command))
         snapshot = snapshot_guest(original)
         _assert_equal(nondeterministic, "the snapshot", snapshot, snapshot_guest(twin))
@@ -62,6 +69,10 @@ def check_state_machine(
             # Snapshots are only the fallback, because pickle can encode equal states differently.
             if not state or len(comparable) < len(state):
                 _assert_equal(problem, "the snapshot", snapshot, snapshot_guest(instance))
+
+    # A typo in the commands can cause this, because ``JSONDecodeError`` is a ``ValueError``.
+    if results and all(isinstance(result, Malformed) for result in results):
+        raise AssertionError(f"apply() rejected all commands, so nothing was checked: {results[0]}")
 
 
 def _attributes(instance: object) -> dict[str, Any]:

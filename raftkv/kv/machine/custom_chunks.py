@@ -47,7 +47,8 @@ class CustomChunkDecoder:
         """Return the next piece of the state. Raises ValueError."""
         if self._left_bytes is None and not is_custom_chunk(chunk):
             raise StateMachineMismatch(
-                "the snapshot has no custom state machine, but this node has one. Start the node without it"
+                "the snapshot has no custom state machine, but this node has one. If the other members have "
+                "one too, replace the member that ran without it. Otherwise, start the node without it"
             )
         try:
             values = msgpack.unpackb(chunk)

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import json
 import pickle
+import sys
 import threading
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
+from raftkv.kv.machine.custom_machine import CustomMachineError
 from raftkv.testing import check_state_machine
 from tests.support.kv.words import Words
 
@@ -90,3 +92,25 @@ def test_forgotten_field_is_reported_even_if_no_result_depends_on_it() -> None:
 def test_first_difference_is_reported(factory: Any, message: str) -> None:
     with pytest.raises(AssertionError, match=message):
         check_state_machine(factory, COMMANDS, ignore=["times_ms"])
+
+
+@pytest.mark.parametrize("method", ["apply", "snapshot", "restore"])
+def test_sys_exit_is_reported_as_failure(method: str) -> None:
+    exiting = type("Exiting", (Words,), {method: lambda *args: sys.exit(0)})
+    with pytest.raises(CustomMachineError, match=rf"{method}\(\) failed with SystemExit"):
+        check_state_machine(exiting, [b"one"])
+
+
+@pytest.mark.parametrize("commands", [["one"], b"one"])
+def test_commands_must_be_bytes(commands: Any) -> None:
+    with pytest.raises(TypeError, match="must be a list of bytes"):
+        check_state_machine(Words, commands)
+
+
+def test_check_fails_if_all_commands_are_rejected() -> None:
+    class Numbers(Words):
+        def apply(self, time_ms: int, command: bytes) -> int:
+            return int(command)
+
+    with pytest.raises(AssertionError, match=r"rejected all commands.*invalid literal"):
+        check_state_machine(Numbers, [b"one"])

@@ -141,3 +141,23 @@ async def test_snapshot_error_during_backup_fails_only_backup(
             await node._started.service.backup()
         assert "in buggy_method" in caplog.text
         assert await node.propose(b"one") == 1
+
+
+async def test_node_without_state_machine_reports_skipped_commands(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(logging.getLogger("raftkv.server"), "propagate", False)
+    (config,) = configs(tmp_path, 1)
+    async with Node(config, Words()) as node:
+        await node.propose(b"one")
+        await node.propose(b"two")
+    async with Node(config) as node:
+        await node.barrier()
+    assert await words_after_restart(config) == ["one", "two"]
+    assert capsys.readouterr().err.count("skips custom commands") == 1
+
+
+def test_node_rejects_class_as_state_machine(tmp_path: Path) -> None:
+    machine: Any = Words
+    with pytest.raises(TypeError, match=r"pass Words\(\)"):
+        Node(configs(tmp_path, 1)[0], machine)
