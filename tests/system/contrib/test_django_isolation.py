@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,9 +14,10 @@ from pathlib import Path
 import pytest
 
 import raftkv
+from raftkv.launcher import is_free
 from raftkv.testing import LocalCluster
 from tests.support.django_site import PATIENT, SETTINGS
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, block_until
 
 RUNNER = "raftkv.contrib.django.testing.TestRunner"
 
@@ -98,6 +100,13 @@ class Tests(SimpleTestCase):
             eager.start(timeout=1)
 """
 
+KILLED_TESTS = """
+import os, pathlib, signal
+
+pathlib.Path("port").write_text(os.environ["RAFTKV_ENDPOINTS"].rpartition(":")[2])
+os.kill(os.getpid(), signal.SIGKILL)
+"""
+
 EARLY_VIEWS = """
 from django.utils.functional import SimpleLazyObject
 from raftkv.contrib.django import client
@@ -158,6 +167,15 @@ def test_each_run_starts_with_empty_store(project: Project) -> None:
     project.write(TESTS, TEST_RUNNER=RUNNER)
     for _ in range(2):
         assert "Ran 2 tests" in project.run_isolated("manage.py", "test")
+
+
+@pytest.mark.deep
+def test_killed_runner_leaves_no_node_or_data(project: Project) -> None:
+    project.write(KILLED_TESTS, TEST_RUNNER=RUNNER)
+    project.run_isolated("manage.py", "test", status=-signal.SIGKILL, TMPDIR=str(project.directory))
+    port = int((project.directory / "port").read_text())
+    assert not list(project.directory.glob("raftkv-*/n1"))
+    block_until(lambda: is_free(port), "the node to exit")
 
 
 @pytest.mark.deep
