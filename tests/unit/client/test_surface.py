@@ -50,6 +50,8 @@ ARGUMENTS: dict[str, Any] = {
 }
 
 OPTIONS: dict[str, dict[str, Any]] = {
+    "Queue.delete_dead_letters": {"task": "a"},
+    "Queue.retry_dead_letters": {"task": "a"},
     **{name: {"wait": 0} for name in ("Client.poll", "Queue.get")},
     **{name: {"prefix": "a"} for name in ("Client.delete_range", "History.diff", "History.rollback")},
 }
