@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections import deque
 from collections.abc import Collection
 from typing import Any, Literal
@@ -16,13 +17,22 @@ class RecentEvents:
     """The node's last ``MAX_EVENTS`` events."""
 
     def __init__(self) -> None:
-        self._events = deque[tuple[int, float, Kind, int, str | None]](maxlen=MAX_EVENTS)
+        self._events = deque[dict[str, Any]](maxlen=MAX_EVENTS)
         self._count = 0
         self._connected: Collection[str] = ()
 
     def add(self, kind: Kind, term: int = 0, peer: str | None = None) -> None:
         self._count += 1
-        self._events.append((self._count, asyncio.get_running_loop().time(), kind, term, peer))
+        self._events.append(
+            {
+                "number": self._count,
+                "at_ms": round(asyncio.get_running_loop().time() * 1000),
+                "wall_ms": time.time() * 1000,
+                "kind": kind,
+                "term": term,
+                "peer": peer,
+            }
+        )
 
     def note_links(self, connected: Collection[str]) -> None:
         """Adds an event for each link that has changed.
@@ -34,11 +44,10 @@ class RecentEvents:
         self._connected = connected
 
     def recent(self, within_s: float) -> dict[str, Any]:
-        """Returns the recent events, oldest first, and this node's clock, because nodes' clocks differ."""
-        now_s = asyncio.get_running_loop().time()
-        events = [
-            {"number": count, "at_ms": round(at_s * 1000), "kind": kind, "term": term, "peer": peer}
-            for count, at_s, kind, term, peer in self._events
-            if now_s - at_s <= within_s
-        ]
-        return {"clock_ms": round(now_s * 1000), "events": events}
+        """Returns the recent events, oldest first, and this node's clocks, because nodes' clocks differ.
+
+        ``clock_ms`` and an event's ``at_ms`` are monotonic. ``wall_ms`` is Unix time, for display only.
+        """
+        now_ms = round(asyncio.get_running_loop().time() * 1000)
+        events = [event for event in self._events if now_ms - event["at_ms"] <= within_s * 1000]
+        return {"clock_ms": now_ms, "wall_ms": time.time() * 1000, "events": events}

@@ -3,26 +3,27 @@
 
 import { END, bytesOf } from "./bytes.js";
 import { repeat } from "./dom.js";
+import { EventLog } from "./events.js";
 import { home, identify, send, session } from "./http.js";
 
 const POLL_MS = 500;
 const SILENT_MS = 1500;
 const GATHER_MS = 40;
-const CLOCK_JUMP_MS = 10_000;
-const MAX_EVENTS = 1000;
 export const SAMPLES = 120; // one for each second
 
 const changes = new EventTarget();
 const isLocal = (url) => /^(localhost|127\.|\[::1\])/.test(new URL(url).hostname);
-let sources, reports, seen, clocks, counters, timer;
+let sources, reports, counters, timer;
 
 export const cluster = {};
 
 /** Forgets everything, and begins with the nodes at `urls`. */
 export function connect(urls) {
   sources = new Map(urls.map((url) => [url, { url, isNode: true }]));
-  [reports, seen, clocks, counters, session.cluster] = [new Map(), new Set(), new Map(), null, null];
-  Object.assign(cluster, { nodes: [], leader: null, spare: -1, events: [], samples: [], urls });
+  reports = new Map();
+  counters = null;
+  session.cluster = null;
+  Object.assign(cluster, { nodes: [], leader: null, spare: -1, eventLog: new EventLog(), samples: [], urls });
   Object.assign(cluster, {
     user: null,
     shards: null,
@@ -86,13 +87,14 @@ function pollAll() {
 async function poll(source) {
   const hasGap = !(Date.now() - source.at < 3000);
   let report = null;
+  let sentAt;
   source.isBusy = true;
   try {
     const signal = AbortSignal.timeout(SILENT_MS + 2 * (source.tookMs ?? 4000));
     if (!source.isNode) await identify(source.url, signal);
-    const began = Date.now();
+    sentAt = Date.now();
     report = await (await send(`${source.url}/v1/overview?all_events=${hasGap}`, { signal })).json();
-    source.tookMs = Date.now() - began;
+    source.tookMs = Date.now() - sentAt;
   } catch (error) {
     source.failure = Object.assign(error, { url: source.url });
     // The connection may just be slow.
@@ -100,17 +102,17 @@ async function poll(source) {
   }
   source.isBusy = false;
   if (sources.get(source.url) !== source) return;
-  if (report) accept(source, report);
+  if (report) accept(source, report, sentAt);
   changed();
 }
 
-function accept(source, report) {
+function accept(source, report, sentAt) {
   const at = Date.now();
   Object.assign(source, { at, failure: null, isNode: true, node: report.node });
   reports.set(report.node, { ...report, at, source });
   Object.assign(cluster, { user: report.user, group: report.group, heardAt: at });
   session.cluster = report.cluster_id;
-  addEvents(report, at);
+  cluster.eventLog.add(report, sentAt, at);
   for (const { node, url } of report.peers) {
     // NB: the loopback address of a node on another machine is some other program here. It gets no password.
     const isUsable = url && (isLocal(location.href) || !isLocal(url));
@@ -118,27 +120,6 @@ function accept(source, report) {
     if (isUsable && !isKnown) sources.set(url, { url, node });
   }
   if (report.shards_version > (cluster.shards?.version ?? 0)) loadShards(source);
-}
-
-/** Adds a node's events in this browser's time. The fastest response best shows the clocks' offset. */
-function addEvents({ node, clock_ms, events }, at) {
-  if (!(Math.abs(clocks.get(node)?.offset - (at - clock_ms)) < CLOCK_JUMP_MS))
-    clocks.set(node, { offset: Infinity });
-  const clock = clocks.get(node);
-  clock.offset = Math.min(clock.offset, at - clock_ms);
-  for (const event of events) {
-    const id = `${node} ${event.at_ms} ${event.number}`;
-    if (!seen.has(id)) cluster.events.push({ ...event, node, clock });
-    seen.add(id);
-  }
-  for (const event of cluster.events) event.at = event.at_ms + event.clock.offset;
-  const elections = new Map(
-    cluster.events.filter(({ kind }) => kind === "elected").map(({ term, at }) => [term, at]),
-  );
-  for (const event of cluster.events.filter(({ kind }) => kind === "follows"))
-    // The event that a node follows a leader is never shown before that leader's election.
-    event.at = Math.max(event.at, (elections.get(event.term) ?? 0) + 1);
-  cluster.events.sort((one, other) => other.at - one.at || other.number - one.number).splice(MAX_EVENTS);
 }
 
 async function loadShards(source) {

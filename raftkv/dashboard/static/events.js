@@ -1,0 +1,75 @@
+// Merges the nodes' events into one timeline. Each event gets its time once, when it first arrives.
+
+const MAX_EVENTS = 1000;
+const ROUNDING_MS = 2;
+// A node whose clock differs more than this from the browser's doesn't become the reference.
+const MAX_REFERENCE_OFFSET_MS = 60_000;
+
+export class EventLog {
+  /** Oldest first. Besides the fields of /v1/overview, each has `node`, and `at` in ms since the epoch. */
+  events = [];
+  #seen = new Set();
+  #monotonicClocks = new Map();
+  // Times are shown by the wall clock of the first node that responds. Without one, by the browser's.
+  #referenceNode = null;
+  #referenceClock = null;
+
+  /** Adds the new events of an overview. `sentAt` and `receivedAt` are the browser's times of the request. */
+  add({ node, clock_ms, wall_ms, events }, sentAt, receivedAt) {
+    const clock = measureClock(clock_ms, sentAt, receivedAt, this.#monotonicClocks.get(node));
+    this.#monotonicClocks.set(node, clock);
+    // Nodes of 0.3.0 send no `wall_ms`, so comparisons with it are false.
+    if (Math.abs(wall_ms - receivedAt) < MAX_REFERENCE_OFFSET_MS) {
+      this.#referenceNode ??= node;
+      if (node === this.#referenceNode)
+        this.#referenceClock = measureClock(wall_ms, sentAt, receivedAt, this.#referenceClock);
+    }
+    const reference = this.#referenceClock ?? { offset: 0, error: 0 };
+    const added = [];
+    for (const event of events) {
+      const id = `${node} ${event.at_ms} ${event.number}`;
+      if (this.#seen.has(id)) continue;
+      this.#seen.add(id);
+      const estimate = event.at_ms - clock.offset + reference.offset;
+      const clocksAgree = Math.abs(event.wall_ms - estimate) <= clock.error + reference.error;
+      added.push({ ...event, node, at: clocksAgree ? event.wall_ms : estimate });
+    }
+    if (added.length) this.events = sortCausally([...this.events, ...added]).slice(-MAX_EVENTS);
+  }
+}
+
+/**
+ * Returns how far a clock is ahead of the browser's, as `offset` ± `error` in ms. A more precise `previous`
+ * measurement is kept, unless the new one contradicts it.
+ */
+function measureClock(reading, sentAt, receivedAt, previous) {
+  const offset = reading - (sentAt + receivedAt) / 2;
+  const error = Math.abs(receivedAt - sentAt) / 2 + ROUNDING_MS;
+  const isConsistent = previous && Math.abs(previous.offset - offset) <= previous.error + error;
+  return isConsistent && previous.error < error ? previous : { offset, error };
+}
+
+/** Sorts by time, but keeps the order of each node's events, and puts no event before its cause. */
+function sortCausally(events) {
+  const queues = new Map(events.map(({ node }) => [node, []]));
+  for (const event of events) queues.get(event.node).push(event);
+  const pending = new Set(events.map(keyOf));
+  const isBlocked = (event) => pending.has(causeOf(event));
+  const sorted = [];
+  while (sorted.length < events.length) {
+    const heads = [...queues.values()].flatMap((queue) => queue.slice(0, 1));
+    const [next] = heads.sort((one, other) => isBlocked(one) - isBlocked(other) || one.at - other.at);
+    sorted.push(queues.get(next.node).shift());
+    pending.delete(keyOf(next));
+  }
+  return sorted;
+}
+
+const keyOf = ({ kind, term, peer }) => `${kind} ${term} ${peer}`;
+
+/** Returns the key of the event on another node that may have caused this one, or null. */
+function causeOf({ kind, term, peer, node }) {
+  if (kind === "follows") return keyOf({ kind: "elected", term, peer });
+  if (kind === "candidate") return keyOf({ kind: "transfer", term: term - 1, peer: node });
+  return null;
+}

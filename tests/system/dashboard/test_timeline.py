@@ -1,0 +1,109 @@
+"""The timeline's order and timestamps, with scripted responses and a scripted browser clock."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from playwright.sync_api import Page, Route
+
+from raftkv import dashboard
+
+pytestmark = pytest.mark.deep
+
+START_MS = 1_800_000_000_000  # a full minute
+
+# Polls stay pending until ``respond`` answers them. The hidden page polls only when it connects.
+SETUP = """async (now) => {
+  const requests = {};
+  Date.now = () => now;
+  Object.defineProperty(document, "hidden", { value: true });
+  window.fetch = (url) => new Promise((resolve) => (requests[new URL(url).host] = resolve));
+  const { connect, follow } = await import("/model.js");
+  const { timeline } = await import("/cluster.js");
+  connect(["http://a", "http://b", "http://c"]);
+  window.respond = async ([report, receivedAt]) => {
+    now = receivedAt;
+    const [host] = Object.keys(requests);
+    requests[host](Response.json(report));
+    delete requests[host];
+    let draws = 0;
+    await new Promise((resolve) => follow(undefined, () => draws++ && resolve()));
+    const lines = [...timeline().querySelectorAll("li")].reverse();
+    return lines.map((line) => line.textContent.slice("hh:mm:".length));
+  };
+}"""
+
+
+@pytest.fixture(autouse=True)
+def load_modules(page: Page) -> None:
+    def serve(route: Route) -> None:
+        name = route.request.url.rpartition("/")[2]
+        headers, body = dashboard.file(name) or ({"Content-Type": "text/html"}, b"<p>")
+        route.fulfill(headers=headers, body=body)
+
+    page.route("**/*", serve)
+    page.goto("http://localhost:8999/")
+    page.evaluate(SETUP, START_MS + 10_000)
+
+
+def respond(
+    page: Page,
+    node: str,
+    *events: tuple[int, str, int, str | None],
+    delay_ms: int = 0,
+    skew_ms: int | None = 0,
+) -> list[str]:
+    """Answer a poll that was sent at second 10, and return the timeline's lines, oldest first.
+
+    An event is (true time in ms, kind, term, peer). With ``skew_ms=None``, the node sends no wall times.
+    """
+
+    def wall_time(at_ms: int) -> dict[str, Any]:
+        return {} if skew_ms is None else {"wall_ms": START_MS + at_ms + skew_ms}
+
+    report = {"node": node, "clock_ms": 10_000, **wall_time(10_000)}
+    report |= {"peers": [], "members": [], "voters": [], "outgoing": []}
+    report["events"] = [
+        {"number": number, "at_ms": at_ms, "kind": kind, "term": term, "peer": peer, **wall_time(at_ms)}
+        for number, (at_ms, kind, term, peer) in enumerate(events)
+    ]
+    return list(page.evaluate("(args) => respond(args)", [report, START_MS + 10_000 + delay_ms]))
+
+
+def test_merged_line_stays_before_the_election_it_caused(page: Page) -> None:
+    respond(page, "n2", (1000, "link_down", 0, "n1"), (1010, "elected", 2, "n2"))
+    assert respond(page, "n3", (1020, "link_down", 0, "n1")) == [
+        "01.000 n2, n3 lost the link to n1",
+        "01.010 n2 is elected leader of term 2",
+    ]
+
+
+@pytest.mark.parametrize("skew_ms", [0, None])
+def test_displayed_timestamp_never_changes(page: Page, skew_ms: int | None) -> None:
+    event = (1500, "link_down", 0, "n1")
+    [line] = respond(page, "n2", event, delay_ms=300, skew_ms=skew_ms)
+    assert respond(page, "n2", event, skew_ms=skew_ms) == [line]
+    assert respond(page, "n3", (1400, "link_down", 0, "n1"), skew_ms=skew_ms)[-1] == line
+
+
+def test_agreeing_clocks_are_used_and_a_skewed_clock_is_corrected(page: Page) -> None:
+    respond(page, "n1", (1000, "stepped_down", 1, None), skew_ms=3000)
+    respond(page, "n3", (1020, "follows", 2, "n2"), skew_ms=-20_000)
+    assert respond(page, "n2", (1010, "elected", 2, "n2"), delay_ms=300, skew_ms=3000) == [
+        "04.000 n1 is no longer the leader",
+        "04.010 n2 is elected leader of term 2",
+        "04.020 n3 follows n2 in term 2",
+    ]
+
+
+def test_causes_come_first_despite_imprecise_times(page: Page) -> None:
+    respond(page, "n3", (1030, "follows", 2, "n2"), skew_ms=None)
+    respond(page, "n2", (1010, "candidate", 2, None), (1020, "elected", 2, "n2"), delay_ms=100, skew_ms=None)
+    lines = respond(page, "n1", (1000, "transfer", 1, "n2"), delay_ms=300, skew_ms=None)
+    assert [line.partition(" ")[2] for line in lines] == [
+        "n1 transfers leadership to n2",
+        "n2 asks for votes in term 2",
+        "n2 is elected leader of term 2",
+        "n3 follows n2 in term 2",
+    ]
