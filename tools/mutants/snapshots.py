@@ -16,8 +16,8 @@ from raftkv.kv.commands.commands import Sessions
 from raftkv.kv.commands.interface import Exporting
 from raftkv.kv.store.store_snapshot import StoreSnapshot
 from raftkv.replica.replica import Replica
+from raftkv.server.snapshots.policy import SnapshotPolicy
 from raftkv.server.snapshots.receiving import _IncomingSnapshot
-from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.storage.snapshot import SnapshotWriter
 from raftkv.storage.snapshot_files import SnapshotFiles
 
@@ -38,10 +38,10 @@ def installed_before_durable() -> Patch:
 def older_one_cannot_be_used() -> Patch:
     """Segments go that only the newest snapshot covers."""
 
-    def unneeded(self: Snapshots, kept: Sequence[SnapshotMeta], unused: Index) -> Index:
-        return min(kept[0].index, unused)
+    def wal_prune_index(self: SnapshotPolicy, retained: Sequence[SnapshotMeta], compactable: Index) -> Index:
+        return min(retained[0].index, compactable)
 
-    return Snapshots, "_unneeded", unneeded
+    return SnapshotPolicy, "wal_prune_index", wal_prune_index
 
 
 def only_the_newest_kept() -> Patch:
