@@ -14,6 +14,7 @@ import click
 from click.core import ParameterSource
 
 import raftkv
+from raftkv.base.consistency_hints import CONSISTENCY_HINTS
 from raftkv.base.moments import TIME_FORMS, check_not_later_today
 from raftkv.cli.output import reported
 from raftkv.cli.settings import option_word
@@ -33,6 +34,15 @@ MAX_TIMEOUT_S = 3600.0
 PATIENCE_S = 60.0
 
 Command = TypeVar("Command", bound=Callable[..., Any])
+
+
+class ConsistencyChoice(click.Choice):  # type: ignore[type-arg]  # not generic in click 8.1
+    """A choice of consistency levels, whose error names the equivalent of ``strong`` or ``eventual``."""
+
+    def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:
+        if hint := CONSISTENCY_HINTS.get(str(value).lower()):
+            self.fail(f"{value!r} is not one of {', '.join(map(repr, self.choices))}. {hint}", param, ctx)
+        return super().convert(value, param, ctx)
 
 
 def duration(ctx: click.Context, parameter: click.Parameter, value: str) -> float:

@@ -16,7 +16,7 @@ from itertools import count
 
 import click
 
-from raftkv.cli.options import duration, endpoints_option, output_option, timeout_option
+from raftkv.cli.options import ConsistencyChoice, duration, endpoints_option, output_option, timeout_option
 from raftkv.cli.output import Failure, print_json, reported
 from raftkv.cli.units import size
 from raftkv.client.async_client import AsyncClient
@@ -84,7 +84,7 @@ def _value_size(ctx: click.Context, parameter: click.Parameter, value: int) -> i
 )
 @click.option(
     "--consistency",
-    type=click.Choice(["linearizable", "lease", "stale"]),
+    type=ConsistencyChoice(["linearizable", "lease", "stale"]),
     default="linearizable",
     help="Consistency level of the reads.",
 )

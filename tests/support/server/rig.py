@@ -11,6 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import Any
 
 from raftkv.consensus import ConsensusNode, Log
+from raftkv.consensus.election import RaftElection
 from raftkv.consensus.messages import (
     AppendEntries,
     AppendEntriesReply,
@@ -44,7 +45,9 @@ class CountingReplica(Replica):
 class Rig:
     """``events`` has, in order, what the driver asked of its disk and links: "write", or the message sent."""
 
-    def __init__(self, *voters: str, limits: Limits = Limits()) -> None:
+    def __init__(
+        self, *voters: str, limits: Limits = Limits(), election: type[RaftElection] = RaftElection
+    ) -> None:
         loop = asyncio.get_running_loop()
         self.events: list[Any] = []
         self.fatal: list[BaseException] = []
@@ -57,6 +60,7 @@ class Rig:
             now_ms=loop.time() * 1000,
             log=Log(),
             limits=limits,
+            election=election,
         )
         self.replica = CountingReplica(node, self.machine, incarnation=1)
         self.driver = Driver(self.replica, self, self, on_fatal=self.fatal.append)

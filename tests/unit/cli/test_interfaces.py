@@ -283,6 +283,19 @@ def test_errors(client: Client, shell: Shell) -> None:
     shell.output("get k --revison 1", code=2)
 
 
+@pytest.mark.parametrize(
+    ("name", "level"), [("strong", "linearizable"), ("eventual", "stale"), ("EVENTUAL", "stale")]
+)
+def test_consistency_error_names_equivalent_level(
+    client: Client, shell: Shell, name: Any, level: str
+) -> None:
+    hint = f"For {name.lower()} consistency, use '{level}'"
+    with pytest.raises(BadRequest, match=hint):
+        client.get("k", consistency=name)
+    for command in ("get k", "list", "bench", "backup -"):
+        assert hint in shell.output(f"{command} --consistency {name}", code=2)
+
+
 def test_without_a_majority_only_stale_reads_work(node: RestNode, client: Client, shell: Shell) -> None:
     client.put("k", "v")
     node.service.barrier_error = NoQuorum("no leader")

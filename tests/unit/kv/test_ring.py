@@ -10,6 +10,7 @@ from itertools import product
 from pathlib import Path
 
 from raftkv.kv.store.ring import SHARDS, shard_of, spread, tag_of
+from raftkv.playground.stories import compare_ring_with_modulo
 
 VECTORS = Path(__file__).resolve().parents[3] / "docs/reference/shard-vectors.json"
 
@@ -75,3 +76,9 @@ def is_even(owners: list[str] | tuple[str, ...], groups: list[str]) -> bool:
 
 def test_without_groups_no_shard_has_an_owner() -> None:
     assert spread(["a", "", "b"], []) == ["", "", ""]
+
+
+def test_story_compares_ring_with_modulo() -> None:
+    text = compare_ring_with_modulo()
+    assert "With hash % n, 75% move" in text
+    assert "With the ring, 25% move" in text
