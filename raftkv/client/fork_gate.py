@@ -12,6 +12,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
+from raftkv.client.atomic import AtomicCounter
 from raftkv.client.native import native
 
 # A fork is delayed for at most this long, because a callback may block, or wait for the forking thread.
@@ -28,9 +29,7 @@ class ForkGate:
 
     def __init__(self) -> None:
         self._busy_threads: set[int] = set()
-
-        # This has one element for each fork in progress. Unlike a number, a list is changed atomically.
-        self._forks: list[None] = []
+        self._active_forks = AtomicCounter()
 
     @contextmanager
     def busy(self) -> Iterator[None]:
@@ -55,27 +54,27 @@ class ForkGate:
 
     def _become_busy(self, thread: int) -> None:
         self._busy_threads.add(thread)
-        while self._forks:
+        while self._active_forks.value:
             self._busy_threads.discard(thread)
             _pause()
             self._busy_threads.add(thread)
 
     def begin_fork(self) -> None:
         """Waits until all other threads are idle, and keeps them idle until ``end_fork``."""
-        self._forks.append(None)
+        self._active_forks.increment()
         deadline = time.monotonic() + _LONGEST_DELAY_S
         while self._busy_threads - {threading.get_native_id()} and time.monotonic() < deadline:
             _pause()
 
     def end_fork(self) -> None:
         """Lets the threads of the parent process go on."""
-        # The list is empty if another thread has imported the client during the fork.
-        del self._forks[-1:]
+        # The counter is 0 if another thread has imported the client during the fork.
+        self._active_forks.try_decrement()
 
     def reset(self) -> None:
         """Forgets the parent's threads and forks, in a child process."""
         self._busy_threads.clear()
-        self._forks.clear()
+        self._active_forks.reset()
 
 
 def _pause() -> None:

@@ -248,7 +248,7 @@ class WorkerProcess:
             return job.end == "acknowledged" and job.deliveries[-1] is delivery
 
         # Django's tasks end in the second way, which may take the next job.
-        acknowledge = self._random.choice((taken.ack, taken._finish))
+        acknowledge = self._random.choice((taken.ack, taken._claimed.complete))
         try:
             await acknowledge(Put(job.key("done"), str(delivery.token)))
         except RaftkvError as error:

@@ -35,6 +35,7 @@ from math import inf
 from typing import TypeVar
 
 from raftkv.base.durations import Duration, limit
+from raftkv.client.atomic import AtomicCounter
 from raftkv.client.forks import notify_after_fork
 from raftkv.client.runtime.interface import Runtime, Signal, Task, cut_short
 from raftkv.client.runtime.releasing import Releases
@@ -199,13 +200,11 @@ class _Watched:
 
         # This becomes true when the watcher is done with the block.
         self.is_checked = False
-        self._open = [True]
+        self._ends_left = AtomicCounter(1)
 
     def maybe_end(self) -> bool:
-        """Returns True for the first caller: the block itself, or the watcher. Threads need no lock."""
-        with suppress(IndexError):
-            return self._open.pop()
-        return False
+        """Returns True for the first caller: the block itself, or the watcher."""
+        return self._ends_left.try_decrement()
 
 
 class Activity:

@@ -1,0 +1,82 @@
+"""Limits on taking another job: the length of a queue's turn, and the worker's ``max_jobs``."""
+
+from __future__ import annotations
+
+from itertools import count
+
+from raftkv.client.recipes.life_cycle import Activity
+from raftkv.client.recipes.queues.isolation import WorkerLock
+from raftkv.client.runtime.interface import Runtime
+
+# With several queues, a turn ends after this many jobs, or with the first job that ends after this time.
+TURN_JOBS = 32
+TURN_S = 0.25
+
+
+class Turn:
+    """Consecutive jobs of one queue in one slot. The turn holds the workers' lock for them."""
+
+    def __init__(
+        self, runtime: Runtime, activity: Activity, lock: WorkerLock, queue_count: int, max_jobs: float
+    ) -> None:
+        self.activity = activity
+        self.jobs_started = 0
+        self._runtime = runtime
+        self._lock = lock
+        self._is_only_queue = queue_count == 1
+        self._deadline = 0.0
+
+        # A worker that ends after ``max_jobs`` must get to each queue before that.
+        self._max_jobs = min(TURN_JOBS, max_jobs / queue_count)
+
+    def start_clock(self) -> None:
+        self._deadline = self._runtime.time() + TURN_S
+
+    def release_lock(self) -> None:
+        """Release the workers' lock. This is idempotent, and never affects the slot's later turns."""
+        self._lock.release(self)
+
+    @property
+    def is_preempted(self) -> bool:
+        """Whether a job needs to run alone, or the worker is stopping."""
+        return not self._lock.is_shared or self.activity.is_stopping
+
+    @property
+    def may_continue(self) -> bool:
+        """Whether the current job's acknowledgement may take another job."""
+        return not self.is_preempted and self._is_within_limits
+
+    @property
+    def _is_within_limits(self) -> bool:
+        if self._is_only_queue:
+            return True
+        return self.jobs_started + 1 <= self._max_jobs and self._runtime.time() < self._deadline
+
+
+class JobBudget:
+    """The number of jobs that a worker's slots may start in total. Thread-safe."""
+
+    def __init__(self, max_jobs: float) -> None:
+        self.max_jobs = max_jobs
+        self._requests = count()
+        self._is_closed = False
+
+    def try_spend(self) -> bool:
+        """Count one job. Return False if no more may start."""
+        return not self._is_closed and next(self._requests) < self.max_jobs
+
+    def close(self) -> None:
+        self._is_closed = True
+
+
+class JobPermit:
+    """Permission to start one job. Both an acknowledgement and the worker's loop ask, but it counts once."""
+
+    def __init__(self, budget: JobBudget) -> None:
+        self._budget = budget
+        self._is_acquired = False
+
+    def try_acquire(self) -> bool:
+        if not self._is_acquired:
+            self._is_acquired = self._budget.try_spend()
+        return self._is_acquired
