@@ -6,7 +6,7 @@ const ROUNDING_MS = 2;
 const MAX_REFERENCE_OFFSET_MS = 60_000;
 
 export class EventLog {
-  /** Oldest first. Besides the fields of /v1/overview, each has `node`, and `at` in ms since the epoch. */
+  /** Oldest first. Besides the fields of /v1/overview, each has `id`, `node`, and `at` in Unix ms. */
   events = [];
   #seen = new Set();
   #monotonicClocks = new Map();
@@ -25,16 +25,18 @@ export class EventLog {
         this.#referenceClock = measureClock(wall_ms, sentAt, receivedAt, this.#referenceClock);
     }
     const reference = this.#referenceClock ?? { offset: 0, error: 0 };
-    const added = [];
-    for (const event of events) {
-      const id = `${node} ${event.at_ms} ${event.number}`;
-      if (this.#seen.has(id)) continue;
+    const reported = new Map(events.map((event) => [`${node} ${event.at_ms} ${event.number}`, event]));
+    const added = [...reported].filter(([id]) => !this.#seen.has(id));
+    for (const [id, event] of added) {
       this.#seen.add(id);
       const estimate = event.at_ms - clock.offset + reference.offset;
       const clocksAgree = Math.abs(event.wall_ms - estimate) <= clock.error + reference.error;
-      added.push({ ...event, node, at: clocksAgree ? event.wall_ms : estimate });
+      const at = clocksAgree ? event.wall_ms : estimate;
+      // Earlier polls may have missed this event. Numbers restart with the node, so compare within a report.
+      const next = this.events.findIndex((other) => reported.has(other.id) && other.number > event.number);
+      this.events.splice(next < 0 ? this.events.length : next, 0, { ...event, id, node, at });
     }
-    if (added.length) this.events = sortCausally([...this.events, ...added]).slice(-MAX_EVENTS);
+    if (added.length) this.events = sortCausally(this.events).slice(-MAX_EVENTS);
   }
 }
 

@@ -53,6 +53,7 @@ def respond(
     *events: tuple[int, str, int, str | None],
     delay_ms: int = 0,
     skew_ms: int | None = 0,
+    first_number: int = 0,
 ) -> list[str]:
     """Answer a poll that was sent at second 10, and return the timeline's lines, oldest first.
 
@@ -66,7 +67,7 @@ def respond(
     report |= {"peers": [], "members": [], "voters": [], "outgoing": []}
     report["events"] = [
         {"number": number, "at_ms": at_ms, "kind": kind, "term": term, "peer": peer, **wall_time(at_ms)}
-        for number, (at_ms, kind, term, peer) in enumerate(events)
+        for number, (at_ms, kind, term, peer) in enumerate(events, first_number)
     ]
     return list(page.evaluate("(args) => respond(args)", [report, START_MS + 10_000 + delay_ms]))
 
@@ -106,4 +107,14 @@ def test_causes_come_first_despite_imprecise_times(page: Page) -> None:
         "n2 asks for votes in term 2",
         "n2 is elected leader of term 2",
         "n3 follows n2 in term 2",
+    ]
+
+
+def test_missed_event_is_inserted_before_later_events_of_its_node(page: Page) -> None:
+    election = (6000, "elected", 2, "n2")
+    respond(page, "n2", election, first_number=2)
+    assert respond(page, "n2", (1000, "link_down", 0, "n1"), (4000, "candidate", 2, None), election) == [
+        "01.000 n2 lost the link to n1",
+        "04.000 n2 asks for votes in term 2",
+        "06.000 n2 is elected leader of term 2",
     ]
