@@ -1,6 +1,6 @@
 # Three nodes on this machine, for `docker compose` and docker-compose 1.29.
 #
-#   docker compose up --build -d    # the dashboard: http://127.0.0.1:8001/ui
+#   docker compose up --build -d    # the dashboard: http://127.0.0.1:8002/ui
 #   curl -X PUT --data-binary hello http://127.0.0.1:8001/v1/kv/greeting
 #   curl http://127.0.0.1:8003/v1/kv/greeting
 #   docker compose kill n1          # it stays down until: docker compose start n1

@@ -53,6 +53,8 @@ def test_it_starts_all_introduces_them_and_stops_all(tmp_path: Path, number: sig
         )
         (leader,) = re.findall(r"^(n\d) +leader ", told, re.M)
         assert f"kill -9 {pids[leader]} " in told
+        dashboard_port = local.first + (2 if leader == "n2" else 1)
+        assert f"Dashboard: http://127.0.0.1:{dashboard_port}/ui\n" in told
         os.killpg(
             local.process.pid, number
         )  # a terminal's Ctrl-C reaches the whole group: the nodes have their own
