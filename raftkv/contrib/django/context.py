@@ -2,12 +2,13 @@
 
 from contextlib import suppress
 from contextvars import Context, copy_context
+from typing import Any
 
 import django
 from django.core.cache import caches
 
 # These handlers store their backends in context variables. Database connections are thread-local instead.
-_HANDLERS = [caches]
+_HANDLERS: list[Any] = [caches]
 if django.VERSION >= (6,):
     from django.tasks import task_backends
 

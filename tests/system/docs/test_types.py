@@ -101,6 +101,9 @@ def modules_of(page: Path) -> Iterator[tuple[str, str]]:
 def test_the_examples_pass_mypy_and_mistakes_do_not(tmp_path: Path) -> None:
     modules = dict(each for page in PAGES for each in modules_of(page))
     assert len(modules) > 15
+
+    # The embedding guide says to save its first example under this name.
+    modules["accounts"] = modules.pop("page_guide_embedding")
     for name, text in (modules | {"promises": PROMISES}).items():
         (tmp_path / f"{name}.py").write_text(text, encoding="utf-8")
     (tmp_path / "mypy.ini").write_text(SETTINGS)
