@@ -1,5 +1,5 @@
 """What the archive stores, what the node tells it, and what it answers. All times are history times
-(``kv/machine/timeline.py``), except for ``cluster_ms``.
+(``state_machine/engine/timeline.py``), except for ``cluster_ms``.
 """
 
 from __future__ import annotations
@@ -7,7 +7,7 @@ from __future__ import annotations
 from enum import StrEnum
 from typing import NamedTuple
 
-from raftkv.kv.store.history import Change
+from raftkv.state_machine.store.history import Change
 
 
 class ChangeRecord(NamedTuple):

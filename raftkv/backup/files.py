@@ -16,8 +16,8 @@ from raftkv.backup.source import opened_backup
 from raftkv.base.platforms import require_unix
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import NodeId
-from raftkv.kv.machine.restore import initial_chunks, unused_revision
-from raftkv.kv.store.row import MAX_REVISION
+from raftkv.state_machine.engine.restore import initial_chunks, unused_revision
+from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.backup import BackupSummary, backup_chunks
 from raftkv.storage.bootstrap import check_empty, write_starting_data
 from raftkv.storage.datadir import lock_data_dir

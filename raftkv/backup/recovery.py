@@ -8,9 +8,9 @@ from typing import NamedTuple
 from raftkv.backup.errors import BackupError, start_errors_translated
 from raftkv.backup.files import bootstrap_config, first_revision, locked
 from raftkv.config import Config
-from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.bootstrap.force_new_cluster import Survivor, read_survivor
 from raftkv.server.bootstrap.rules import make_beginning, own_initial_member
+from raftkv.state_machine.engine.restore import initial_chunks
 from raftkv.storage.bootstrap import begin_log, check_empty, write_starting_data
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import random_id

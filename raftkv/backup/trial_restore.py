@@ -23,10 +23,10 @@ from raftkv.backup.parts import GROUP_ROWS, BackupPart
 from raftkv.backup.progress import Progress
 from raftkv.base.threads import in_background
 from raftkv.config import Config
-from raftkv.kv.machine.snapshot import SnapshotChecker
-from raftkv.kv.store.row import lease_of
 from raftkv.launcher import NodeProcess
 from raftkv.server.embedding import Node, node_config
+from raftkv.state_machine.engine.snapshot import SnapshotChecker
+from raftkv.state_machine.store.row import lease_of
 from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import ReadFile

@@ -10,7 +10,7 @@ from raftkv.database.consistency import LINEARIZABLE, Consistency, Freshness
 from raftkv.database.database import NodeDatabase
 from raftkv.database.locks import AcquireRequest
 from raftkv.database.node_interface import NodeInterface, OpenNode
-from raftkv.kv.store.store import prefix_end
+from raftkv.state_machine.store.store import prefix_end
 
 __all__ = [
     "LINEARIZABLE",

@@ -8,7 +8,7 @@ from typing import Literal, NamedTuple, get_args
 from raftkv.base.text import format_duration
 from raftkv.database.node_interface import OpenNode
 from raftkv.errors import FutureRevision, NoQuorum, RevisionCompacted, TimedOut, TooStale
-from raftkv.kv.store.store import Store
+from raftkv.state_machine.store.store import Store
 
 Level = Literal["linearizable", "lease", "stale"]
 LEVELS: tuple[Level, ...] = get_args(Level)

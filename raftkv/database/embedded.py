@@ -11,10 +11,10 @@ from raftkv.database.consistency import LINEARIZABLE, Consistency
 from raftkv.database.database import NodeDatabase
 from raftkv.database.node_interface import Backup
 from raftkv.errors import BadRequest
-from raftkv.kv.commands.commands import Grant, KeepAlive, Revoke
-from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
-from raftkv.kv.commands.results import DeleteResult, LeaseResult, PutResult, RevokeResult
-from raftkv.kv.store.row import Item, stored_key
+from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke
+from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
+from raftkv.state_machine.commands.results import DeleteResult, LeaseResult, PutResult, RevokeResult
+from raftkv.state_machine.store.row import Item, stored_key
 
 
 class WriteOptions(TypedDict, total=False):

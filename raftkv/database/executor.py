@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from raftkv.database.node_interface import NodeInterface
-from raftkv.kv.commands.commands import UserCommand
-from raftkv.kv.store.fair_share import NO_USER
+from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.store.fair_share import NO_USER
 
 
 class Executor(Protocol):

@@ -1,10 +1,10 @@
-"""Tells a retry from another request with the same idempotency key. See ``kv/idempotency/``."""
+"""Tells a retry from another request with the same idempotency key. See ``state_machine/idempotency/``."""
 
 from __future__ import annotations
 
 from hashlib import sha256
 
-from raftkv.kv.idempotency.stored_result import FINGERPRINT_BYTES
+from raftkv.state_machine.idempotency.stored_result import FINGERPRINT_BYTES
 
 
 def fingerprint_of(request: bytes) -> bytes:

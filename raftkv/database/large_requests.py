@@ -9,8 +9,8 @@ from time import perf_counter
 from typing import Any, TypeVar
 
 from raftkv.base.text import size_text
-from raftkv.kv.commands.cost import MAX_READ_BYTES
-from raftkv.kv.commands.results import (
+from raftkv.state_machine.commands.cost import MAX_READ_BYTES
+from raftkv.state_machine.commands.results import (
     ClaimResult,
     DeleteResult,
     PutResult,

@@ -10,12 +10,12 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 from raftkv.errors import TooManyLeases
-from raftkv.kv.commands.commands import Batch, UserCommand
-from raftkv.kv.commands.operations import Put, Txn
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.fair_share import NO_USER
-from raftkv.kv.store.lease import MAX_LEASES
-from raftkv.kv.store.row import FIRST_KEY, lease_of
+from raftkv.state_machine.commands.commands import Batch, UserCommand
+from raftkv.state_machine.commands.operations import Put, Txn
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.fair_share import NO_USER
+from raftkv.state_machine.store.lease import MAX_LEASES
+from raftkv.state_machine.store.row import FIRST_KEY, lease_of
 
 RESERVED_LEASES = 20_000
 

@@ -14,10 +14,10 @@ from raftkv.archive.records import Former
 from raftkv.database.consistency import compacted
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, let_others_run
 from raftkv.errors import RevisionCompacted
-from raftkv.kv.store.history import Compacted
-from raftkv.kv.store.range_reader import Listing, RangeReader, folder_of
-from raftkv.kv.store.row import FIRST_KEY, Item, has_lease
-from raftkv.kv.store.store import Store, prefix_end
+from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.store.range_reader import Listing, RangeReader, folder_of
+from raftkv.state_machine.store.row import FIRST_KEY, Item, has_lease
+from raftkv.state_machine.store.store import Store, prefix_end
 
 __all__ = ["Listing", "RangeView", "folder_of", "item_at", "merged", "oldest_revision"]
 
@@ -112,7 +112,7 @@ class RangeView:
     async def rows(
         self, limit: int, bound: bytes | None, *, reverse: bool
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
-        """Returns rows and where the range continues, like ``kv.store.range_reader.RangeReader.rows``."""
+        """Returns rows and where the range continues, like ``state_machine.store.range_reader.RangeReader.rows``."""
         if await self._catch_up():
             return self._view.rows(limit, bound, reverse=reverse)
         start, end = self._remaining(bound, reverse=reverse)

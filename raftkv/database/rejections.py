@@ -7,8 +7,8 @@ from typing import Any, assert_never
 
 from raftkv import errors
 from raftkv.errors import BadRequest, ConditionFailed, RaftkvError
-from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
-from raftkv.kv.commands.results import ConditionNotMet, Failure, Malformed, Reason, Rejected
+from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
+from raftkv.state_machine.commands.results import ConditionNotMet, Failure, Malformed, Reason, Rejected
 
 # Values up to this size always count as text if they are UTF-8.
 SURELY_TEXT_BYTES = 64 << 10

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from itertools import islice
 
-from raftkv.kv.commands.commands import Batch, Etcd
-from raftkv.kv.commands.cost import MAX_READ_BYTES
-from raftkv.kv.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
-from raftkv.kv.commands.operations import Claim, Get, GetRange, Put, Txn
-from raftkv.kv.store.store import Store
+from raftkv.state_machine.commands.commands import Batch, Etcd
+from raftkv.state_machine.commands.cost import MAX_READ_BYTES
+from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
+from raftkv.state_machine.commands.operations import Claim, Get, GetRange, Put, Txn
+from raftkv.state_machine.store.store import Store
 
 # At most this many rows are visited for one command. Each further row counts as much as their average.
 _MAX_VISITED = 2_000

@@ -12,11 +12,11 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.consensus.types import MAX_ENTRY_BYTES
-from raftkv.kv.commands.commands import KEEP_ALIVE_TAG, peek_tag
-from raftkv.kv.commands.cost import MAX_WORK, entry_steps
-from raftkv.kv.commands.interface import Applied
-from raftkv.kv.commands.results import Postponed
 from raftkv.replica.waiting import ReplicaLimits, Waiter, too_many
+from raftkv.state_machine.commands.commands import KEEP_ALIVE_TAG, peek_tag
+from raftkv.state_machine.commands.cost import MAX_WORK, entry_steps
+from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.results import Postponed
 
 # The largest command is alone in its batch, so it needs to leave room only for the batch's id.
 MAX_COMMAND_BYTES = MAX_ENTRY_BYTES - (1 << 10)

@@ -17,11 +17,11 @@ from raftkv.config import Config
 from raftkv.consensus.types import Index, NodeId, Run
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.sharding import OtherGroups
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView, Storage, Transport
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
 from raftkv.server.secrets import Secrets
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import DiskStatistics
 from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity

@@ -8,8 +8,8 @@ import math
 import os
 
 from raftkv.errors import StartError
-from raftkv.kv.machine.custom_machine import CustomMachineError
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.engine.custom_machine import CustomMachineError
+from raftkv.state_machine.engine.machine import KvMachine
 
 _REPEAT_INTERVAL_S = 60.0
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import SnapshotMeta
 from raftkv.errors import StartError
-from raftkv.kv.machine.snapshot import UnknownVersion
+from raftkv.state_machine.engine.snapshot import UnknownVersion
 from raftkv.storage.files import ReadFile
 from raftkv.storage.segment import EXIT_DAMAGED, FileOwner, newer
 from raftkv.storage.snapshot import MAGIC, DamagedSnapshotError, SnapshotReader

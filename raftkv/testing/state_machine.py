@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Iterable
 from typing import Any
 
-from raftkv.kv.commands.results import Malformed
-from raftkv.kv.machine.custom_machine import Guest, apply_guest, restore_guest, snapshot_guest
+from raftkv.state_machine.commands.results import Malformed
+from raftkv.state_machine.engine.custom_machine import Guest, apply_guest, restore_guest, snapshot_guest
 
 
 def check_state_machine(

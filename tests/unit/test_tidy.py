@@ -25,7 +25,10 @@ PURE_STANDARD_LIBRARY = frozenset({
     "__future__", "abc", "array", "bisect", "collections", "contextlib", "dataclasses", "enum", "functools",
     "heapq", "itertools", "math", "operator", "struct", "types", "typing",
 })
-PURE_LIBRARIES = {"consensus": frozenset({"msgspec"}), "kv": frozenset({"msgpack", "msgspec", "zlib"})}
+PURE_LIBRARIES = {
+    "consensus": frozenset({"msgspec"}),
+    "state_machine": frozenset({"msgpack", "msgspec", "zlib"}),
+}
 # fmt: on
 # Builtins that bring in the world, or differ from process to process (law 10).
 IMPURE_BUILTINS = frozenset({"breakpoint", "eval", "exec", "hash", "id", "input", "open", "print"})
@@ -202,22 +205,26 @@ BROKEN: list[tuple[Rule, str, str]] = [
     (impurities, "raftkv/consensus/node.py", "from random import Random"),
     (impurities, "raftkv/consensus/node.py", "import msgpack"),
     (impurities, "raftkv/consensus/node.py", "order = sorted(nodes, key=lambda n: hash(n))"),
-    (impurities, "raftkv/kv/store/store.py", "import os.path"),
-    (impurities, "raftkv/kv/store/store.py", "from time import monotonic"),
+    (impurities, "raftkv/state_machine/store/store.py", "import os.path"),
+    (impurities, "raftkv/state_machine/store/store.py", "from time import monotonic"),
     (prints, "raftkv/server/runtime.py", "print('hello')"),
     (files_without_tests, "tests/unit/sim/test_mutants.py", ""),
     (dead_links, "docs/x.md", "[here](nowhere.md)"),
     (dead_links, "docs/x.md", "[here](internals/wal.md#nowhere)"),
-    (dead_links, "docs/x.md", "`kv/nowhere.py`"),
+    (dead_links, "docs/x.md", "`state_machine/nowhere.py`"),
     (sleeps, "tests/test_x.py", "import time as t\nt.sleep(0.1)"),
     (sleeps, "tests/test_x.py", "async def f():\n    await asyncio.sleep(0.0)"),
     (sleeps, "tests/test_x.py", "from asyncio import sleep\nsleep(n)"),
-    (imported_tests, "tests/unit/test_x.py", "from tests.unit.kv.test_txn import machine"),
+    (imported_tests, "tests/unit/test_x.py", "from tests.unit.state_machine.test_txn import machine"),
 ]
 
 # ... and what none of them may complain of.
 SOUND: list[tuple[Rule, str, str]] = [
-    (impurities, "raftkv/kv/store/store.py", "import msgpack\nfrom collections.abc import Mapping"),
+    (
+        impurities,
+        "raftkv/state_machine/store/store.py",
+        "import msgpack\nfrom collections.abc import Mapping",
+    ),
     (impurities, "raftkv/storage/wal.py", "import os, time"),
     (prints, "raftkv/cli/admin/status.py", "print('hello')"),
     (dead_links, "docs/x.md", "[log](internals/wal.md), [page](https://x.org/#a), `storage/wal.py`"),

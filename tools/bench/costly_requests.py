@@ -20,7 +20,7 @@ from raftkv.consensus.types import Index, SnapshotMeta, Term
 from raftkv.etcd.api import server  # noqa: F401 - declares the methods
 from raftkv.etcd.api.calls import JSON_METHODS
 from raftkv.etcd.formats.json_format import Json
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.cluster.harness import Node
 from tests.support.costs.requests import Costly, Sizes, at_the_end, each, fill, of_etcd
 from tools.bench.common.harness import (

@@ -19,9 +19,9 @@ import aiohttp
 
 from raftkv.config import Address, Config, parse_cluster
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
-from raftkv.kv.commands.commands import BatchId, encode
-from raftkv.kv.commands.operations import Put
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.commands.commands import BatchId, encode
+from raftkv.state_machine.commands.operations import Put
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import write_starting_data
 from raftkv.storage.disk import OsFiles
 from tests.support.cluster.harness import Node

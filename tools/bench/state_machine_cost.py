@@ -14,9 +14,9 @@ import time
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from raftkv.kv.commands.commands import BatchId, encode
-from raftkv.kv.commands.operations import Put
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.commands.commands import BatchId, encode
+from raftkv.state_machine.commands.operations import Put
+from raftkv.state_machine.engine.machine import KvMachine
 from tools.bench.common.process_stats import resident_bytes
 
 BATCH_COMMANDS = 50

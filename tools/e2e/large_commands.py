@@ -14,7 +14,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from raftkv import AsyncClient, Put
-from raftkv.kv.store.slices import batched
+from raftkv.state_machine.store.slices import batched
 from tools.bench.common.harness import Cluster, finish, make_parser, run_main, running_cluster, say
 
 PREFIX, OF_ETCD = "k/", {"key": "ay8=", "range_end": "azA="}

@@ -17,8 +17,8 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from raftkv import AsyncClient
-from raftkv.kv.store.ring import shard_of
 from raftkv.launcher import PROGRAM
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.cluster import access
 from tests.support.waiting import DEADLINE_S
 from tools.bench.common.harness import finish, make_directory, make_parser, run_main, say

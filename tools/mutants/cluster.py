@@ -13,14 +13,14 @@ from functools import partial
 from typing import Any, TypeVar
 
 from raftkv.database import NodeDatabase
-from raftkv.kv.commands.operations import Put
-from raftkv.kv.commands.results import PutResult
 from raftkv.server.runtime import NodeRuntime
 from raftkv.sim.node.checked_node import CheckedNode, Watched
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.report import Report, report
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.plan import Plan
+from raftkv.state_machine.commands.operations import Put
+from raftkv.state_machine.commands.results import PutResult
 
 T = TypeVar("T")
 

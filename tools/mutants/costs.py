@@ -5,18 +5,18 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Any
 
-from raftkv.kv.commands.cost import BudgetExceeded, Work
-from raftkv.kv.commands.results import Objection, Result
-from raftkv.kv.idempotency.numbers import ClientRow, NumberedKey, NumberedKeyTable
-from raftkv.kv.idempotency.stored_result import StoredResult
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.state import State
-from raftkv.kv.machine.txn import OpenTxn
-from raftkv.kv.store.leased_keys import LeasedKeys
-from raftkv.kv.store.ordered import DraftRows, OrderedRows
-from raftkv.kv.store.slices import Sliced, at_once
 from raftkv.replica.batching import PendingCommands
 from raftkv.server.driver import Driver
+from raftkv.state_machine.commands.cost import BudgetExceeded, Work
+from raftkv.state_machine.commands.results import Objection, Result
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.state import State
+from raftkv.state_machine.engine.txn import OpenTxn
+from raftkv.state_machine.idempotency.numbers import ClientRow, NumberedKey, NumberedKeyTable
+from raftkv.state_machine.idempotency.stored_result import StoredResult
+from raftkv.state_machine.store.leased_keys import LeasedKeys
+from raftkv.state_machine.store.ordered import DraftRows, OrderedRows
+from raftkv.state_machine.store.slices import Sliced, at_once
 
 Patch = tuple[Any, str, Any]
 

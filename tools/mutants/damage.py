@@ -9,13 +9,13 @@ from pathlib import Path
 from raftkv.consensus.core import Core
 from raftkv.consensus.election import RaftElection
 from raftkv.consensus.types import MAX_NUMBER, NOTHING_LOST, AddLearner, Remove, Term
-from raftkv.kv.commands.commands import encode
-from raftkv.kv.commands.operations import Put
 from raftkv.server.bootstrap import start
 from raftkv.server.monitors.damage import DamageMonitor
 from raftkv.server.monitors.data_dir import DataDirMonitor
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import SECTOR_BYTES, Tear
+from raftkv.state_machine.commands.commands import encode
+from raftkv.state_machine.commands.operations import Put
 from raftkv.storage import manifest, wal
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity

@@ -15,8 +15,8 @@ from raftkv.archive.guard import Flush, Guard
 from raftkv.database.history import merging, reading
 from raftkv.database.history.merging import pinned
 from raftkv.database.history.moments import Moment, Pin
-from raftkv.kv.machine.timeline import Timeline
 from raftkv.server.monitors import handover
+from raftkv.state_machine.engine.timeline import Timeline
 from tools.mutants import history_scenarios as scenarios
 from tools.mutants.mutant import Mutant
 

@@ -16,11 +16,11 @@ from raftkv.consensus.progress import Pace
 from raftkv.consensus.types import Timing
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency
-from raftkv.kv.commands.operations import Put
 from raftkv.server.driver import Driver
 from raftkv.server.monitors import idleness
 from raftkv.server.monitors.idleness import Idleness
 from raftkv.sim.node.server import SimServer
+from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import PLAN, Request, ScriptedCluster, checked_scenario, scenario
 from tools.mutants.mutant import Mutant
 

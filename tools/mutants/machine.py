@@ -8,25 +8,25 @@ from typing import Any
 
 from raftkv.consensus.log import Log
 from raftkv.consensus.roles import Leader
-from raftkv.kv.commands.commands import Tick
-from raftkv.kv.commands.interface import Applied
-from raftkv.kv.commands.results import Result, unpack_result
-from raftkv.kv.idempotency.keys import IdempotencyTable
-from raftkv.kv.idempotency.numbers import NumberedKey
-from raftkv.kv.idempotency.stored_result import StoredResult
-from raftkv.kv.machine import machine as machine_module
-from raftkv.kv.machine import snapshot as snapshot_module
-from raftkv.kv.machine.idempotency import execute_once
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.txn import OpenTxn
-from raftkv.kv.store.history import Change, History
-from raftkv.kv.store.lease import Lease, Leases
-from raftkv.kv.store.range_reader import RangeReader
-from raftkv.kv.store.row import item_of
-from raftkv.kv.store.slices import Sliced, at_once
-from raftkv.kv.store.store import Item, NewRows, Store
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.sim.node.checked_node import CheckedMachine
+from raftkv.state_machine.commands.commands import Tick
+from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.results import Result, unpack_result
+from raftkv.state_machine.engine import machine as machine_module
+from raftkv.state_machine.engine import snapshot as snapshot_module
+from raftkv.state_machine.engine.idempotency import execute_once
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.txn import OpenTxn
+from raftkv.state_machine.idempotency.keys import IdempotencyTable
+from raftkv.state_machine.idempotency.numbers import NumberedKey
+from raftkv.state_machine.idempotency.stored_result import StoredResult
+from raftkv.state_machine.store.history import Change, History
+from raftkv.state_machine.store.lease import Lease, Leases
+from raftkv.state_machine.store.range_reader import RangeReader
+from raftkv.state_machine.store.row import item_of
+from raftkv.state_machine.store.slices import Sliced, at_once
+from raftkv.state_machine.store.store import Item, NewRows, Store
 
 Execute = Callable[[Any], Sliced[Result]]
 IdempotencyKey = str | NumberedKey

@@ -9,8 +9,8 @@ from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.consensus.types import AddLearner, Limits, NodeId, Remove, Timing
 from raftkv.database import NodeDatabase
 from raftkv.database.consistency import Consistency, wait_until_fresh
-from raftkv.kv.commands.operations import Put
 from raftkv.sim.node.server import SimServer
+from raftkv.state_machine.commands.operations import Put
 from tools.mutants.cluster import ScriptedCluster, bootstrap_scenario, checked_scenario, scenario
 from tools.mutants.damage import damage, expect_all_data, expect_no_leader, stop, take_snapshots, write
 

@@ -11,16 +11,16 @@ from unittest.mock import patch
 from raftkv.consensus.types import Limits, Timing
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NoSuccessor, RevisionCompacted, TooCostly, TooManyKeys
-from raftkv.kv.commands.commands import Grant, Revoke
-from raftkv.kv.commands.cost import SHORT_WORK, most_leased
-from raftkv.kv.commands.operations import Put, Txn
-from raftkv.kv.idempotency import keys as idempotency_keys
-from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.environment import Intervals
 from raftkv.sim.node.bootstrap import DIRECTORY
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
+from raftkv.state_machine.commands.commands import Grant, Revoke
+from raftkv.state_machine.commands.cost import SHORT_WORK, most_leased
+from raftkv.state_machine.commands.operations import Put, Txn
+from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.idempotency import keys as idempotency_keys
 from raftkv.storage.bootstrap import write_starting_data
 from tools.mutants.cluster import PLAN, ScriptedCluster, scenario
 

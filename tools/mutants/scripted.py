@@ -14,13 +14,13 @@ from raftkv.consensus.transfer import Transfers
 from raftkv.consensus.types import NodeId, Run
 from raftkv.database import consistency as consistency_module
 from raftkv.database import database as database_module
-from raftkv.kv.commands.results import Objection
-from raftkv.kv.idempotency.keys import KEPT_MS, IdempotencyTable
-from raftkv.kv.idempotency.stored_result import StoredResult
-from raftkv.kv.machine.txn import OpenTxn
 from raftkv.server.bootstrap import initial_members
 from raftkv.server.bootstrap.rules import InitialMember, missing
 from raftkv.server.snapshots.retention import Retention
+from raftkv.state_machine.commands.results import Objection
+from raftkv.state_machine.engine.txn import OpenTxn
+from raftkv.state_machine.idempotency.keys import KEPT_MS, IdempotencyTable
+from raftkv.state_machine.idempotency.stored_result import StoredResult
 from raftkv.transport import hello as hello_module
 from raftkv.transport import peers as peers_module
 from tools.mutants import scenarios

@@ -12,12 +12,12 @@ from raftkv.consensus.messages import AppendEntriesReply, InstallSnapshot
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta
-from raftkv.kv.commands.commands import Sessions
-from raftkv.kv.commands.interface import Exporting
-from raftkv.kv.store.store_snapshot import StoreSnapshot
 from raftkv.replica.replica import Replica
 from raftkv.server.snapshots.policy import SnapshotPolicy
 from raftkv.server.snapshots.receiving import _IncomingSnapshot
+from raftkv.state_machine.commands.commands import Sessions
+from raftkv.state_machine.commands.interface import Exporting
+from raftkv.state_machine.store.store_snapshot import StoreSnapshot
 from raftkv.storage.snapshot import SnapshotWriter
 from raftkv.storage.snapshot_files import SnapshotFiles
 

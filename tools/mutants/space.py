@@ -6,13 +6,13 @@ from typing import Any
 
 from raftkv.consensus.fitness import Fitness
 from raftkv.consensus.types import Limits
-from raftkv.kv.commands.commands import UserCommand
-from raftkv.kv.commands.operations import DeleteRange, Put
 from raftkv.server.monitors import disk_space as disk_space_module
 from raftkv.server.monitors.disk_space import DiskSpace
 from raftkv.server.snapshots.snapshots import Snapshots
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.files import Tear
+from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.operations import DeleteRange, Put
 from raftkv.storage.discarding import Discarding
 from raftkv.storage.files import Space
 from tools.mutants.cluster import ScriptedCluster, checked_scenario

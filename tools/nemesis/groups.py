@@ -19,8 +19,8 @@ from typing import Any
 
 import aiohttp
 
-from raftkv.kv.store.ring import shard_of
 from raftkv.launcher import kill_all
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.cluster.harness import Cluster, Node
 from tests.support.waiting import until
 from tools.nemesis.fault_log import FaultLog

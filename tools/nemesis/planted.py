@@ -16,12 +16,12 @@ from unittest import mock
 from raftkv.cli import main as command_line
 from raftkv.database import locks
 from raftkv.database.auth.sessions import Session
-from raftkv.kv.machine.sharding import copying
-from raftkv.kv.machine.state import State
-from raftkv.kv.store.lease import Leases
-from raftkv.kv.store.locks import LockEntry
 from raftkv.server.driver import Driver
 from raftkv.server.revisions import RevisionWaiters
+from raftkv.state_machine.engine.sharding import copying
+from raftkv.state_machine.engine.state import State
+from raftkv.state_machine.store.lease import Leases
+from raftkv.state_machine.store.locks import LockEntry
 from raftkv.storage.disk import OsAppendFile
 from tools.mutants.table import MUTANTS
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 from contextlib import suppress
 
 from raftkv import AsyncQueue
-from raftkv.kv.store.history import Change
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import Report, report
+from raftkv.state_machine.store.history import Change
 from tools.shared_client.queue_model import LONGEST_DELAY_S, Job, QueueModel
 from tools.shared_client.queue_users import Producer
 from tools.shared_client.store import PREFIX, StoreRun

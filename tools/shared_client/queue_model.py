@@ -13,10 +13,10 @@ from math import inf
 
 from raftkv import AsyncJob
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.store.history import Change
-from raftkv.kv.store.row import item_of
 from raftkv.sim.node.server import EPOCH_MS
 from raftkv.sim.world.world import World
+from raftkv.state_machine.store.history import Change
+from raftkv.state_machine.store.row import item_of
 from tools.shared_client.store import PREFIX
 
 MAX_ATTEMPTS = 3

@@ -10,10 +10,10 @@ from contextlib import AsyncExitStack
 
 from raftkv import AsyncQueue
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.operations import CLAIM
-from raftkv.kv.store.history import Change
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import Report, report
+from raftkv.state_machine.commands.operations import CLAIM
+from raftkv.state_machine.store.history import Change
 from tools.shared_client.store import ROOT_TOKEN, StoreRun
 from tools.shared_client.transport import SimClient
 

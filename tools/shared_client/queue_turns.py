@@ -12,9 +12,9 @@ from unittest.mock import patch
 
 from raftkv import AsyncJob
 from raftkv.client.recipes import life_cycle
-from raftkv.kv.store.ring import shard_of
 from raftkv.sim.history.plan import HistoryPlan
 from raftkv.sim.report import Report, report
+from raftkv.state_machine.store.ring import shard_of
 from tools.shared_client.queue_model import QueueModel
 from tools.shared_client.queue_users import Producer
 from tools.shared_client.store import PREFIX, StoreRun

@@ -13,9 +13,9 @@ from typing import Any
 from raftkv import AsyncClient, AsyncJob, AsyncQueue, Increment, NotANumber, Put, absent, exists
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import ConditionFailed, JobLost, NoSuchLease, Outcome, RaftkvError
-from raftkv.kv.commands.results import MAX_KEPT_BYTES
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.world.network_loop import NetworkLoop
+from raftkv.state_machine.commands.results import MAX_KEPT_BYTES
 from tools.shared_client.queue_model import MAX_ATTEMPTS, Delivery, Job, QueueModel
 from tools.shared_client.workload import UNAVAILABLE
 

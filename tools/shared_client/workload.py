@@ -19,7 +19,7 @@ from raftkv import errors
 from raftkv.client import operations
 from raftkv.client.errors import Unreachable
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.results import MAX_KEPT_BYTES
+from raftkv.state_machine.commands.results import MAX_KEPT_BYTES
 from raftkv.verify import history
 from raftkv.verify.history import Condition, ConditionKind, Operation, RecordedOutcome
 

@@ -17,7 +17,7 @@ from raftkv.database.auth.permissions import ADMINISTRATOR, KEY_ACTIONS
 from raftkv.database.auth.sessions import Session
 from raftkv.database.rejections import text_or_base64
 from raftkv.errors import NotFound
-from raftkv.kv.store.row import client_key
+from raftkv.state_machine.store.row import client_key
 
 routes = Routes("nodes", served_by="own_cluster")
 

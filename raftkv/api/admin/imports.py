@@ -1,4 +1,4 @@
-"""``/v1/import``: receives the parts of ``raftkv import``. See ``kv/machine/etcd/importing.py``."""
+"""``/v1/import``: receives the parts of ``raftkv import``. See ``state_machine/engine/etcd/importing.py``."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from raftkv.api.http.response import Response
 from raftkv.api.http.routes import Routes, structured
 from raftkv.base.text import over_limit
 from raftkv.errors import BadRequest, DiskFull, QuotaExceeded, TooCostly, TooLarge
-from raftkv.kv.commands.commands import decode_import
-from raftkv.kv.commands.etcd import ImportChanges, ImportLeases
-from raftkv.kv.store.row import FIRST_KEY, client_key, key_text
+from raftkv.state_machine.commands.commands import decode_import
+from raftkv.state_machine.commands.etcd import ImportChanges, ImportLeases
+from raftkv.state_machine.store.row import FIRST_KEY, client_key, key_text
 
 routes = Routes("nodes", served_by="own_cluster", are_large=True)
 

@@ -19,7 +19,7 @@ from raftkv.database.auth.accounts import MAX_ROLE_PERMISSIONS
 from raftkv.database.auth.permissions import Action
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import BadRequest, NotFound
-from raftkv.kv.store.row import stored_key
+from raftkv.state_machine.store.row import stored_key
 
 routes = Routes("accounts", served_by="home_cluster")
 

@@ -26,8 +26,8 @@ from raftkv.api.http.audit import AuditRecord
 from raftkv.api.http.documents import Document
 from raftkv.base.metrics import NodeHistograms
 from raftkv.database.auth.permissions import Action, needs_of
-from raftkv.kv.store.locks import governing_keys
-from raftkv.kv.store.row import client_key
+from raftkv.state_machine.store.locks import governing_keys
+from raftkv.state_machine.store.row import client_key
 
 SLOW_S = 0.1
 MAX_SLOW = 200

@@ -22,7 +22,7 @@ from math import inf
 from raftkv.api.http.budget import ByteBudget
 from raftkv.base.text import size_text
 from raftkv.errors import Overloaded
-from raftkv.kv.store.fair_share import NO_USER
+from raftkv.state_machine.store.fair_share import NO_USER
 
 SMALL_BYTES = 128 << 10
 # A call on a WebSocket reserves a larger answer than this, because one socket has many calls.

@@ -30,7 +30,7 @@ from raftkv.base.logs import get_logger
 from raftkv.database import Database
 from raftkv.database.auth.permissions import Need, needs_of, permission_text
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.commands import UserCommand
+from raftkv.state_machine.commands.commands import UserCommand
 
 logger = get_logger(__name__)
 

@@ -17,7 +17,7 @@ from typing import Protocol
 from raftkv.base.text import size_text
 from raftkv.database.auth.usage import require_share
 from raftkv.errors import Overloaded
-from raftkv.kv.store.fair_share import FairShares
+from raftkv.state_machine.store.fair_share import FairShares
 
 
 class ByteBudget:

@@ -33,7 +33,7 @@ from raftkv.base.cluster_id import FORWARDED, HEADER, RECEIVER, SENDER
 from raftkv.dashboard import origins_of
 from raftkv.database import Database, NodeDatabase
 from raftkv.errors import BadRequest, CrossSite, NoQuorum, NotInStore, UnknownHost, WrongCluster
-from raftkv.kv.machine.sharding.owners import GroupIdentity
+from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 ANY = "*"
 

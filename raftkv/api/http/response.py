@@ -14,7 +14,7 @@ from raftkv.api.http.documents import Document, ErrorCode, LeaseId, Natural, des
 from raftkv.base.cluster_id import MOVED
 from raftkv.database import Freshness, OpenNode
 from raftkv.errors import KeyNotFound, Outcome, RaftkvError, ShardMoved
-from raftkv.kv.store.row import Item
+from raftkv.state_machine.store.row import Item
 
 KEY_PATH = "/v1/kv/"
 KEY_ROUTE = "/v1/kv/{key}"

@@ -11,7 +11,7 @@ import re
 from raftkv.api.http.parameters import MAX_REVISION, flag, header, integer, text
 from raftkv.api.http.request import Request
 from raftkv.errors import BadRequest, ConditionFailed
-from raftkv.kv.commands.operations import Condition, ConditionKind
+from raftkv.state_machine.commands.operations import Condition, ConditionKind
 
 # An entity tag and what separates it from the next one (section 5.6.1: elements of a list may be empty).
 _TAG = re.compile(r'[ \t,]*(?:W/)?"([^"]*)"[ \t]*(?:,[ \t,]*|$)')

@@ -26,7 +26,7 @@ from raftkv.api.rest.services import StoredInstance
 from raftkv.api.sharding.parts import read_parts
 from raftkv.database import prefix_end
 from raftkv.database.large_requests import TimeSlice
-from raftkv.kv.store.locks import SERVICE, LockId
+from raftkv.state_machine.store.locks import SERVICE, LockId
 
 routes = Routes("services")
 

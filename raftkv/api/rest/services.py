@@ -32,9 +32,9 @@ from raftkv.errors import (
     TooCostly,
     TooManyLeases,
 )
-from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
-from raftkv.kv.commands.results import DeleteResult, PutResult
-from raftkv.kv.store.locks import SERVICE, LockEntry, LockId
+from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
+from raftkv.state_machine.commands.results import DeleteResult, PutResult
+from raftkv.state_machine.store.locks import SERVICE, LockEntry, LockId
 
 routes = Routes("services")
 
@@ -117,7 +117,7 @@ async def list_services(request: Request) -> Response:
 
     async def read() -> tuple[list[bytes], int]:
         view = request.database.view(SERVICE, prefix_end(SERVICE), partial=True)
-        # Instances are keys below their service's name, which ends with a NUL byte (``kv/store/locks.py``).
+        # Instances are keys below their service's name, which ends with a NUL byte (``state_machine/store/locks.py``).
         folders = (await read_page(request, view, None, prefix=SERVICE, delimiter=b"\0")).folders
         return [each[len(SERVICE) : -1] for each in folders], view.revision
 

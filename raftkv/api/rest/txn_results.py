@@ -21,7 +21,7 @@ from raftkv.api.http.documents import (
 from raftkv.api.rest.operations import Fields, GetFields, IncrementFields, OneOperation, Transaction
 from raftkv.database.rejections import rejection
 from raftkv.errors import NotANumber, NumberTooLarge, RaftkvError
-from raftkv.kv.commands.results import (
+from raftkv.state_machine.commands.results import (
     ClaimResult,
     ConditionNotMet,
     DeleteResult,
@@ -35,7 +35,7 @@ from raftkv.kv.commands.results import (
     Rejected,
     TxnResult,
 )
-from raftkv.kv.store.row import stored_key
+from raftkv.state_machine.store.row import stored_key
 
 # An error message names at most this many keys.
 _NAMED_KEYS = 5

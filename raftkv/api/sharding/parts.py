@@ -15,7 +15,7 @@ from raftkv.api.http.request import Request
 from raftkv.api.sharding.forwarding import Attempts
 from raftkv.base.cluster_id import SHARDS_SERVED
 from raftkv.errors import NoQuorum, RaftkvError, ShardMoved
-from raftkv.kv.store.ring import SHARDS
+from raftkv.state_machine.store.ring import SHARDS
 
 T = TypeVar("T")
 

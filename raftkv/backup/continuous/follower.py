@@ -25,8 +25,8 @@ from raftkv.base.text import format_duration
 from raftkv.base.threads import in_background
 from raftkv.client.setbacks import is_temporary
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.kv.machine.custom_chunks import is_custom_chunk
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED
+from raftkv.state_machine.engine.custom_chunks import is_custom_chunk
 from raftkv.storage.files import ReadFile
 from raftkv.storage.snapshot import SnapshotReader
 

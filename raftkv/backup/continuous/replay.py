@@ -24,12 +24,12 @@ from raftkv.backup.errors import BackupError, os_errors_translated
 from raftkv.backup.parts import BackupPart, source_of, write_tar
 from raftkv.backup.progress import PIECES, Progress, step
 from raftkv.consensus.types import Entry, EntryKind
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
-from raftkv.kv.machine.shards import STATE_KEY, Holding, Stage
-from raftkv.kv.store.ring import SHARDS
 from raftkv.replica.excerpt import meta_of, stamp_of
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, Table
+from raftkv.state_machine.engine.shards import STATE_KEY, Holding, Stage
+from raftkv.state_machine.store.ring import SHARDS
 from raftkv.storage.snapshot import SnapshotEncoder, SnapshotReader
 
 # At most this many attempts are made to find a moment that can be restored, or parts that have all shards.

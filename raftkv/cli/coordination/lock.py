@@ -12,7 +12,7 @@ from raftkv.cli.coordination.supervision import Supervision
 from raftkv.cli.options import ParentCommand, nonempty_name, write_options
 from raftkv.cli.output import reported
 from raftkv.client.recipes.locks import this_process
-from raftkv.kv.store.locks import MAX_LIMIT
+from raftkv.state_machine.store.locks import MAX_LIMIT
 
 
 @click.command(cls=ParentCommand)

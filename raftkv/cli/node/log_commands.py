@@ -9,7 +9,7 @@ from raftkv.base.text import counted
 from raftkv.cli.output import printable
 from raftkv.client.encoding import field, read_field
 from raftkv.consensus.membership import decode_membership, encode_membership
-from raftkv.kv.commands.commands import decode, decode_batch
+from raftkv.state_machine.commands.commands import decode, decode_batch
 
 MAX_SHOWN_COMMANDS = 4
 _NESTED = ("then", "otherwise", "commands")

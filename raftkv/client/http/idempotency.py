@@ -1,7 +1,7 @@
 """Idempotency keys that a client generates, so that it can retry writes.
 
 Nodes store them separately, and delete each key as soon as the client confirms that it has the response; the
-next key does that (see ``kv/idempotency/numbers.py``).
+next key does that (see ``state_machine/idempotency/numbers.py``).
 
 Copies of a process from a memory snapshot have the same client id, and nothing tells them so. But they don't
 use the same numbers: a write skips a random count of numbers, unless it overlaps with another one. Nodes then
@@ -19,8 +19,8 @@ from math import inf
 from raftkv.client.forks import SNAPSHOT_S, notify_after_fork
 from raftkv.client.native import native_lock
 from raftkv.errors import KeyReleased
-from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.idempotency.numbers import MAX_NUMBER, MAX_RETRY_MS, numbered_key
+from raftkv.state_machine.commands.commands import MAX_SPAN
+from raftkv.state_machine.idempotency.numbers import MAX_NUMBER, MAX_RETRY_MS, numbered_key
 
 MAX_RETRY_S = MAX_RETRY_MS / 1000
 """How long after the first attempt a write may be sent again with such a key."""

@@ -8,7 +8,7 @@
 | ``partitions/{NAME}/owned/NUMBER`` | empty; its create revision is the owner's fencing token |
 
 A worker's id is that of its lease, and its keys are attached to it. The braces are a tag
-(``kv/store/ring.py``), so all of them are in one shard.
+(``state_machine/store/ring.py``), so all of them are in one shard.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from raftkv.client.encoding import Key, key_bytes
 from raftkv.client.recipes.base import prefix_of
 from raftkv.client.results import Holder, Item
-from raftkv.kv.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of
 
 
 class PartitionTable:

@@ -17,9 +17,9 @@ from typing import NamedTuple
 from raftkv.database.auth.accounts import Accounts
 from raftkv.database.auth.sessions import Session
 from raftkv.database.executor import Executor
-from raftkv.kv.commands.commands import Etcd
-from raftkv.kv.commands.etcd import EtcdLogin
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.commands.commands import Etcd
+from raftkv.state_machine.commands.etcd import EtcdLogin
+from raftkv.state_machine.engine.machine import KvMachine
 
 PREFIX = "login."
 MAX_IDLE_MS = 3_600_000

@@ -19,11 +19,11 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from raftkv.errors import BadRequest
-from raftkv.kv.commands.base import NotAboutKeys
-from raftkv.kv.commands.commands import UserCommand
-from raftkv.kv.store.locks import governing_keys
-from raftkv.kv.store.row import FIRST_KEY, client_key
-from raftkv.kv.store.store import prefix_end
+from raftkv.state_machine.commands.base import NotAboutKeys
+from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.store.locks import governing_keys
+from raftkv.state_machine.store.row import FIRST_KEY, client_key
+from raftkv.state_machine.store.store import prefix_end
 
 
 class Action(StrEnum):

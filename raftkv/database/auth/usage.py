@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from typing import NamedTuple
 
 from raftkv.errors import UserLimit
-from raftkv.kv.store.fair_share import NO_USER, FairShares, share_used_up
+from raftkv.state_machine.store.fair_share import NO_USER, FairShares, share_used_up
 
 # A user may have this many more streams than watches.
 _SPARE_STREAMS = 8

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.engine.machine import KvMachine
 
 NO_SPACE, CORRUPT = 1, 2
 ALARMS = {NO_SPACE: "NOSPACE", CORRUPT: "CORRUPT"}

@@ -7,8 +7,8 @@ from collections.abc import Callable, Sequence
 
 from raftkv.database.large_requests import LARGE_BYTES, TimeSlice
 from raftkv.errors import RaftkvError
-from raftkv.kv.machine.etcd.ranges import RowPage
-from raftkv.kv.store.store import Store
+from raftkv.state_machine.engine.etcd.ranges import RowPage
+from raftkv.state_machine.store.store import Store
 
 Hold = Callable[[int, int], None]
 """Takes the number of items and bytes that a result has gained. Raises if there is no memory for them."""

@@ -17,9 +17,9 @@ from raftkv.database.executor import Executor
 from raftkv.database.large_requests import ARCHIVE_READ_BYTES, TimeSlice
 from raftkv.database.listing import RangeView
 from raftkv.errors import CrossShard, RevisionCompacted
-from raftkv.kv.commands.commands import Etcd, UserCommand
-from raftkv.kv.commands.compare import row_holds
-from raftkv.kv.commands.etcd import (
+from raftkv.state_machine.commands.commands import Etcd, UserCommand
+from raftkv.state_machine.commands.compare import row_holds
+from raftkv.state_machine.commands.etcd import (
     EtcdAlarm,
     EtcdGrant,
     EtcdImport,
@@ -28,14 +28,14 @@ from raftkv.kv.commands.etcd import (
     EtcdStart,
     EtcdTxn,
 )
-from raftkv.kv.commands.operations import Compare
-from raftkv.kv.commands.results import EtcdResult, LeaseResult, TxnResult
-from raftkv.kv.machine.etcd.execution import SHARDED
-from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Selection, in_pages
-from raftkv.kv.machine.etcd_state import Phase
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.history import Change
-from raftkv.kv.store.row import Item
+from raftkv.state_machine.commands.operations import Compare
+from raftkv.state_machine.commands.results import EtcdResult, LeaseResult, TxnResult
+from raftkv.state_machine.engine.etcd.execution import SHARDED
+from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, Selection, in_pages
+from raftkv.state_machine.engine.etcd_state import Phase
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.history import Change
+from raftkv.state_machine.store.row import Item
 
 _MAX_SORTED = 10_000
 # Set in each lease id that a node chooses. CoreDNS takes the low 32 bits for the maximum TTL of a record.
@@ -188,7 +188,7 @@ class EtcdOperations:
         return await run(txn)
 
     async def _holds(self, compare: Compare, revision: int, pace: TimeSlice) -> bool:
-        """Evaluates a comparison like ``kv.commands.compare.range_holds``, while the store may change."""
+        """Evaluates a comparison like ``state_machine.commands.compare.range_holds``, while the store may change."""
         end = compare.key + b"\0" if compare.end is None else compare.end or None
         view, bound, is_empty = self._keys.view(compare.key, end, revision), None, True
         while True:

@@ -10,9 +10,9 @@ from itertools import chain
 
 from raftkv.database.large_requests import TimeSlice
 from raftkv.errors import TooManyRequests
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.row import FIRST_KEY, client_key, revisions_of
-from raftkv.kv.store.slices import SLICE_ROWS, batched
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.row import FIRST_KEY, client_key, revisions_of
+from raftkv.state_machine.store.slices import SLICE_ROWS, batched
 
 # This many rows are sorted at once.
 _RUN_ROWS = 1_500

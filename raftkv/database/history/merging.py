@@ -13,9 +13,9 @@ from typing import NamedTuple
 from raftkv.archive.records import ChangeRecord, Former, RangeGap
 from raftkv.database.history.moments import Moment, of_another_history
 from raftkv.database.history.reading import HistoryPage, KeyChanges
-from raftkv.kv.machine.sharding.owners import FIRST_EPOCH
-from raftkv.kv.store.ring import shard_of
-from raftkv.kv.store.row import Item, item_of, mod_revision_of
+from raftkv.state_machine.engine.sharding.owners import FIRST_EPOCH
+from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.row import Item, item_of, mod_revision_of
 
 _REVISION = attrgetter("revision")
 

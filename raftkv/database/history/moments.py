@@ -12,7 +12,7 @@ from msgspec import Meta, Struct
 
 from raftkv.base.moments import PINNED, as_text, parse_age, parse_moment
 from raftkv.errors import BadRequest, RevisionCompacted
-from raftkv.kv.store.row import MAX_REVISION
+from raftkv.state_machine.store.row import MAX_REVISION
 
 Revision = Annotated[int, Meta(ge=0, lt=MAX_REVISION)]
 _Milliseconds = Annotated[int, Meta(ge=0, lt=1 << 47)]

@@ -20,9 +20,9 @@ from raftkv.database.consistency import check_reached
 from raftkv.database.history.moments import Moment, Pin, Revision, of_another_history
 from raftkv.database.sharding.sharding import Sharding
 from raftkv.errors import CrossShard, RevisionCompacted
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.shards import Holding, SeveralShards, shard_of_range
-from raftkv.kv.store.row import key_text
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.shards import Holding, SeveralShards, shard_of_range
+from raftkv.state_machine.store.row import key_text
 
 MAX_KEYS = 1_000  # per page
 _PAGE_BYTES = 1 << 20

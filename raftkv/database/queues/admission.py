@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from raftkv.base.text import size_text
 from raftkv.database.types import Quota
 from raftkv.errors import QuotaExceeded
-from raftkv.kv.store.store import Store
+from raftkv.state_machine.store.store import Store
 
 _JOBS_SHARE = 0.95
 

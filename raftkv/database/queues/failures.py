@@ -10,7 +10,7 @@ from itertools import accumulate
 from typing import NamedTuple
 
 from raftkv.base.queues import MAX_PRIORITY, encodable
-from raftkv.kv.commands.operations import MAX_NUMBER
+from raftkv.state_machine.commands.operations import MAX_NUMBER
 
 # The message after an error's type, in ``TYPE: MESSAGE`` or ``TYPE(MESSAGE)``.
 _MESSAGE = re.compile(r"(: |\().*")

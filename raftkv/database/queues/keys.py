@@ -29,7 +29,7 @@ import re
 from typing import NamedTuple
 
 from raftkv.base.queues import MAX_ATTEMPTS, MAX_PRIORITY
-from raftkv.kv.store.store import prefix_end
+from raftkv.state_machine.store.store import prefix_end
 
 QUEUES = b"queues/{"
 

@@ -17,11 +17,11 @@ from typing import NamedTuple, TypeVar
 from raftkv.base.logs import get_logger
 from raftkv.database.sharding.groups import ChangeTable, GroupClient, GroupState
 from raftkv.errors import RaftkvError, WrongStep
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import encode
-from raftkv.kv.commands.steps import Step
-from raftkv.kv.machine.sharding.owners import Owner, Table, confirmation
-from raftkv.kv.machine.shards import GroupStatus, Shards
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import encode
+from raftkv.state_machine.commands.steps import Step
+from raftkv.state_machine.engine.sharding.owners import Owner, Table, confirmation
+from raftkv.state_machine.engine.shards import GroupStatus, Shards
 
 logger = get_logger(__name__)
 

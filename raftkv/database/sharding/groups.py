@@ -22,18 +22,18 @@ from raftkv.database.node_interface import NodeInterface
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.database.types import GroupApi
 from raftkv.errors import BadRequest, WrongStep
-from raftkv.kv.commands.commands import FromHome, decode_step, encode
-from raftkv.kv.commands.operations import Compare, Delete, Put, Relation, Target, Txn
-from raftkv.kv.commands.steps import Fence, Freeze, Import
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.sharding import copying
-from raftkv.kv.machine.sharding.owners import TABLE_KEY, Table
-from raftkv.kv.machine.sharding.pins import PinnedShard, collect_pins
-from raftkv.kv.machine.shards import GroupStatus, Shards
-from raftkv.kv.store.history import Compacted
-from raftkv.kv.store.lease import MIN_ID
-from raftkv.kv.store.row import ACCOUNTS, FIRST_KEY, Item
-from raftkv.kv.store.store import Store, prefix_end
+from raftkv.state_machine.commands.commands import FromHome, decode_step, encode
+from raftkv.state_machine.commands.operations import Compare, Delete, Put, Relation, Target, Txn
+from raftkv.state_machine.commands.steps import Fence, Freeze, Import
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.sharding import copying
+from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, Table
+from raftkv.state_machine.engine.sharding.pins import PinnedShard, collect_pins
+from raftkv.state_machine.engine.shards import GroupStatus, Shards
+from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.store.lease import MIN_ID
+from raftkv.state_machine.store.row import ACCOUNTS, FIRST_KEY, Item
+from raftkv.state_machine.store.store import Store, prefix_end
 
 logger = get_logger(__name__)
 
@@ -152,7 +152,7 @@ class OwnGroup:
                 raise result
         return [result.detail if isinstance(result, WrongStep) else "" for result in results]
 
-    # -- moves: see ``kv.machine.copying`` ------------------------------------------------------------------
+    # -- moves: see ``state_machine.engine.copying`` ------------------------------------------------------------------
 
     async def rows(self, shards: Sequence[int], after: bytes, /, *, deadline: float) -> copying.Piece:
         return copying.read_rows(self._machine, frozenset(shards), after)

@@ -17,11 +17,11 @@ from raftkv.base.logs import get_logger
 from raftkv.database.sharding.group_status import Seen, ask_each, look, send_step
 from raftkv.database.sharding.groups import ChangeTable, GroupClient, GroupState
 from raftkv.errors import BadRequest, ChangeRefused, NoQuorum, NotFound, Outcome, RaftkvError
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.steps import Step
-from raftkv.kv.machine.restore import unused_revision
-from raftkv.kv.machine.sharding.owners import GroupEntry, GroupIdentity, Table, recovered
-from raftkv.kv.machine.shards import Affiliation, GroupStatus
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.steps import Step
+from raftkv.state_machine.engine.restore import unused_revision
+from raftkv.state_machine.engine.sharding.owners import GroupEntry, GroupIdentity, Table, recovered
+from raftkv.state_machine.engine.shards import Affiliation, GroupStatus
 
 logger = get_logger(__name__)
 

@@ -12,10 +12,10 @@ from itertools import islice
 from typing import NamedTuple
 
 from raftkv.database.large_requests import let_others_run
-from raftkv.kv.store.locks import shard_of_row
-from raftkv.kv.store.ring import SHARDS
-from raftkv.kv.store.row import FIRST_KEY
-from raftkv.kv.store.store import Store
+from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.ring import SHARDS
+from raftkv.state_machine.store.row import FIRST_KEY
+from raftkv.state_machine.store.store import Store
 
 # Counting this many rows takes about a millisecond.
 _SLICE_ROWS = 1_000

@@ -1,6 +1,6 @@
 """Where the keys of a sharded store are. A store with a single group has no table, and pays nothing for this.
 
-The group's own log decides what it serves (``kv/machine/shards.py``). The table says which group to ask for
+The group's own log decides what it serves (``state_machine/engine/shards.py``). The table says which group to ask for
 the rest.
 """
 
@@ -22,12 +22,12 @@ from raftkv.errors import (
     ShardMoved,
     TimedOut,
 )
-from raftkv.kv.commands.commands import Batch, KeepAlive, Revoke, Single, UserCommand
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.sharding.owners import TABLE_KEY, GroupIdentity, Table
-from raftkv.kv.machine.shards import GroupStatus, SeveralShards, Shards, shard_of_range
-from raftkv.kv.store.locks import shard_of_row
-from raftkv.kv.store.ring import shard_of
+from raftkv.state_machine.commands.commands import Batch, KeepAlive, Revoke, Single, UserCommand
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.sharding.owners import TABLE_KEY, GroupIdentity, Table
+from raftkv.state_machine.engine.shards import GroupStatus, SeveralShards, Shards, shard_of_range
+from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.ring import shard_of
 
 # A response that has begun by its deadline gets this much longer for its body.
 _BODY_S = 1.0

@@ -20,7 +20,7 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Code, Status, impossible, invalid
 from raftkv.etcd.formats.messages import Fields, Message
-from raftkv.kv.store.row import client_key
+from raftkv.state_machine.store.row import client_key
 
 _AUTH = "etcdserverpb.Auth"
 _READ, _WRITE = frozenset({Action.READ, Action.WATCH}), frozenset({Action.WRITE})

@@ -32,8 +32,8 @@ from raftkv.database.large_requests import TimeSlice, next_slice
 from raftkv.errors import Outcome, PermissionDenied, RaftkvError, Unauthenticated, UserLimit
 from raftkv.etcd.api.status import Code, Status, invalid
 from raftkv.etcd.formats.messages import POOL, Deferred, Descriptor, Fields, Format, Message, Piece
-from raftkv.kv.commands.commands import Etcd, UserCommand
-from raftkv.kv.commands.etcd import EtcdOperation
+from raftkv.state_machine.commands.commands import Etcd, UserCommand
+from raftkv.state_machine.commands.etcd import EtcdOperation
 
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Fields | None]])
 

@@ -1,6 +1,6 @@
 """Implements etcd's gRPC service ``KV``.
 
-Requests are checked as etcd does, and turned into operations of ``kv.machine.etcd``.
+Requests are checked as etcd does, and turned into operations of ``state_machine.engine.etcd``.
 """
 
 from __future__ import annotations
@@ -18,9 +18,9 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.maintenance import check_alarms, raise_no_space
 from raftkv.etcd.api.status import invalid
 from raftkv.etcd.formats.messages import Fields, Message, Repeated, key_value, key_values, slices
-from raftkv.kv.commands import cost
-from raftkv.kv.commands.commands import Compact, Etcd
-from raftkv.kv.commands.etcd import (
+from raftkv.state_machine.commands import cost
+from raftkv.state_machine.commands.commands import Compact, Etcd
+from raftkv.state_machine.commands.etcd import (
     MAX_DEPTH,
     EtcdDelete,
     EtcdOperation,
@@ -30,10 +30,10 @@ from raftkv.kv.commands.etcd import (
     Order,
     SortBy,
 )
-from raftkv.kv.commands.operations import Compare, Put, Relation, Target
-from raftkv.kv.commands.results import CompactResult, Pairs, TxnResult
-from raftkv.kv.machine.etcd.ranges import PAGE_ROWS, Pair, RowPage, Selection
-from raftkv.kv.store.row import stored_key
+from raftkv.state_machine.commands.operations import Compare, Put, Relation, Target
+from raftkv.state_machine.commands.results import CompactResult, Pairs, TxnResult
+from raftkv.state_machine.engine.etcd.ranges import PAGE_ROWS, Pair, RowPage, Selection
+from raftkv.state_machine.store.row import stored_key
 
 Span = tuple[bytes, bytes | None]
 

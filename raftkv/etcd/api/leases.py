@@ -11,10 +11,10 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.maintenance import check_alarms
 from raftkv.etcd.api.status import Code, Status
 from raftkv.etcd.formats.messages import Fields, Message, Repeated, slices
-from raftkv.kv.commands.commands import KeepAlive, Revoke
-from raftkv.kv.commands.results import LeaseResult, RevokeResult
-from raftkv.kv.store.lease import MAX_ETCD_TTL_MS
-from raftkv.kv.store.row import FIRST_KEY, client_key
+from raftkv.state_machine.commands.commands import KeepAlive, Revoke
+from raftkv.state_machine.commands.results import LeaseResult, RevokeResult
+from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS
+from raftkv.state_machine.store.row import FIRST_KEY, client_key
 
 _MIN_TTL_S = 2
 

@@ -25,11 +25,19 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import check_key, span_of, write
 from raftkv.etcd.api.status import Code, Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, key_value
-from raftkv.kv.commands.commands import Revoke
-from raftkv.kv.commands.etcd import EtcdDelete, EtcdOperation, EtcdPut, EtcdRange, EtcdTxn, Order, SortBy
-from raftkv.kv.commands.operations import Compare, Relation, Target
-from raftkv.kv.machine.etcd.ranges import Pair
-from raftkv.kv.store.row import Item, client_key, without_value
+from raftkv.state_machine.commands.commands import Revoke
+from raftkv.state_machine.commands.etcd import (
+    EtcdDelete,
+    EtcdOperation,
+    EtcdPut,
+    EtcdRange,
+    EtcdTxn,
+    Order,
+    SortBy,
+)
+from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.engine.etcd.ranges import Pair
+from raftkv.state_machine.store.row import Item, client_key, without_value
 
 # A candidate without a lease gets a lease with this TTL. Nothing renews it.
 _TTL_MS = 60_000

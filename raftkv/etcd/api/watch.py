@@ -26,8 +26,8 @@ from raftkv.etcd.api.calls import EtcdCall, method
 from raftkv.etcd.api.keys import span_of
 from raftkv.etcd.api.status import Code, Status, status_of
 from raftkv.etcd.formats.messages import Fields, Message, key_value, slices
-from raftkv.kv.commands.etcd import EtcdRange
-from raftkv.kv.store.row import MAX_REVISION, client_key, item_of
+from raftkv.state_machine.commands.etcd import EtcdRange
+from raftkv.state_machine.store.row import MAX_REVISION, client_key, item_of
 
 _NO_WATCH = -1
 

@@ -15,7 +15,7 @@ from typing import Any, Protocol
 from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 
-from raftkv.kv.store.row import Item, client_key, lease_of, offset_after, unpack_header
+from raftkv.state_machine.store.row import Item, client_key, lease_of, offset_after, unpack_header
 
 Message = Any
 Descriptor = Any

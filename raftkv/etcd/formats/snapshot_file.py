@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from raftkv.etcd.formats import bolt
 from raftkv.etcd.formats.messages import Message, named
-from raftkv.kv.store.row import item_of, pack_row
+from raftkv.state_machine.store.row import item_of, pack_row
 
 Version = tuple[int, int, bytes, bytes | None]
 """A version of a key: (revision, sub-revision, key, row). The row is None if the key was deleted."""

@@ -1,4 +1,4 @@
-"""Sends etcd's data to a cluster, in the parts that ``kv/machine/etcd/importing.py`` describes."""
+"""Sends etcd's data to a cluster, in the parts that ``state_machine/engine/etcd/importing.py`` describes."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from raftkv.etcd.formats.snapshot_file import EtcdSnapshot, Version
 from raftkv.etcd.importing.errors import ImportFailed, SourceError
 from raftkv.etcd.importing.protection import Protection, lost_protection, protection_of
 from raftkv.etcd.importing.source import Source
-from raftkv.kv.commands.commands import encode
-from raftkv.kv.commands.cost import SHORT_WORK
-from raftkv.kv.commands.etcd import (
+from raftkv.state_machine.commands.commands import encode
+from raftkv.state_machine.commands.cost import SHORT_WORK
+from raftkv.state_machine.commands.etcd import (
     ANY_IMPORT,
     BeginImport,
     CompactImport,
@@ -35,8 +35,8 @@ from raftkv.kv.commands.etcd import (
     ImportLeases,
     ImportPart,
 )
-from raftkv.kv.store.lease import MIN_TTL_MS
-from raftkv.kv.store.row import stored_key
+from raftkv.state_machine.store.lease import MIN_TTL_MS
+from raftkv.state_machine.store.row import stored_key
 
 _PART_CHANGES = SHORT_WORK // 2
 

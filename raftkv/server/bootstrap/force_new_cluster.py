@@ -13,9 +13,9 @@ from pathlib import Path
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import NO_SNAPSHOT, Entry, EntryKind, SnapshotMeta, Term
 from raftkv.errors import StartError
-from raftkv.kv.machine.custom_machine import HasGuest, KeysOnlyMachine
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.bootstrap.start import restore_machine
+from raftkv.state_machine.engine.custom_machine import HasGuest, KeysOnlyMachine
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.files import Files
 from raftkv.storage.identity import IDENTITY_NAME, read_identity
 from raftkv.storage.recovery import RecoveredLog, recover

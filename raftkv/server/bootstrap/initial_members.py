@@ -14,7 +14,6 @@ from raftkv.base.logs import get_logger
 from raftkv.config import Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError, one_line
-from raftkv.kv.machine.restore import unused_revision
 from raftkv.server.bootstrap.rules import (
     BootstrapRejected,
     InitialMember,
@@ -29,6 +28,7 @@ from raftkv.server.bootstrap.rules import (
     missing,
     own_initial_member,
 )
+from raftkv.state_machine.engine.restore import unused_revision
 from raftkv.storage.bootstrap import NewCluster
 from raftkv.storage.identity import NodeIdentity
 from raftkv.storage.segment import EXIT_DAMAGED

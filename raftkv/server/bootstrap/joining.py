@@ -21,10 +21,10 @@ from raftkv.base.logs import get_logger
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
 from raftkv.errors import StartError, one_line
-from raftkv.kv.machine.restore import initial_chunks
 from raftkv.server.bootstrap.discovery import Discovery
 from raftkv.server.bootstrap.initial_members import Bootstrap, Rejected, Waiting
 from raftkv.server.bootstrap.rules import RestoredMoment
+from raftkv.state_machine.engine.restore import initial_chunks
 from raftkv.storage.bootstrap import NewCluster, begin_log, has_empty_log, leave_cluster, open_identity
 from raftkv.storage.cluster_conflict import check_no_conflict
 from raftkv.storage.files import Files

@@ -35,9 +35,9 @@ from raftkv.consensus.membership import (
     encode_membership,
 )
 from raftkv.consensus.types import EntryKind, Index, Membership, NodeId, Run
-from raftkv.kv.commands.commands import BatchId, Level, encode, encode_batch
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.store.row import MAX_REVISION
+from raftkv.state_machine.commands.commands import BatchId, Level, encode, encode_batch
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.store.row import MAX_REVISION
 from raftkv.storage.bootstrap import NewCluster
 from raftkv.storage.identity import NodeIdentity
 

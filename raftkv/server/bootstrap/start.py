@@ -25,10 +25,10 @@ from raftkv.consensus.types import (
     SnapshotMeta,
 )
 from raftkv.errors import StartError
-from raftkv.kv.machine.custom_chunks import StateMachineMismatch
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.snapshot import UnknownVersion
 from raftkv.server.environment import Environment
+from raftkv.state_machine.engine.custom_chunks import StateMachineMismatch
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.snapshot import UnknownVersion
 from raftkv.storage.discarding import DiscardedLogError
 from raftkv.storage.files import Files
 from raftkv.storage.identity import NodeIdentity, replacement, started

@@ -15,9 +15,9 @@ from raftkv.archive.archive import KEPT_SHARE, Archive
 from raftkv.base.text import size_text
 from raftkv.consensus.membership import with_promoted
 from raftkv.consensus.types import Membership, NodeId, Obstacle
-from raftkv.kv.store.row import MAX_REVISION
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
+from raftkv.state_machine.store.row import MAX_REVISION
 
 # These are fields of a node's status report. The second is only there while its archive is blocked.
 _FIELD = "history"

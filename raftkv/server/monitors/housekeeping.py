@@ -13,11 +13,11 @@ from raftkv.base.logs import get_logger
 from raftkv.consensus.types import NodeId
 from raftkv.database.status import ReleaseReport
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.commands import Level, Tick, Trim, encode
-from raftkv.kv.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import NodeCore
+from raftkv.state_machine.commands.commands import Level, Tick, Trim, encode
+from raftkv.state_machine.commands.features import FEATURE_LEVEL, OLDEST_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.transport.wire.frames import PROTOCOL_VERSION
 
 logger = get_logger(__name__)

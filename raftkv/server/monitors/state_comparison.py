@@ -2,7 +2,7 @@
 
 Checksums come with the status reports, and can only be compared at the same revision. Busy nodes hardly ever
 report the same revision, so each report also has the checksum of the last *mark*, which all nodes set at the
-same revisions (``kv/store/history.py``). If a majority agrees on another checksum than this node's, this node
+same revisions (``state_machine/store/history.py``). If a majority agrees on another checksum than this node's, this node
 stops. Otherwise the difference is only reported.
 """
 

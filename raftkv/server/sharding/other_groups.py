@@ -46,8 +46,8 @@ from raftkv.errors import (
     TooManyRequests,
     Unauthenticated,
 )
-from raftkv.kv.machine.sharding.owners import GroupIdentity
 from raftkv.server.sharding.group_connections import Connections
+from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 
 CALLS_PATH = "/v1/shards/calls"
 _MSGPACK = {"Content-Type": "application/msgpack", "Accept": "application/msgpack"}

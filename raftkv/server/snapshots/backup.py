@@ -7,13 +7,13 @@ from collections.abc import Generator, Iterator
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import Index, SnapshotMeta
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, SnapshotFailed, TooManyRequests
-from raftkv.kv.machine.custom_machine import CustomMachineError, HostMachine
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.snapshot import Export
 from raftkv.replica.excerpt import CUSTOM_STATE_UNSUPPORTED, Excerpt, stamp_of
 from raftkv.replica.replica import Replica
 from raftkv.server.machine_errors import log_machine_error
 from raftkv.server.snapshots.throttle import Throttle
+from raftkv.state_machine.engine.custom_machine import CustomMachineError, HostMachine
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.snapshot import Export
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 

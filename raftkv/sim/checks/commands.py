@@ -9,7 +9,9 @@ from functools import partial
 from typing import Any
 
 from raftkv.client.http.idempotency import WriteKeys
-from raftkv.kv.commands.commands import (
+from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.world import World
+from raftkv.state_machine.commands.commands import (
     Batch,
     Grant,
     KeepAlive,
@@ -20,7 +22,7 @@ from raftkv.kv.commands.commands import (
     Tick,
     UserCommand,
 )
-from raftkv.kv.commands.operations import (
+from raftkv.state_machine.commands.operations import (
     Compare,
     Condition,
     ConditionKind,
@@ -35,9 +37,7 @@ from raftkv.kv.commands.operations import (
     Target,
     Txn,
 )
-from raftkv.kv.idempotency.numbers import applied_once
-from raftkv.sim.world.plan import Plan
-from raftkv.sim.world.world import World
+from raftkv.state_machine.idempotency.numbers import applied_once
 
 # Clients choose this lease id repeatedly.
 REUSED_LEASE = 77

@@ -1,5 +1,5 @@
 """A second, simple implementation of the state machine: dicts, full copies, no encodings. It is independent
-of ``raftkv.kv``: it follows the rules in ``kv/commands``, and only shares the fields of commands and
+of ``raftkv.state_machine``: it follows the rules in ``state_machine/commands``, and only shares the fields of commands and
 results, none of their methods.
 """
 
@@ -10,7 +10,21 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, assert_never, cast
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.commands import (
+from raftkv.sim.checks.model_state import (
+    ABSENT,
+    RELEASED,
+    ROW,
+    Budget,
+    ClientResults,
+    KeyHistory,
+    KeyVersion,
+    KnownResults,
+    OverBudget,
+    is_free,
+    steps_to_read,
+    steps_to_write,
+)
+from raftkv.state_machine.commands.commands import (
     AsUser,
     Batch,
     Command,
@@ -28,8 +42,17 @@ from raftkv.kv.commands.commands import (
     Tick,
     Trim,
 )
-from raftkv.kv.commands.cost import CHANGED, GRANT, OPERATION, PLAIN, RANGE, SHORT_WORK, VISITED, WRITTEN
-from raftkv.kv.commands.operations import (
+from raftkv.state_machine.commands.cost import (
+    CHANGED,
+    GRANT,
+    OPERATION,
+    PLAIN,
+    RANGE,
+    SHORT_WORK,
+    VISITED,
+    WRITTEN,
+)
+from raftkv.state_machine.commands.operations import (
     Claim,
     Compare,
     Condition,
@@ -45,7 +68,7 @@ from raftkv.kv.commands.operations import (
     Target,
     Txn,
 )
-from raftkv.kv.commands.results import (
+from raftkv.state_machine.commands.results import (
     BatchResult,
     ClaimResult,
     CompactResult,
@@ -64,21 +87,7 @@ from raftkv.kv.commands.results import (
     RevokeResult,
     TxnResult,
 )
-from raftkv.kv.store.row import Item
-from raftkv.sim.checks.model_state import (
-    ABSENT,
-    RELEASED,
-    ROW,
-    Budget,
-    ClientResults,
-    KeyHistory,
-    KeyVersion,
-    KnownResults,
-    OverBudget,
-    is_free,
-    steps_to_read,
-    steps_to_write,
-)
+from raftkv.state_machine.store.row import Item
 
 _UNLIMITED = Budget(float("inf"))
 _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {

@@ -10,9 +10,9 @@ from struct import pack
 from typing import Any, Final, NamedTuple, TypeGuard
 from zlib import crc32
 
-from raftkv.kv.commands.commands import Command, Once, OnceForClient
-from raftkv.kv.commands.cost import GRANT, REMOVED, TAKEN, VISITED
-from raftkv.kv.commands.operations import Delete, Put
+from raftkv.state_machine.commands.commands import Command, Once, OnceForClient
+from raftkv.state_machine.commands.cost import GRANT, REMOVED, TAKEN, VISITED
+from raftkv.state_machine.commands.operations import Delete, Put
 
 # This is the cost of a row that is returned or removed.
 ROW = VISITED + TAKEN
@@ -149,7 +149,7 @@ class OverBudget(Exception):
 
 
 class Budget:
-    """The work budget of a command. It shares the prices with ``kv/commands/cost.py``, but not the code:
+    """The work budget of a command. It shares the prices with ``state_machine/commands/cost.py``, but not the code:
 
     - Each operation, comparison and lease grant has a price. A range has a fixed price, plus one for every 8
       keys that its transaction has changed, plus one for each row that it visits or returns. Reading or

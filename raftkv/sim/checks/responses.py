@@ -10,9 +10,13 @@ from typing import Any
 from msgspec.structs import replace
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands.commands import Batch, Once, OnceForClient, UserCommand
-from raftkv.kv.commands.operations import Increment, Operation, Put, Txn
-from raftkv.kv.commands.results import (
+from raftkv.sim.checks.commands import REUSED_LEASE, Command, CommandGenerator
+from raftkv.sim.checks.reference import Reference
+from raftkv.sim.world.plan import Plan
+from raftkv.sim.world.world import World
+from raftkv.state_machine.commands.commands import Batch, Once, OnceForClient, UserCommand
+from raftkv.state_machine.commands.operations import Increment, Operation, Put, Txn
+from raftkv.state_machine.commands.results import (
     BatchResult,
     IncrementResult,
     LeaseResult,
@@ -22,13 +26,9 @@ from raftkv.kv.commands.results import (
     Rejected,
     TxnResult,
 )
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.history import Compacted
-from raftkv.kv.store.range_reader import RangeReader
-from raftkv.sim.checks.commands import REUSED_LEASE, Command, CommandGenerator
-from raftkv.sim.checks.reference import Reference
-from raftkv.sim.world.plan import Plan
-from raftkv.sim.world.world import World
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.history import Compacted
+from raftkv.state_machine.store.range_reader import RangeReader
 
 # A lease may seem to end this much too early, because cluster time is in whole milliseconds, and a response
 # may be sent one turn of the node's loop late.

@@ -14,10 +14,10 @@ from dataclasses import replace
 from random import Random
 
 from raftkv.consensus.types import Limits, Timing
-from raftkv.kv.commands.cost import MAX_WORK, RANGE
-from raftkv.kv.store.slices import SLICE_ROWS
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.sim.world.plan import FAULTS, FeaturesPlan, NetworkPlan, Plan, SnapshotPlan
+from raftkv.state_machine.commands.cost import MAX_WORK, RANGE
+from raftkv.state_machine.store.slices import SLICE_ROWS
 
 SIZES = (1, 2, 3, 3, 3, 3, 4, 5, 5, 5, 6, 7)
 

@@ -11,7 +11,6 @@ from typing import Protocol
 
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Index, InvariantBroken
-from raftkv.kv.commands.operations import Put
 from raftkv.server.memory import Budget
 from raftkv.sim.checks.checks import Checks
 from raftkv.sim.faults.disk_faults import FREE_BYTES
@@ -21,6 +20,7 @@ from raftkv.sim.workloads.clients import ClientRequest, SimClients
 from raftkv.sim.world.network import Network
 from raftkv.sim.world.plan import Plan
 from raftkv.sim.world.world import World
+from raftkv.state_machine.commands.operations import Put
 
 # After the disk timeout, a leader with a hung disk must be replaced within this many of the longest election
 # timeouts.

@@ -11,11 +11,11 @@ from math import inf
 
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.operations import Delete, Put, Txn
-from raftkv.kv.store.ring import shard_of
 from raftkv.sim.history.clients import HistoryClients
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.history.workload import SETTING_KEYS, Workload
+from raftkv.state_machine.commands.operations import Delete, Put, Txn
+from raftkv.state_machine.store.ring import shard_of
 
 SECOND = "g2"
 _RETRY_S = 0.5

@@ -18,7 +18,6 @@ from typing import Any
 from raftkv.consensus.types import InvariantBroken
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.operations import Put
 from raftkv.sim.history.clients import HistoryClients, Keys, Time
 from raftkv.sim.history.groups import HistoryClusters
 from raftkv.sim.history.model import AskedMoment
@@ -29,6 +28,7 @@ from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS, Workload
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.run import NotLive
 from raftkv.sim.world.sockets import SocketFaults
+from raftkv.state_machine.commands.operations import Put
 
 _SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.02)
 

@@ -8,13 +8,13 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.commands import UserCommand
-from raftkv.kv.commands.operations import Delete, Put, Txn
 from raftkv.sim.history.clients import Age, HistoryClients, Keys, Time
 from raftkv.sim.history.groups import HistoryClusters, HistoryGroup
 from raftkv.sim.history.model import AskedMoment, Version
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import SimGroup
+from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.commands.operations import Delete, Put, Txn
 
 SETTINGS = Keys("prefix", b"app/")
 SETTING_KEYS = (b"app/busy", b"app/{pair}/a", b"app/{pair}/b", b"app/color", b"app/rare")

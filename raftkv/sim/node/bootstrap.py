@@ -12,11 +12,11 @@ from typing import cast
 
 from raftkv.config import Address, Config, Consensus
 from raftkv.consensus.types import Entry, HardState, Index, NodeId, Term
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.server.bootstrap.rules import InitialMember, make_beginning
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles
 from raftkv.sim.world.plan import Plan
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from raftkv.storage.bootstrap import begin_log, open_identity
 
 DIRECTORY = Path("/data")

@@ -22,11 +22,6 @@ from raftkv.consensus.types import Change, InvariantBroken, NodeId, Promote, Sna
 from raftkv.database import NodeDatabase
 from raftkv.database.sharding.sharding import OtherGroups
 from raftkv.errors import RaftkvError, StartError
-from raftkv.kv.commands.commands import Compact, encode
-from raftkv.kv.commands.interface import Applied
-from raftkv.kv.commands.operations import Put
-from raftkv.kv.commands.results import Postponed
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap.initial_members import Waiting
 from raftkv.server.bootstrap.joining import enter
@@ -47,6 +42,11 @@ from raftkv.sim.world.durable import DiskCopy, DurableState
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.world import Callback
+from raftkv.state_machine.commands.commands import Compact, encode
+from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.operations import Put
+from raftkv.state_machine.commands.results import Postponed
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.datadir import LOCK_NAME
 from raftkv.storage.files import FileLock
 from raftkv.storage.identity import NodeIdentity

@@ -20,16 +20,16 @@ from raftkv.client.recipes import life_cycle
 from raftkv.client.recipes.locks import Held
 from raftkv.client.recipes.partitions import AsyncPartitions
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.kv.commands.commands import OnceForClient
-from raftkv.kv.commands.results import Rejected
-from raftkv.kv.idempotency.numbers import NumberedKey, parse_numbered_key
-from raftkv.kv.machine import machine
-from raftkv.kv.store.slices import Sliced
 from raftkv.sim.programs.formatting import call_text, error_text, result_text, short
 from raftkv.sim.programs.host import HostLoop, ProgramLoop
 from raftkv.sim.programs.run import run_of
 from raftkv.sim.programs.sandbox import patch
 from raftkv.sim.world.internals import running_loop
+from raftkv.state_machine.commands.commands import OnceForClient
+from raftkv.state_machine.commands.results import Rejected
+from raftkv.state_machine.engine import machine
+from raftkv.state_machine.idempotency.numbers import NumberedKey, parse_numbered_key
+from raftkv.state_machine.store.slices import Sliced
 
 Method = Callable[..., Any]
 

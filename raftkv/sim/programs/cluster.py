@@ -16,7 +16,6 @@ from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Entry, Timing
 from raftkv.database import Database, NodeDatabase
 from raftkv.errors import RaftkvError
-from raftkv.kv.store.lease import Leases
 from raftkv.server.environment import FrontEnd, Intervals
 from raftkv.server.os_environment import limits_of
 from raftkv.server.runtime import NodeRuntime
@@ -26,6 +25,7 @@ from raftkv.sim.programs.host import HostLoop, Hosts
 from raftkv.sim.run import Simulation
 from raftkv.sim.world.loop import VirtualLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan, SnapshotPlan
+from raftkv.state_machine.store.lease import Leases
 
 # Nodes are idle most of the time. With their usual intervals, idling would take nearly all of a run.
 _PLAN = Plan(

@@ -7,8 +7,8 @@ a program may use such a key again for another try.
 from __future__ import annotations
 
 from raftkv.errors import RaftkvError
-from raftkv.kv.idempotency.numbers import NumberedKey
 from raftkv.sim.programs.conditions import Judged, RunFailure, summary
+from raftkv.state_machine.idempotency.numbers import NumberedKey
 
 
 class Outcomes:

@@ -17,11 +17,11 @@ import msgspec
 from raftkv.client.requests import Request
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError
-from raftkv.kv.store.ring import shard_of
 from raftkv.sim.node.rest import exchange
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, GroupPlan
 from raftkv.sim.sharding.groups import SimStore
+from raftkv.state_machine.store.ring import shard_of
 
 _KEYS = ["k0", "k1", "k2", "k3"]
 _JSON = {"Accept": "application/json", "Content-Type": "application/json"}

@@ -24,11 +24,6 @@ from raftkv.database.sharding import restoring
 from raftkv.database.sharding.shard_admin import ShardAdmin
 from raftkv.database.sharding.sharding import OtherGroups, Sharding
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.interface import Applied
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import initial_chunks
-from raftkv.kv.machine.sharding.owners import Table
-from raftkv.kv.store.ring import SHARDS
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server.environment import FrontEnd
 from raftkv.server.sharding.other_groups import HttpGroups
@@ -42,6 +37,11 @@ from raftkv.sim.world.network_loop import NetworkLoop
 from raftkv.sim.world.plan import FeaturesPlan, Plan
 from raftkv.sim.world.sockets import Sockets
 from raftkv.sim.world.world import World
+from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.sharding.owners import Table
+from raftkv.state_machine.store.ring import SHARDS
 
 _FAULTS = (
     *("power_cut", "kill", "mass_power_cut", "leader_churn", "fail_on_progress", "stop", "transfer"),

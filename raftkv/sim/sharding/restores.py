@@ -10,8 +10,8 @@ from collections.abc import Callable, Mapping
 from functools import partial
 
 from raftkv.database.sharding.shard_admin import HOME
-from raftkv.kv.store.ring import SHARDS
 from raftkv.sim.sharding.group_clusters import Clusters, GroupBackup, SimGroup
+from raftkv.state_machine.store.ring import SHARDS
 
 _CONFIRM_EVERY_MS = 500.0
 

@@ -18,15 +18,15 @@ from itertools import groupby
 
 from raftkv.consensus.types import InvariantBroken, NodeId
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.kv.commands.commands import Once, OnceForClient, UserCommand, encode
-from raftkv.kv.commands.operations import Condition, ConditionKind, Delete, Put
-from raftkv.kv.commands.results import ConditionNotMet, DeleteResult, PutResult
-from raftkv.kv.store.history import Compacted
 from raftkv.sim.checks.commands import Command, CommandGenerator
 from raftkv.sim.checks.reference import decode_row
 from raftkv.sim.checks.responses import Responses
 from raftkv.sim.node.context import Context
 from raftkv.sim.node.server import SimServer
+from raftkv.state_machine.commands.commands import Once, OnceForClient, UserCommand, encode
+from raftkv.state_machine.commands.operations import Condition, ConditionKind, Delete, Put
+from raftkv.state_machine.commands.results import ConditionNotMet, DeleteResult, PutResult
+from raftkv.state_machine.store.history import Compacted
 
 # A response may come a turn after its timeout.
 MAX_LATE_MS = 1.0

@@ -13,12 +13,12 @@ from functools import partial
 
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RaftkvError
-from raftkv.kv.commands.operations import Increment, Txn
-from raftkv.kv.commands.results import IncrementResult
-from raftkv.kv.idempotency.numbers import numbered_key
-from raftkv.kv.store.ring import shard_of
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import World
+from raftkv.state_machine.commands.operations import Increment, Txn
+from raftkv.state_machine.commands.results import IncrementResult
+from raftkv.state_machine.idempotency.numbers import numbered_key
+from raftkv.state_machine.store.ring import shard_of
 
 _THINK_MS = 20.0
 _PAUSE_MS = 10.0

@@ -16,11 +16,11 @@ from raftkv.base.cluster_id import FORWARDED
 from raftkv.client.requests import Request, read_error
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import Outcome, RaftkvError
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.row import item_of
 from raftkv.sim.node.rest import exchange
 from raftkv.sim.node.server import SimServer
 from raftkv.sim.world.world import World
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.row import item_of
 
 _MEAN_PAUSE_S = 0.03
 _TIMEOUT_S = 0.6

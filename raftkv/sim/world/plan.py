@@ -9,10 +9,10 @@ from dataclasses import dataclass
 from random import Random
 
 from raftkv.consensus.types import Limits, Membership, NodeId, Timing
-from raftkv.kv.commands.cost import MAX_WORK
-from raftkv.kv.store.slices import SLICE_ROWS
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.server.environment import Intervals
+from raftkv.state_machine.commands.cost import MAX_WORK
+from raftkv.state_machine.store.slices import SLICE_ROWS
 
 FAULTS = (
     # A node loses power, and any part of what wasn't synced.

@@ -13,7 +13,7 @@ from itertools import count
 from typing import Any
 from urllib.parse import quote
 
-from raftkv.kv.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.administration.machines import ROOT_TOKEN, Answer, send, until_no
 from tests.support.administration.model import ANY_HOLDER, NO_TOKEN, TAGS, Store, Token
 from tests.support.cluster.harness import Node

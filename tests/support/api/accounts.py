@@ -9,9 +9,9 @@ from math import inf
 from raftkv.database.auth.accounts import TOKEN, _digest, _put
 from raftkv.database.auth.passwords import _scrypt
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.kv.commands.commands import encode
+from raftkv.state_machine.commands.commands import encode
 from tests.support.api.node import RestNode
-from tests.support.kv.encoded import encode_txn
+from tests.support.state_machine.encoded import encode_txn
 
 ROOT_TOKEN = "0123456789abcdef0123456789abcdef"
 PASSWORD = "correct horse"

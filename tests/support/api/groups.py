@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Any
 
 from raftkv.database.sharding.mover import Mover
-from raftkv.kv.store.ring import shard_of
 from raftkv.server.sharding.other_groups import HttpGroups
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.loop_thread import LoopThread

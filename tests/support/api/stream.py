@@ -7,7 +7,7 @@ from typing import Any
 
 from tests.support.api.client import Headers, request_bytes
 from tests.support.api.node import RestNode
-from tests.support.kv.encoded import encode_compact
+from tests.support.state_machine.encoded import encode_compact
 from tests.support.virtual_time import MemoryLoop
 
 

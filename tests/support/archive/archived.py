@@ -15,10 +15,10 @@ from raftkv.archive.watchdog import Thread
 from raftkv.consensus.types import NodeId
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Change, Watch
-from raftkv.kv.commands.commands import Command, Trim, encode
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.watch import Hub
-from tests.support.kv.driven import Driven
+from raftkv.state_machine.commands.commands import Command, Trim, encode
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.watch import Hub
+from tests.support.state_machine.driven import Driven
 
 START_MS = 1_800_000_000_000
 DAY_MS = 86_400_000

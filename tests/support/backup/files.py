@@ -10,9 +10,9 @@ from typing import NoReturn
 
 from raftkv.config import Address, Config
 from raftkv.consensus.types import NodeId
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.bootstrap import joining, start
 from raftkv.server.bootstrap.discovery import http_discovery
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER

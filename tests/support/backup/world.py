@@ -22,14 +22,14 @@ from raftkv.backup.continuous.replay import backup_at
 from raftkv.backup.parts import parts_of
 from raftkv.consensus.log import Log
 from raftkv.consensus.types import Entry, EntryKind, Index, NodeId, Term
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.interface import Applied
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.slices import Sliced
 from raftkv.server.snapshots.backup import MachineBackup, excerpt_of
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.slices import Sliced
 from raftkv.storage.backup import check_backup
 from raftkv.storage.segment import FileOwner
-from tests.support.kv.encoded import encode_put
+from tests.support.state_machine.encoded import encode_put
 from tests.support.waiting import block_until
 
 START_MS = 1_800_000_000_000

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.database import AcquireRequest
-from raftkv.kv.store.locks import ELECTION, LOCK, SERVICE, LockEntries, LockId
+from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE, LockEntries, LockId
 from tests.support.api.node import RestNode
 
 JOB, CRON, WEB = LockId(LOCK, b"job"), LockId(ELECTION, b"cron"), LockId(SERVICE, b"web")

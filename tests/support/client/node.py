@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 from dataclasses import replace
 
 from tests.support.api.node import LIMITS, FakeService
-from tests.support.kv.encoded import encode_tick
+from tests.support.state_machine.encoded import encode_tick
 from tests.support.virtual_time import advance
 
 ROOMY_LIMITS = replace(LIMITS, max_key_bytes=1024, max_value_bytes=1 << 20, max_request_bytes=4 << 20)

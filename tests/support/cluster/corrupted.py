@@ -9,7 +9,7 @@ import sys
 from collections.abc import Iterable
 
 from raftkv.cli import main
-from raftkv.kv.store.store import Store, Write
+from raftkv.state_machine.store.store import Store, Write
 
 
 def corrupt(corrupted_key: bytes) -> None:

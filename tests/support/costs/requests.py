@@ -10,8 +10,8 @@ from typing import Any, NamedTuple
 import msgspec
 
 from raftkv.database.locks import MAX_INSTANCES
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.cost import (
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.cost import (
     CHANGED,
     GRANT,
     MAX_DELETED,
@@ -23,13 +23,13 @@ from raftkv.kv.commands.cost import (
     WRITTEN,
     most_deleted,
 )
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.history import MAX_CHANGES
-from raftkv.kv.store.locks import LOCK, SERVICE, LockId
-from raftkv.kv.store.store import prefix_end
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.history import MAX_CHANGES
+from raftkv.state_machine.store.locks import LOCK, SERVICE, LockId
+from raftkv.state_machine.store.store import prefix_end
 from tests.support.api.node import LIMITS
-from tests.support.kv.encoded import (
+from tests.support.state_machine.encoded import (
     encode_batch_of,
     encode_delete_range,
     encode_grant,

@@ -14,11 +14,11 @@ from raftkv.database.sharding.mover import Mover
 from raftkv.database.sharding.shard_admin import HOME, ShardAdmin
 from raftkv.database.types import GroupApi
 from raftkv.errors import NoQuorum, ShardMoved
-from raftkv.kv.commands.commands import UserCommand
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import initial_chunks
-from raftkv.kv.machine.sharding.owners import GroupIdentity, Table
-from raftkv.kv.store.ring import shard_of
+from raftkv.state_machine.commands.commands import UserCommand
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.sharding.owners import GroupIdentity, Table
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.api.node import FakeService
 
 KEY = b"job"

@@ -10,12 +10,12 @@ from typing import Any
 
 from raftkv.database import AcquireRequest, NodeDatabase
 from raftkv.database.rejections import REJECTIONS, rejection
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.locks import LOCK, LockEntries, LockEntry, LockId
-from raftkv.kv.store.watch import Hub
-from tests.support.kv.encoded import encode_grant, encode_level
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.locks import LOCK, LockEntries, LockEntry, LockId
+from raftkv.state_machine.store.watch import Hub
+from tests.support.state_machine.encoded import encode_grant, encode_level
 from tests.support.virtual_time import settle
 
 JOB = LockId(LOCK, b"job")

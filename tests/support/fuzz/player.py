@@ -20,11 +20,11 @@ from raftkv.consensus.types import (
     NodeId,
     Term,
 )
-from raftkv.kv.commands.commands import BatchId, encode_batch
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica, ReplicaLimits
+from raftkv.state_machine.commands.commands import BatchId, encode_batch
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.transport.wire.codec import decode_envelopes, encode_envelopes
-from tests.support.kv.encoded import encode_put
+from tests.support.state_machine.encoded import encode_put
 
 ME, PEERS = NodeId("n1"), (NodeId("n2"), NodeId("n3"))
 LIMITS = ReplicaLimits(max_waiting_requests=20)

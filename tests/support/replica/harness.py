@@ -26,12 +26,12 @@ from raftkv.consensus.types import (
     SnapshotMeta,
     Term,
 )
-from raftkv.kv.commands.interface import Restoring
-from raftkv.kv.commands.results import Result
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.replica.waiting import ReplicaLimits
-from tests.support.kv.encoded import encode_put
+from raftkv.state_machine.commands.interface import Restoring
+from raftkv.state_machine.commands.results import Result
+from raftkv.state_machine.engine.machine import KvMachine
+from tests.support.state_machine.encoded import encode_put
 
 Snapshot = tuple[SnapshotMeta, tuple[bytes, ...]]
 

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from tests.support.kv.encoded import encode_batch_of, encode_increment, encode_level
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.replica.harness import Cluster, Server
+from tests.support.state_machine.encoded import encode_batch_of, encode_increment, encode_level
 
 INCREMENTS = 200  # 5,600 steps: two of them are too many for one entry
 

@@ -20,18 +20,18 @@ from raftkv.consensus.messages import Envelope, Message
 from raftkv.consensus.node import ConsensusNode
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Membership, NodeId, Term
-from raftkv.kv.commands.results import PutResult
 from raftkv.replica.interfaces import PeerView
 from raftkv.replica.replica import Replica
 from raftkv.server.bootstrap import start
 from raftkv.server.driver import Driver
 from raftkv.server.environment import NodeCore
 from raftkv.server.snapshots.snapshots import Snapshots
+from raftkv.state_machine.commands.results import PutResult
 from raftkv.storage.bootstrap import NewCluster, begin_log, open_identity
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.files import AppendFile
-from tests.support.kv.encoded import encode_put
 from tests.support.server.in_memory import MemoryDisk, MemoryWorker
+from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import after
 from tests.support.waiting import until
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from raftkv.base.cluster_id import FORWARDED
 from raftkv.database.sharding.sharding import Forwarded
 from raftkv.errors import Outcome
-from raftkv.kv.machine.sharding.owners import GroupIdentity
+from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 from tests.support.virtual_time import advance
 
 OWN, THEIRS = GroupIdentity("store", "one", "first"), GroupIdentity("store", "two", "second")

@@ -24,10 +24,10 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.messages import Heartbeat as HeartbeatMessage
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Entry, EntryKind, Index, Limits, Membership, NodeId, Term, Write
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.replica import Replica
 from raftkv.server.driver import Driver
-from tests.support.kv.encoded import encode_put
+from raftkv.state_machine.engine.machine import KvMachine
+from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import advance, after, settle
 
 N1 = NodeId("n1")

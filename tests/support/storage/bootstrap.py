@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from raftkv.consensus.types import Index, SnapshotMeta, Term
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.engine.machine import KvMachine
 
 META = SnapshotMeta(Index(4711), Term(9), 12_345)
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from raftkv.kv.commands import operations, results
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.store import Item as StoreItem
+from raftkv.state_machine.commands import operations, results
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.store import Item as StoreItem
 from raftkv.verify.history import (
     Action,
     Cas,
@@ -22,7 +22,7 @@ from raftkv.verify.history import (
     Result,
     Written,
 )
-from tests.support.kv.encoded import encode_delete, encode_put
+from tests.support.state_machine.encoded import encode_delete, encode_put
 
 
 class Machine:

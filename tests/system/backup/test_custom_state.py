@@ -7,8 +7,8 @@ from pathlib import Path
 
 from raftkv import Node
 from tests.support.backup.commands import run
-from tests.support.kv.words import Words
 from tests.support.server.embedded import configs
+from tests.support.state_machine.words import Words
 
 
 async def test_commands_save_verify_and_restore_custom_state(tmp_path: Path) -> None:

@@ -10,12 +10,18 @@ from typing import Any
 import pytest
 
 from raftkv import backup
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.server.embedding import Node
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.backup.commands import run
 from tests.support.backup.files import content, sample
-from tests.support.kv.encoded import encode_delete, encode_grant, encode_level, encode_once, encode_put
+from tests.support.state_machine.encoded import (
+    encode_delete,
+    encode_grant,
+    encode_level,
+    encode_once,
+    encode_put,
+)
 from tests.support.waiting import DEADLINE_S
 
 KEYS = 1_000  # without the one that has a lease

@@ -24,8 +24,8 @@ from tests.support.api.node import RestNode
 from tests.support.cli.holders import JOB, leases_in
 from tests.support.cli.processes import children
 from tests.support.cli.run_commands import says, started, variables
-from tests.support.kv.encoded import encode_revoke
 from tests.support.scale import spread, spread_rows
+from tests.support.state_machine.encoded import encode_revoke
 from tests.support.waiting import DEADLINE_S, block_until
 
 TTL = "1h"

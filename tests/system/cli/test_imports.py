@@ -15,7 +15,7 @@ SLOW = {
     "aiohttp",
     "msgpack",
     "raftkv.consensus",
-    "raftkv.kv.machine.machine",
+    "raftkv.state_machine.engine.machine",
     "rich",
     "ruamel.yaml",
     "structlog",

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.kv.store.locks import LockId
+from raftkv.state_machine.store.locks import LockId
 from tests.support.api.node import RestNode
 from tests.support.cli.holders import CRON, JOB, WEB, hold, leases_in
 from tests.support.cli.run_commands import run, says, started

@@ -188,7 +188,7 @@ def test_logins_in_quick_succession_enter_the_log_once(node: RestNode, rpc: Grpc
 
 @pytest.mark.parametrize("node", [{"max_watches": 4}], indirect=True)
 def test_a_user_has_a_share_of_streams_and_leases(rpc: Grpc, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.kv.machine.txn.MAX_LEASES", 4)
+    monkeypatch.setattr("raftkv.state_machine.engine.txn.MAX_LEASES", 4)
     rpc("AuthEnable")
     log_in(rpc, "both")
     leases = [rpc("LeaseGrant", TTL=600).ID for _ in range(2)]

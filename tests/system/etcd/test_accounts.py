@@ -12,8 +12,8 @@ import pytest
 from raftkv import Client
 from raftkv.database.auth.accounts import CHANGED
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.kv.commands.commands import encode
-from raftkv.kv.commands.operations import Put, Txn
+from raftkv.state_machine.commands.commands import encode
+from raftkv.state_machine.commands.operations import Put, Txn
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server

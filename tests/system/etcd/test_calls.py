@@ -9,11 +9,11 @@ import pytest
 
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, ShuttingDown, TimedOut
 from raftkv.etcd.formats.messages import POOL
-from raftkv.kv.commands import steps
+from raftkv.state_machine.commands import steps
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import METHODS, Grpc, fails
 from tests.support.etcd.servers import Server
-from tests.support.kv.encoded import encode_put, encode_step
+from tests.support.state_machine.encoded import encode_put, encode_step
 from tests.support.waiting import DEADLINE_S
 
 ALL = {"key": b"\0", "range_end": b"\0"}

@@ -9,8 +9,8 @@ import grpc
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands import steps
-from raftkv.kv.machine.sharding.moves import execute
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.engine.sharding.moves import execute
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server

@@ -12,7 +12,7 @@ from urllib.parse import quote
 import pytest
 
 from raftkv.config import MAX_KEY_BYTES
-from raftkv.kv.commands.commands import Trim, encode
+from raftkv.state_machine.commands.commands import Trim, encode
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server

@@ -18,7 +18,7 @@ from raftkv.database.etcd import held_rows
 from tests.support.api.node import RestNode
 from tests.support.etcd.grpc_client import Grpc, fails
 from tests.support.etcd.servers import Server, encoded
-from tests.support.kv.encoded import encode_puts
+from tests.support.state_machine.encoded import encode_puts
 from tests.support.waiting import block_until
 
 ALL = {"key": b"\0", "range_end": b"\0"}

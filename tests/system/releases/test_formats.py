@@ -18,9 +18,9 @@ from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import Cause
 from raftkv.cli.data.changes import is_message
 from raftkv.client.recipes.view_cache import ViewCache
-from raftkv.kv.store.row import item_of
 from raftkv.launcher import PROGRAM
 from raftkv.settings import LiveSettings
+from raftkv.state_machine.store.row import item_of
 from raftkv.testing import LocalCluster
 from tests.support.releases import expected, is_from, stores
 from tests.support.waiting import DEADLINE_S

@@ -9,12 +9,12 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from raftkv import Client
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.launcher import PROGRAM, NodeProcess
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.waiting import DEADLINE_S, block_until
 
 NEWER_RELEASE = f"""
-from raftkv.kv.commands import features
+from raftkv.state_machine.commands import features
 features.FEATURE_LEVEL = {FEATURE_LEVEL + 1}
 from raftkv.cli import main
 main()

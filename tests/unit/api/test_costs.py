@@ -11,11 +11,11 @@ import msgspec
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.cost import MAX_DELETED, SHORT_WORK
-from raftkv.kv.idempotency.numbers import numbered_key
+from raftkv.state_machine.commands.cost import MAX_DELETED, SHORT_WORK
+from raftkv.state_machine.idempotency.numbers import numbered_key
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import LIMITS, RestNode
-from tests.support.kv.encoded import encode_puts
+from tests.support.state_machine.encoded import encode_puts
 from tests.support.virtual_time import MemoryLoop
 
 KEYS = 15_000

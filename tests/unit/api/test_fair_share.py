@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from raftkv.database import locks
-from raftkv.kv.idempotency import keys as idempotency_keys
-from raftkv.kv.idempotency import numbers as idempotency_numbers
-from raftkv.kv.machine import txn
-from raftkv.kv.store.locks import LOCK, LockEntries, LockId
+from raftkv.state_machine.engine import txn
+from raftkv.state_machine.idempotency import keys as idempotency_keys
+from raftkv.state_machine.idempotency import numbers as idempotency_numbers
+from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import ROOT_TOKEN, bearer, create_accounts
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.node import LIMITS, RestNode

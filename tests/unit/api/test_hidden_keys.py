@@ -13,12 +13,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.database.auth.permissions import Action, Permission
-from raftkv.kv.commands.commands import Grant
+from raftkv.state_machine.commands.commands import Grant
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import RestNode
-from tests.support.kv.encoded import encode_put
 from tests.support.scale import examples
+from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import MemoryLoop
 
 HIDDEN = ("b", "own", "own0", "z", "\x01", "\0lock/b\0x", "\0service/b\0x")

@@ -6,7 +6,7 @@ from base64 import b64encode
 
 import pytest
 
-from raftkv.kv.store.row import client_key
+from raftkv.state_machine.store.row import client_key
 from tests.support.api.client import Connection, chunked, quote
 from tests.support.api.node import RestNode
 

@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from raftkv.database import lease_reserve
-from raftkv.kv.machine import txn
+from raftkv.state_machine.engine import txn
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.hold import Hold
 from tests.support.api.node import RestNode

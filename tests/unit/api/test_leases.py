@@ -6,10 +6,10 @@ import msgpack
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.lease import MAX_CHOSEN_ID
+from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.kv.encoded import encode_put, encode_tick
+from tests.support.state_machine.encoded import encode_put, encode_tick
 
 
 def grant(client: Connection, body: bytes = b'{"ttl": "30s"}') -> int:
@@ -193,7 +193,7 @@ def test_a_lease_is_revoked_although_the_next_one_is_refused(
     client: Connection, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     old = grant(client)
-    monkeypatch.setattr("raftkv.kv.machine.txn.MAX_LEASES", 0)
+    monkeypatch.setattr("raftkv.state_machine.engine.txn.MAX_LEASES", 0)
     reply = client.request("DELETE", f"/v1/leases/{old}?new_ttl=7s")
     assert (reply.status, reply.json) == (200, {"deleted": 0, "revision": 0})
     assert client.request("GET", "/v1/leases").json["leases"] == []

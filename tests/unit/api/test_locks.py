@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from raftkv.errors import NoQuorum
-from raftkv.kv.store.locks import ELECTION, LOCK, LockEntries, LockId
+from raftkv.state_machine.store.locks import ELECTION, LOCK, LockEntries, LockId
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
 

@@ -15,7 +15,7 @@ from raftkv.database.auth import passwords
 from raftkv.database.auth.accounts import Accounts as Stored
 from raftkv.database.auth.permissions import Action, Permission
 from raftkv.errors import NoQuorum, TooManyLogins
-from raftkv.kv.store.locks import LOCK, LockEntries, LockId
+from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import HASHED, PASSWORD, ROOT_TOKEN, Accounts, basic, bearer, create_accounts
 from tests.support.api.client import Connection, Headers, request_bytes
 from tests.support.api.node import RestNode

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.base.moments import as_text
-from raftkv.kv.commands.commands import Tick, encode
+from raftkv.state_machine.commands.commands import Tick, encode
 from tests.support.api.accounts import ROOT_TOKEN, bearer
 from tests.support.api.client import Connection
 from tests.support.api.history import Store

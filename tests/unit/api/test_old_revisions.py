@@ -6,10 +6,10 @@ import json
 
 import pytest
 
-from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection, Reply
 from tests.support.api.node import RestNode
-from tests.support.kv.encoded import encode_level
+from tests.support.state_machine.encoded import encode_level
 from tests.support.virtual_time import MemoryLoop
 
 

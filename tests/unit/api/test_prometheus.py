@@ -11,7 +11,7 @@ from tests.support.api.accounts import ROOT_TOKEN
 from tests.support.api.client import Connection
 from tests.support.api.groups import KEY, Groups
 from tests.support.api.node import RestNode
-from tests.support.kv.encoded import encode_tick
+from tests.support.state_machine.encoded import encode_tick
 from tests.support.virtual_time import MemoryLoop
 
 ALL = "/v1/prometheus/services"

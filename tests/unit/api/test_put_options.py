@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.kv.commands.commands import decode
-from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.commands import decode
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
-from tests.support.kv.encoded import encode_grant, encode_level
+from tests.support.state_machine.encoded import encode_grant, encode_level
 from tests.support.virtual_time import MemoryLoop
 
 KEY = [("Idempotency-Key", "0f1e-1")]

@@ -11,8 +11,8 @@ import pytest
 from raftkv.database.auth.permissions import Action, permission_text
 from raftkv.database.history.moments import NOW, Moment
 from raftkv.database.history.reading import PageQuestion
-from raftkv.kv.store.locks import ELECTION, LOCK, SERVICE
-from raftkv.kv.store.row import ACCOUNTS, FIRST_KEY
+from raftkv.state_machine.store.locks import ELECTION, LOCK, SERVICE
+from raftkv.state_machine.store.row import ACCOUNTS, FIRST_KEY
 from tests.support.api.accounts import create_accounts
 from tests.support.api.history import Store
 from tests.support.virtual_time import MemoryLoop

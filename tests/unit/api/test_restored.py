@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.machine.restore import initial_chunks
+from raftkv.state_machine.engine.restore import initial_chunks
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop

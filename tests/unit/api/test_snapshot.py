@@ -16,13 +16,13 @@ from unittest.mock import AsyncMock
 import pytest
 
 from raftkv.errors import NoQuorum, TooManyRequests
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.server.snapshots.backup import MachineBackup
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.storage.backup import BackupSummary, BadBackup, check_backup
 from tests.support.api.client import Connection, request_bytes, streamed
 from tests.support.api.node import BACKED_UP, LIMITS, OWNER, RestNode
-from tests.support.kv.dump import seen
+from tests.support.state_machine.dump import seen
 from tests.support.virtual_time import MemoryLoop
 
 LARGE = 2_000  # more keys than a connection's buffers hold

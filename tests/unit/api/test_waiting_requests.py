@@ -14,7 +14,7 @@ from raftkv.errors import ShuttingDown
 from tests.support.api.barriers import HeldBarriers
 from tests.support.api.client import Connection, request_bytes
 from tests.support.api.node import LIMITS, RestNode
-from tests.support.kv.encoded import encode_put
+from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import MemoryLoop, stand_still
 
 

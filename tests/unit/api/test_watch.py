@@ -11,12 +11,12 @@ import pytest
 
 from raftkv.api.http.documents import Envelope
 from raftkv.consensus.types import NodeId
-from raftkv.kv.store.history import History
-from raftkv.kv.store.row import Item
+from raftkv.state_machine.store.history import History
+from raftkv.state_machine.store.row import Item
 from tests.support.api.client import Connection, Headers
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.api.stream import Stream, compact
-from tests.support.kv.encoded import encode_put, encode_txn
+from tests.support.state_machine.encoded import encode_put, encode_txn
 from tests.support.virtual_time import MemoryLoop
 
 Watch = Callable[..., Stream]

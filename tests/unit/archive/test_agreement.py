@@ -15,11 +15,11 @@ from raftkv.database.history.moments import Moment
 from raftkv.database.history.reading import HistoryPage, HistoryReader, PageQuestion
 from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import RevisionCompacted
-from raftkv.kv.commands.commands import Compact, Purge
-from raftkv.kv.commands.operations import Put
+from raftkv.state_machine.commands.commands import Compact, Purge
+from raftkv.state_machine.commands.operations import Put
 from tests.support.api.node import FakeService
 from tests.support.archive.archived import NEVER, START_MS, Archived, fetching
-from tests.support.kv.driven import chunks_of, restored
+from tests.support.state_machine.driven import chunks_of, restored
 from tests.support.virtual_time import advance
 
 SECRET = b"hunter2"

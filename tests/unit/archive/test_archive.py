@@ -16,13 +16,13 @@ from raftkv.database import listing
 from raftkv.database.listing import RangeView
 from raftkv.database.watching import Compacted, Watch
 from raftkv.errors import Overloaded, RevisionCompacted, TimedOut
-from raftkv.kv.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
-from raftkv.kv.commands.operations import Delete, DeleteRange, Put, Txn
+from raftkv.state_machine.commands.commands import AsUser, Batch, Command, Compact, Purge, Tick
+from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put, Txn
 from tests.support.api.node import FakeService
 from tests.support.archive.archived import DAY_MS, NEVER, START_MS, Archived, fetching
-from tests.support.kv.driven import restored
 from tests.support.scale import spread
 from tests.support.server.in_memory import MemoryWorker
+from tests.support.state_machine.driven import restored
 from tests.support.virtual_time import advance, after
 
 

@@ -18,8 +18,8 @@ from raftkv.archive import sqlite
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.sqlite import PAGE_BYTES
 from raftkv.errors import RevisionCompacted, TimedOut
-from raftkv.kv.commands.commands import AsUser, Batch, Compact, Purge
-from raftkv.kv.commands.operations import Delete, Put
+from raftkv.state_machine.commands.commands import AsUser, Batch, Compact, Purge
+from raftkv.state_machine.commands.operations import Delete, Put
 from tests.support.archive.archived import START_MS, Archived
 from tests.support.scale import SCALE
 from tests.support.virtual_time import advance

@@ -16,11 +16,11 @@ from raftkv.archive.records import RangeGap
 from raftkv.consensus.types import NodeId
 from raftkv.database.watching import Compacted
 from raftkv.errors import RevisionCompacted
-from raftkv.kv.commands.commands import Batch
-from raftkv.kv.commands.operations import Delete, Put
+from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.operations import Delete, Put
 from tests.support.api.statuses import warnings_with
 from tests.support.archive.archived import DAY_MS, NEVER, Archived
-from tests.support.kv.driven import restored
+from tests.support.state_machine.driven import restored
 
 LIMIT_BYTES = 200_000
 

@@ -19,14 +19,14 @@ from raftkv.archive.file import ArchiveFile, State
 from raftkv.archive.records import Cause
 from raftkv.consensus.types import NodeId
 from raftkv.errors import RevisionCompacted, TimedOut
-from raftkv.kv.commands.commands import Purge
-from raftkv.kv.commands.operations import Delete, Put, Txn
+from raftkv.state_machine.commands.commands import Purge
+from raftkv.state_machine.commands.operations import Delete, Put, Txn
 from tests.support.api.statuses import warnings_with
 from tests.support.archive.archived import DAY_MS, NEVER, Archived, fetching
-from tests.support.kv.driven import restored
 from tests.support.logs import capture_logs
 from tests.support.scale import spread
 from tests.support.server.in_memory import MemoryWorker
+from tests.support.state_machine.driven import restored
 from tests.support.virtual_time import advance
 
 Member = Callable[..., Archived]

@@ -12,7 +12,7 @@ import pytest
 from raftkv.archive import file
 from raftkv.archive.file import ArchiveFile
 from raftkv.archive.records import Changed
-from raftkv.kv.commands.operations import Put
+from raftkv.state_machine.commands.operations import Put
 from tests.support.archive.archived import NEVER, START_MS, Archived
 
 

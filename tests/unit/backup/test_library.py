@@ -10,7 +10,7 @@ import pytest
 
 from raftkv import backup
 from tests.support.backup.files import CLUSTER, KEYS, content, sample, started
-from tests.support.kv.dump import seen
+from tests.support.state_machine.dump import seen
 
 
 @pytest.fixture

@@ -12,8 +12,8 @@ import pytest
 
 from raftkv.backup import verify
 from raftkv.backup.parts import source_of
-from raftkv.kv.machine.restore import initial_chunks
-from raftkv.kv.machine.shards import Holding, Stage
+from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.shards import Holding, Stage
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.groups import KEY, SHARD, Groups

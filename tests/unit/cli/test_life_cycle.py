@@ -23,7 +23,7 @@ from tests.support.api.statuses import LEADER_STATUS
 from tests.support.cli.holders import CRON, JOB, WEB, hold, leases_in
 from tests.support.cli.in_memory import FakeChildren, schedule_on
 from tests.support.cli.run_commands import run
-from tests.support.kv.encoded import encode_put, encode_revoke
+from tests.support.state_machine.encoded import encode_put, encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 

@@ -19,7 +19,7 @@ from tests.support.cli.faults import DEAD_URL
 from tests.support.cli.holders import JOB, hold, leases_in
 from tests.support.cli.in_memory import FakeChildren
 from tests.support.cli.run_commands import run, run_at
-from tests.support.kv.encoded import encode_keep_alive, encode_put, encode_revoke, encode_tick
+from tests.support.state_machine.encoded import encode_keep_alive, encode_put, encode_revoke, encode_tick
 from tests.support.virtual_time import MemoryLoop, advance
 
 

@@ -10,8 +10,8 @@ import pytest
 from raftkv import Client
 from raftkv.cli.options import connect
 from raftkv.errors import NoQuorum, RevisionCompacted
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.restore import initial_chunks
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.restore import initial_chunks
 from tests.support.api.node import FakeService, RestNode
 from tests.support.virtual_time import MemoryLoop
 

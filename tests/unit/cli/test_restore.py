@@ -12,12 +12,12 @@ import pytest
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import Index
-from raftkv.kv.machine.snapshot import VERSION as MACHINE_VERSION
+from raftkv.state_machine.engine.snapshot import VERSION as MACHINE_VERSION
 from raftkv.storage.snapshot import SnapshotEncoder
 from tests.support.api.node import BACKED_UP, OWNER
 from tests.support.backup.commands import restore, run
 from tests.support.backup.files import KEYS, content, sample, started
-from tests.support.kv.dump import seen
+from tests.support.state_machine.dump import seen
 
 
 @pytest.fixture

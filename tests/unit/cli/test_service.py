@@ -16,7 +16,7 @@ from tests.support.api.node import RestNode
 from tests.support.cli.holders import WEB, leases_in
 from tests.support.cli.in_memory import FakeChildren
 from tests.support.cli.run_commands import run
-from tests.support.kv.encoded import encode_revoke
+from tests.support.state_machine.encoded import encode_revoke
 from tests.support.virtual_time import MemoryLoop, advance
 from tests.support.waiting import until
 

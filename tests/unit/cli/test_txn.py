@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.kv.commands.cost import OPERATION, RANGE
+from raftkv.state_machine.commands.cost import OPERATION, RANGE
 from tests.support.api.node import RestNode
 from tests.support.cli.faults import StartNode, answer
 from tests.support.cli.run_commands import run, run_at

@@ -24,14 +24,14 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import BatchId, Command, Purge, Trim, encode, encode_batch
-from raftkv.kv.commands.operations import Compare, Condition, ConditionKind, Relation, Target
-from raftkv.kv.idempotency.numbers import numbered_key
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import BatchId, Command, Purge, Trim, encode, encode_batch
+from raftkv.state_machine.commands.operations import Compare, Condition, ConditionKind, Relation, Target
+from raftkv.state_machine.idempotency.numbers import numbered_key
 from raftkv.storage.disk import OsFiles
 from raftkv.storage.identity import NodeIdentity, write_identity
 from raftkv.storage.start import open_storage
-from tests.support.kv.encoded import (
+from tests.support.state_machine.encoded import (
     encode_as_user,
     encode_batch_of,
     encode_claim,

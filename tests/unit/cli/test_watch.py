@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.api.node import RestNode
 from tests.support.cli.run_commands import run, run_at
-from tests.support.kv.encoded import encode_compact, encode_put
+from tests.support.state_machine.encoded import encode_compact, encode_put
 from tests.support.virtual_time import MemoryLoop, advance
 
 

@@ -19,8 +19,8 @@ from raftkv.api import RestServer
 from raftkv.client.recipes import partitions
 from raftkv.client.recipes.partitions import AsyncPartitions
 from tests.support.api.node import LIMITS, FakeService
-from tests.support.kv.encoded import encode_tick
 from tests.support.scale import scaled
+from tests.support.state_machine.encoded import encode_tick
 from tests.support.virtual_time import advance
 from tests.support.waiting import until
 

@@ -16,8 +16,8 @@ from raftkv.client.encoding import key_text, read_field
 from raftkv.client.http.transport import Response, SendProgress, target_of
 from raftkv.client.requests import Request
 from raftkv.errors import ConditionFailed, NotFound, Outcome
-from raftkv.kv.store.ring import shard_of
 from raftkv.sim.world.transport import SimulatedTransport
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.api.groups import SHARD, Groups
 from tests.support.api.node import RestNode
 from tests.support.virtual_time import MemoryLoop

@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from raftkv import AsyncClient, Run, Txn, TxnResult
-from raftkv.kv.machine.restore import unused_revision
+from raftkv.state_machine.engine.restore import unused_revision
 from tests.support.api.node import EPOCH_MS, RestNode
 
 # The virtual clock starts at this time.

@@ -13,8 +13,8 @@ import pytest
 from raftkv import AsyncClient, Outcome, ResultsNotKept, TooManyKeys, Unreachable
 from raftkv.client.http import idempotency
 from raftkv.client.http.idempotency import WriteKeys
-from raftkv.kv.commands.commands import MAX_SPAN
-from raftkv.kv.idempotency.numbers import MAX_NUMBER, NumberedKey, parse_numbered_key
+from raftkv.state_machine.commands.commands import MAX_SPAN
+from raftkv.state_machine.idempotency.numbers import MAX_NUMBER, NumberedKey, parse_numbered_key
 from tests.support.client.stub import LOST, Answer, Stub, problem
 
 PUT = Answer({"key": "k", "revision": 7, "version": 1, "created": True}, 201)

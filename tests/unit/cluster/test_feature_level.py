@@ -6,10 +6,10 @@ from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
-from raftkv.kv.commands.operations import Increment
 from raftkv.server.monitors.housekeeping import own_report
+from raftkv.state_machine.commands.operations import Increment
 from tests.support.cluster.harness import running
-from tests.support.kv.next_release import NEXT_LEVEL, next_release
+from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 
 NEW = [{"increment": {"key": "count"}}]
 

@@ -14,15 +14,15 @@ import pytest
 
 from raftkv.consensus import Envelope
 from raftkv.consensus.types import Limits, Timing
-from raftkv.kv.commands.results import PutResult
 from raftkv.replica.waiting import ReplicaLimits
 from raftkv.sim import play
 from raftkv.sim import run as run_module
 from raftkv.sim.world.plan import NetworkPlan, Plan, SnapshotPlan
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.conformance.lab import Lab
-from tests.support.kv.encoded import encode_compact
 from tests.support.replica.harness import Cluster, Server
 from tests.support.scale import scaled, spread
+from tests.support.state_machine.encoded import encode_compact
 
 SEEDS = max(2, scaled(2))  # faults come at random, and a single run may have none
 HEARTBEAT_MS = Timing().heartbeat_ms

@@ -5,14 +5,14 @@ from __future__ import annotations
 from cProfile import Profile
 from itertools import count
 
-from raftkv.kv.commands import etcd, steps
-from raftkv.kv.commands.commands import Etcd, encode
-from raftkv.kv.commands.results import EtcdResult
-from raftkv.kv.machine.restore import initial_chunks
-from raftkv.kv.machine.sharding.copying import read_rest
-from raftkv.kv.store.ring import SHARDS, shard_of
-from tests.support.kv.driven import Driven
-from tests.support.kv.encoded import (
+from raftkv.state_machine.commands import etcd, steps
+from raftkv.state_machine.commands.commands import Etcd, encode
+from raftkv.state_machine.commands.results import EtcdResult
+from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.sharding.copying import read_rest
+from raftkv.state_machine.store.ring import SHARDS, shard_of
+from tests.support.state_machine.driven import Driven
+from tests.support.state_machine.encoded import (
     encode_grant,
     encode_keep_alive,
     encode_put,
@@ -20,7 +20,7 @@ from tests.support.kv.encoded import (
     encode_step,
     encode_tick,
 )
-from tests.support.kv.snapshots import chunks_of, restored
+from tests.support.state_machine.snapshots import chunks_of, restored
 
 LEASES = range(1, 2_001)
 TTL_MS = 1_000

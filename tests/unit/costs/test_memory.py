@@ -7,11 +7,11 @@ from collections.abc import Iterator
 
 import pytest
 
-from raftkv.kv.machine.sharding.copying import read_left
-from raftkv.kv.store import history
-from raftkv.kv.store.ring import shard_of
-from tests.support.kv.driven import Driven
-from tests.support.kv.encoded import (
+from raftkv.state_machine.engine.sharding.copying import read_left
+from raftkv.state_machine.store import history
+from raftkv.state_machine.store.ring import shard_of
+from tests.support.state_machine.driven import Driven
+from tests.support.state_machine.encoded import (
     encode_batch_of,
     encode_compact,
     encode_delete_range,

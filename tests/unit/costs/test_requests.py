@@ -16,12 +16,12 @@ import msgspec
 import pytest
 
 from raftkv.database import large_requests
-from raftkv.kv.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.api.client import Connection
 from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
 from tests.support.costs.requests import LIMITS, Sizes, each, fill, of_etcd
-from tests.support.kv.encoded import encode_delete_range, encode_level, encode_put
+from tests.support.state_machine.encoded import encode_delete_range, encode_level, encode_put
 from tests.support.virtual_time import MemoryLoop
 
 SIZES = Sizes(

@@ -11,9 +11,9 @@ import pytest
 
 from raftkv.database import Database
 from raftkv.database.batches import PART_OPERATIONS, BatchKey, BatchPart, apply_batch, apply_in_shards
-from raftkv.kv.commands.commands import Batch
-from raftkv.kv.commands.operations import Get, Increment, Put
-from raftkv.kv.commands.results import MAX_KEPT_BYTES
+from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.operations import Get, Increment, Put
+from raftkv.state_machine.commands.results import MAX_KEPT_BYTES
 from tests.support.api.node import FakeService
 from tests.support.virtual_time import advance
 

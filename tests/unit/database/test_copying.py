@@ -10,15 +10,15 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import NoQuorum, ShardMoved
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import Grant, KeepAlive
-from raftkv.kv.commands.operations import DeleteRange, Put, Txn
-from raftkv.kv.idempotency.keys import KEPT_MS
-from raftkv.kv.machine.sharding import copying
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import Grant, KeepAlive
+from raftkv.state_machine.commands.operations import DeleteRange, Put, Txn
+from raftkv.state_machine.engine.sharding import copying
+from raftkv.state_machine.idempotency.keys import KEPT_MS
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each, move
-from tests.support.kv.driven import restored
-from tests.support.kv.encoded import encode_step, encode_tick
+from tests.support.state_machine.driven import restored
+from tests.support.state_machine.encoded import encode_step, encode_tick
 from tests.support.virtual_time import settle
 
 PIECE_BYTES = 4_000
@@ -291,7 +291,9 @@ async def test_a_list_does_not_go_on_in_a_group_that_its_shard_has_left() -> Non
 
 
 async def test_a_long_poll_leaves_a_busy_group_with_its_shard(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.kv.store.watch._MAX_EXAMINED", 0)  # as if each turn had thousands of changes
+    monkeypatch.setattr(
+        "raftkv.state_machine.store.watch._MAX_EXAMINED", 0
+    )  # as if each turn had thousands of changes
     store = await begun()
     home = store.services[HOME]
     polling = asyncio.create_task(home.database.wait_for_change(KEY, 0, until=store.deadline))

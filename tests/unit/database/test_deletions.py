@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.database.database import deleted_ranges
-from raftkv.kv.commands.commands import Batch, UserCommand
-from raftkv.kv.commands.operations import Compare, DeleteRange, Relation, Target, Txn
+from raftkv.state_machine.commands.commands import Batch, UserCommand
+from raftkv.state_machine.commands.operations import Compare, DeleteRange, Relation, Target, Txn
 
 ALL = DeleteRange(b"a", b"b")
 EXISTS = Compare(b"k", Target.EXISTS, Relation.EQUAL, 1)

@@ -13,9 +13,9 @@ from raftkv.database.auth.permissions import Action, Permission
 from raftkv.database.exemptions import Exemption
 from raftkv.database.types import KEY_BYTES, LEASE_BYTES
 from raftkv.errors import QuotaExceeded
-from raftkv.kv.commands.commands import Batch, Etcd, Grant, UserCommand
-from raftkv.kv.commands.etcd import EtcdGrant
-from raftkv.kv.commands.operations import Claim, Delete, Operation, Put, Txn
+from raftkv.state_machine.commands.commands import Batch, Etcd, Grant, UserCommand
+from raftkv.state_machine.commands.etcd import EtcdGrant
+from raftkv.state_machine.commands.operations import Claim, Delete, Operation, Put, Txn
 from tests.support.api.node import FakeService
 
 PERCENT = (16 << 20) // 100

@@ -10,8 +10,8 @@ import pytest
 
 from raftkv.database.sharding.groups import GroupClient, GroupState, OwnGroup
 from raftkv.errors import BadRequest
-from raftkv.kv.machine.sharding.copying import Piece, Rest
-from raftkv.kv.machine.shards import GroupStatus
+from raftkv.state_machine.engine.sharding.copying import Piece, Rest
+from raftkv.state_machine.engine.shards import GroupStatus
 from tests.support.database.sharded import ShardedStore
 
 # The methods of release 0.1.0, each with its arguments in the order in which they are sent.

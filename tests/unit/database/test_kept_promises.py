@@ -10,15 +10,15 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import CrossShard, NoQuorum, NoSuchLease, Outcome, ShardMoved
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import Grant, KeepAlive, Revoke, encode
-from raftkv.kv.commands.operations import Delete, DeleteRange, Put
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.ring import shard_of
-from raftkv.kv.store.row import FIRST_KEY, pack_row
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import Grant, KeepAlive, Revoke, encode
+from raftkv.state_machine.commands.operations import Delete, DeleteRange, Put
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.row import FIRST_KEY, pack_row
 from tests.support.database.sharded import KEY, SHARD, ShardedStore, before_each, move
-from tests.support.kv.driven import restored
-from tests.support.kv.encoded import encode_step, encode_tick
+from tests.support.state_machine.driven import restored
+from tests.support.state_machine.encoded import encode_step, encode_tick
 
 TAG = 1  # of another shard
 OTHER = shard_of(b"{%d}" % TAG)

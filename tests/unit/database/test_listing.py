@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.database.listing import RangeView
-from raftkv.kv.store.history import History
-from raftkv.kv.store.store import Store
+from raftkv.state_machine.store.history import History
+from raftkv.state_machine.store.store import Store
 
 NEWER_KEYS = 12_000
 

@@ -19,7 +19,7 @@ from raftkv.errors import (
     Unauthenticated,
 )
 from tests.support.database.table import JOB, Table, waiting
-from tests.support.kv.encoded import encode_delete, encode_put, encode_tick
+from tests.support.state_machine.encoded import encode_delete, encode_put, encode_tick
 from tests.support.virtual_time import advance, settle
 
 

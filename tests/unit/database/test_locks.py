@@ -7,11 +7,11 @@ from math import inf
 import pytest
 
 from raftkv.errors import LockHeld, NoQuorum, NoSuchLease, NotHolder
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.locks import ELECTION, LOCK, LockEntries, LockId
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.locks import ELECTION, LOCK, LockEntries, LockId
 from tests.support.database.table import JOB, Table, waiting
-from tests.support.kv.encoded import encode_delete, encode_revoke, encode_tick
+from tests.support.state_machine.encoded import encode_delete, encode_revoke, encode_tick
 from tests.support.virtual_time import advance, settle
 
 

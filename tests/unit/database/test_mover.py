@@ -11,15 +11,15 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, CrossShard, RaftkvError, ShardMoved
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import Grant, encode
-from raftkv.kv.commands.operations import Condition, ConditionKind, DeleteRange, Put
-from raftkv.kv.machine.sharding.owners import GroupEntry
-from raftkv.kv.store.locks import LOCK, LockId
-from raftkv.kv.store.ring import shard_of
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import Grant, encode
+from raftkv.state_machine.commands.operations import Condition, ConditionKind, DeleteRange, Put
+from raftkv.state_machine.engine.sharding.owners import GroupEntry
+from raftkv.state_machine.store.locks import LOCK, LockId
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.database.sharded import ShardedStore
-from tests.support.kv.encoded import encode_step
 from tests.support.scale import scaled, spread
+from tests.support.state_machine.encoded import encode_step
 
 GROUPS = (HOME, "g2", "g3")
 

@@ -19,11 +19,11 @@ from raftkv.database.auth.permissions import (
     needs_of,
     permission_text,
 )
-from raftkv.kv.commands.commands import decode
-from raftkv.kv.commands.operations import Compare, Relation, Target
-from raftkv.kv.store.row import FIRST_KEY
-from tests.support.kv import encoded
+from raftkv.state_machine.commands.commands import decode
+from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.store.row import FIRST_KEY
 from tests.support.scale import examples
+from tests.support.state_machine import encoded
 
 READ, WRITE, WATCH = Action.READ, Action.WRITE, Action.WATCH
 Range = tuple[bytes, bytes | None]

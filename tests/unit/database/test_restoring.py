@@ -9,16 +9,16 @@ import pytest
 
 from raftkv.database.sharding.shard_admin import HOME
 from raftkv.errors import ChangeRefused, NotInStore, RaftkvError, ShardMoved
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import Grant, encode
-from raftkv.kv.commands.operations import Delete, Put
-from raftkv.kv.machine.shards import GroupStatus, Stage
-from raftkv.kv.store.ring import SHARDS, shard_of
-from raftkv.kv.store.row import FIRST_KEY
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import Grant, encode
+from raftkv.state_machine.commands.operations import Delete, Put
+from raftkv.state_machine.engine.shards import GroupStatus, Stage
+from raftkv.state_machine.store.ring import SHARDS, shard_of
+from raftkv.state_machine.store.row import FIRST_KEY
 from tests.support.api.node import FakeService
 from tests.support.database.sharded import Backup, ShardedStore
-from tests.support.kv.encoded import encode_step
 from tests.support.scale import spread
+from tests.support.state_machine.encoded import encode_step
 from tests.support.virtual_time import advance
 
 GROUPS = (HOME, "g2", "g3")

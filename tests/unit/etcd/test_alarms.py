@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from raftkv.kv.commands import steps
-from raftkv.kv.machine.sharding.moves import execute
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.engine.sharding.moves import execute
 from tests.support.api.node import RestNode
 from tests.support.etcd.servers import Server
 

@@ -10,7 +10,7 @@ from raftkv.etcd.formats import bolt
 from raftkv.etcd.formats.json_format import Json
 from raftkv.etcd.formats.messages import named
 from raftkv.etcd.formats.snapshot_file import KEYS, EtcdSnapshot, entries
-from raftkv.kv.store.row import pack_row
+from raftkv.state_machine.store.row import pack_row
 
 
 def read(name: str, written: str) -> Any:

@@ -20,14 +20,14 @@ from raftkv.database.auth.etcd_logins import MAX_IDLE_MS
 from raftkv.database.database import NodeDatabase
 from raftkv.database.watching import Watch
 from raftkv.errors import NoQuorum, TooManyRequests
-from raftkv.kv.commands.operations import Put
+from raftkv.state_machine.commands.operations import Put
 from tests.support.api.client import Connection, streamed
 from tests.support.api.node import FakeService, RestNode
 from tests.support.archive.archived import Archived, fetching
 from tests.support.etcd.servers import Server
 from tests.support.etcd.stream import Stream
-from tests.support.kv.driven import restored
-from tests.support.kv.encoded import encode_put
+from tests.support.state_machine.driven import restored
+from tests.support.state_machine.encoded import encode_put
 from tests.support.virtual_time import MemoryLoop
 
 MIB = 1 << 20

@@ -16,14 +16,14 @@ from hypothesis import strategies as st
 
 from raftkv.cli import main
 from raftkv.consensus.types import Entry, EntryKind, HardState, Index, NodeId, Term, Write
-from raftkv.kv.commands.commands import BATCH_VERSION
-from raftkv.kv.commands.cost import MAX_WORK
-from raftkv.kv.machine.machine import KvMachine
+from raftkv.state_machine.commands.commands import BATCH_VERSION
+from raftkv.state_machine.commands.cost import MAX_WORK
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.disk import OsFiles
 from tests.support.fuzz.mutations import mutated
-from tests.support.kv.dump import seen
-from tests.support.kv.strategies import COMMANDS, SCALARS, VALUES, unless_newer
 from tests.support.scale import examples
+from tests.support.state_machine.dump import seen
+from tests.support.state_machine.strategies import COMMANDS, SCALARS, VALUES, unless_newer
 from tests.support.storage.samples import open_wal
 
 NUMBERS = st.integers(1, 4) | st.sampled_from([-(2**63), -1, 0, 2**63, 2**64 - 1])

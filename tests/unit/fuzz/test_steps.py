@@ -7,16 +7,22 @@ from typing import Any
 
 import pytest
 
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.idempotency.numbers import ClientRow, pack_client
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.sharding.owners import GroupEntry, Owner, Table
-from raftkv.kv.store.ring import SHARDS, shard_of
-from raftkv.kv.store.row import pack_row
-from tests.support.kv.encoded import encode_delete, encode_grant, encode_level, encode_put, encode_step
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.sharding.owners import GroupEntry, Owner, Table
+from raftkv.state_machine.idempotency.numbers import ClientRow, pack_client
+from raftkv.state_machine.store.ring import SHARDS, shard_of
+from raftkv.state_machine.store.row import pack_row
 from tests.support.scale import scaled
+from tests.support.state_machine.encoded import (
+    encode_delete,
+    encode_grant,
+    encode_level,
+    encode_put,
+    encode_step,
+)
 
 KEY = b"k"
 SHARD = shard_of(KEY)

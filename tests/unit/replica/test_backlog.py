@@ -9,7 +9,7 @@ from raftkv.consensus.messages import AppendEntries, Envelope, Propose, TimeoutN
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Limits, Mark
 from raftkv.errors import Outcome, TimedOut
-from raftkv.kv.commands.results import PutResult
+from raftkv.state_machine.commands.results import PutResult
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelope
 from tests.support.replica.harness import Cluster, Server

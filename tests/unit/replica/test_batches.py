@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.messages import AppendEntries
-from raftkv.kv.commands.results import PutResult
 from raftkv.replica.waiting import ReplicaLimits
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster
 
 

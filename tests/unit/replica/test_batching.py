@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands.commands import AsUser, Command, KeepAlive, Once, OnceForClient, encode
-from raftkv.kv.commands.operations import DeleteRange, Increment, Put, Txn
-from raftkv.kv.commands.results import LeaseResult
 from raftkv.replica.waiting import ReplicaLimits
-from tests.support.kv.encoded import encode_grant
+from raftkv.state_machine.commands.commands import AsUser, Command, KeepAlive, Once, OnceForClient, encode
+from raftkv.state_machine.commands.operations import DeleteRange, Increment, Put, Txn
+from raftkv.state_machine.commands.results import LeaseResult
 from tests.support.replica.work import ask, costly, upgraded
+from tests.support.state_machine.encoded import encode_grant
 
 # About 800 steps in 50 bytes, so an entry applies three.
 SMALL_EXPENSIVE = encode(Txn([], [DeleteRange(b"a", b"b")] * 5, []))

@@ -8,14 +8,14 @@ from raftkv.config import MAX_BODY_BYTES
 from raftkv.consensus.messages import AppendEntries, Envelope, Propose
 from raftkv.consensus.types import MAX_ENTRY_BYTES, EntryKind, Index, InvariantBroken, Term
 from raftkv.errors import Outcome, TooLarge
-from raftkv.kv.commands.results import PutResult
-from raftkv.kv.machine.sharding.copying import PIECE_BYTES
 from raftkv.replica.batching import MAX_COMMAND_BYTES
 from raftkv.replica.waiting import ReplicaLimits
+from raftkv.state_machine.commands.results import PutResult
+from raftkv.state_machine.engine.sharding.copying import PIECE_BYTES
 from raftkv.transport.limits import LinkLimits
 from raftkv.transport.wire.codec import encode_envelope
-from tests.support.kv.encoded import encode_put
 from tests.support.replica.harness import Cluster
+from tests.support.state_machine.encoded import encode_put
 
 VALUE_BYTES = MAX_COMMAND_BYTES - (len(encode_put(b"k", bytes(1 << 16))) - (1 << 16))  # the largest
 

@@ -5,11 +5,17 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.roles import Leader
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.commands.results import Done, LeaseResult, PutResult
-from tests.support.kv.encoded import encode_grant, encode_keep_alive, encode_level, encode_put, encode_tick
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.results import Done, LeaseResult, PutResult
 from tests.support.replica.harness import Cluster, Server
 from tests.support.scale import scaled
+from tests.support.state_machine.encoded import (
+    encode_grant,
+    encode_keep_alive,
+    encode_level,
+    encode_put,
+    encode_tick,
+)
 
 TTL_MS = 3_000
 STEP_MS = 10.0

@@ -31,8 +31,8 @@ from raftkv.errors import (
     TimedOut,
     TooManyRequests,
 )
-from raftkv.kv.commands.results import PutResult
 from raftkv.replica.membership_changes import MAX_PENDING_CHANGES
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster, Server
 
 N1, N2, N3, N4 = (NodeId(f"n{i}") for i in range(1, 5))

@@ -13,8 +13,8 @@ from raftkv.consensus.messages import (
 from raftkv.consensus.roles import Leader
 from raftkv.consensus.types import Limits
 from raftkv.errors import NoQuorum, Outcome, ShuttingDown, TimedOut, TooManyRequests
-from raftkv.kv.commands.results import PutResult
 from raftkv.replica.waiting import ReplicaLimits
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster, Server
 from tests.support.scale import scaled
 

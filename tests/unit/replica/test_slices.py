@@ -2,17 +2,17 @@
 
 from __future__ import annotations
 
-from raftkv.kv.commands.results import LeaseResult
-from tests.support.kv.driven import chunks_of
-from tests.support.kv.encoded import (
+from raftkv.state_machine.commands.results import LeaseResult
+from tests.support.replica.harness import Cluster
+from tests.support.replica.work import ask, costly, upgraded
+from tests.support.state_machine.driven import chunks_of
+from tests.support.state_machine.encoded import (
     encode_delete_range,
     encode_grant,
     encode_keep_alive,
     encode_puts,
     encode_tick,
 )
-from tests.support.replica.harness import Cluster
-from tests.support.replica.work import ask, costly, upgraded
 
 KEYS, TTL_MS, SLICE_MS = 300, 1_000, 10
 

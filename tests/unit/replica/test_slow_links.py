@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from raftkv.kv.commands.results import PutResult
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Server
 from tests.support.replica.slow_links import SlowCluster
 from tests.support.scale import spread_rows

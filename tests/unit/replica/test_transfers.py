@@ -7,7 +7,7 @@ import pytest
 from raftkv.consensus.messages import AppendEntries, TimeoutNow, TransferLeadership
 from raftkv.consensus.types import NodeId
 from raftkv.errors import BadRequest, NoQuorum, NoSuccessor, Outcome, ShuttingDown, TimedOut
-from raftkv.kv.commands.results import PutResult
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster, Server
 
 

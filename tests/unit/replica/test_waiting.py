@@ -8,7 +8,7 @@ from __future__ import annotations
 from raftkv.consensus.messages import AppendEntries, Envelope, ReadIndexReply
 from raftkv.consensus.types import Limits
 from raftkv.errors import Outcome, TimedOut
-from raftkv.kv.commands.results import PutResult
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster
 
 

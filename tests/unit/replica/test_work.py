@@ -1,16 +1,16 @@
-"""A replica's work per entry and per turn is bounded, in the steps of ``kv/commands/cost.py``."""
+"""A replica's work per entry and per turn is bounded, in the steps of ``state_machine/commands/cost.py``."""
 
 from __future__ import annotations
 
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
-from raftkv.kv.commands.cost import PLAIN
-from raftkv.kv.commands.results import BatchResult, IncrementResult, PutResult
 from raftkv.replica.waiting import Answer, ReplicaLimits
-from tests.support.kv.encoded import encode_puts
+from raftkv.state_machine.commands.cost import PLAIN
+from raftkv.state_machine.commands.results import BatchResult, IncrementResult, PutResult
 from tests.support.replica.harness import Server
 from tests.support.replica.work import INCREMENTS, ask, costly, upgraded
+from tests.support.state_machine.encoded import encode_puts
 
 
 def note_turns(server: Server) -> list[int]:

@@ -31,13 +31,13 @@ from raftkv.backup.parts import read_keys
 from raftkv.client.encoding import key_bytes
 from raftkv.client.requests import Request, json_bytes
 from raftkv.database.history.reading import KeyQuestion, PageQuestion
-from raftkv.kv.commands.commands import encode
-from raftkv.kv.commands.etcd import BeginImport, EtcdImport, ImportChanges
-from raftkv.kv.machine.shards import shard_of_range
-from raftkv.kv.store.locks import shard_of_row
-from raftkv.kv.store.ring import shard_of
-from raftkv.kv.store.row import FIRST_KEY, client_key, stored_key
-from raftkv.kv.store.store import prefix_end
+from raftkv.state_machine.commands.commands import encode
+from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, ImportChanges
+from raftkv.state_machine.engine.shards import shard_of_range
+from raftkv.state_machine.store.locks import shard_of_row
+from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.row import FIRST_KEY, client_key, stored_key
+from raftkv.state_machine.store.store import prefix_end
 from tests.support.server.embedded import add_group, with_token
 from tests.support.waiting import DEADLINE_S, until
 

@@ -14,9 +14,9 @@ from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import StartError
 from raftkv.server.background import BackgroundTasks
 from raftkv.server.monitors.housekeeping import Housekeeping
-from tests.support.kv.words import Words
 from tests.support.logs import capture_logs
 from tests.support.server.embedded import configs
+from tests.support.state_machine.words import Words
 from tests.support.virtual_time import advance
 from tests.support.waiting import DEADLINE_S
 

@@ -12,12 +12,12 @@ import pytest
 
 from raftkv.consensus.types import EntryKind, Index, NodeId
 from raftkv.errors import BadRequest, NoQuorum, RevisionCompacted, TooManyRequests
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.server.snapshots import backup as backup_module
 from raftkv.server.snapshots.backup import MachineBackup, backup_of, excerpt_of
 from raftkv.server.snapshots.retention import BACKUP, STALL_S, Retention
 from raftkv.server.snapshots.throttle import Throttle
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.store import MAX_OPEN_SNAPSHOTS
 from raftkv.storage.backup import BackupSummary, check_backup
 from raftkv.storage.segment import FileOwner
 from tests.support.server.lone import Lone, lone

@@ -13,12 +13,12 @@ import pytest
 
 from raftkv.consensus.membership import decode_membership
 from raftkv.consensus.types import EntryKind, Run
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.server.bootstrap.rules import (
     InitialMember,
     decode_answer,
 )
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import NewCluster, write_starting_data
 from tests.support.scale import scaled
 from tests.support.server.bootstrap import Machine, machines

@@ -10,11 +10,11 @@ import pytest
 from raftkv import Node, backup
 from raftkv.config import EXIT_CONFIG, Config
 from raftkv.errors import BadRequest, StartError
-from raftkv.kv.machine.custom_chunks import encode_custom_chunks
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.snapshot import SnapshotChecker
-from tests.support.kv.words import Words
+from raftkv.state_machine.engine.custom_chunks import encode_custom_chunks
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.snapshot import SnapshotChecker
 from tests.support.server.embedded import configs
+from tests.support.state_machine.words import Words
 
 
 async def save_backup(directory: Path, machine: Words | None, words: list[str]) -> Path:

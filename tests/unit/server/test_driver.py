@@ -17,7 +17,7 @@ from raftkv.consensus.messages import (
 )
 from raftkv.consensus.types import Index, NodeId, Term
 from raftkv.errors import NoQuorum, Outcome
-from raftkv.kv.commands.results import PutResult
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.server.rig import Heartbeat, Rig, append, outcome
 from tests.support.virtual_time import advance, after, settle
 

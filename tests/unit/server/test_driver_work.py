@@ -18,9 +18,9 @@ from raftkv.consensus.messages import (
     ReadIndexReply,
 )
 from raftkv.consensus.types import Index, Limits, NodeId, Remove, Term
-from raftkv.kv.commands.results import PutResult
 from raftkv.replica.reads import PendingReads
 from raftkv.replica.writes import PendingWrites
+from raftkv.state_machine.commands.results import PutResult
 from tests.support.server.rig import N1, Heartbeat, Rig, append, outcome
 from tests.support.virtual_time import advance, after, settle
 

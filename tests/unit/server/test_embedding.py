@@ -14,8 +14,8 @@ from raftkv import Node, RaftkvError
 from raftkv.errors import BadRequest, StartError
 from raftkv.server.bootstrap.force_new_cluster import read_survivor
 from raftkv.storage.disk import OsFiles
-from tests.support.kv.words import Words
 from tests.support.server.embedded import configs
+from tests.support.state_machine.words import Words
 from tests.support.virtual_time import after
 from tests.support.waiting import DEADLINE_S
 

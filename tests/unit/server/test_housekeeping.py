@@ -10,14 +10,14 @@ import pytest
 
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands.commands import Level, Tick, Trim
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.environment import Intervals
 from raftkv.server.monitors.housekeeping import Housekeeping
+from raftkv.state_machine.commands.commands import Level, Tick, Trim
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.database.table import Table
-from tests.support.kv.encoded import encode_compact, encode_put, encode_tick
-from tests.support.kv.next_release import NEXT_LEVEL, next_release
+from tests.support.state_machine.encoded import encode_compact, encode_put, encode_tick
+from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import advance
 
 CONFIG = SimpleNamespace(history_changes=10, history_ms=1000)

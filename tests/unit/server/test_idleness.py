@@ -8,8 +8,8 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 
 from raftkv import Node
-from tests.support.kv.words import Words
 from tests.support.server.embedded import configs
+from tests.support.state_machine.words import Words
 from tests.support.virtual_time import after
 
 # This is longer than it takes to become idle, and to report that.

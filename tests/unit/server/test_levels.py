@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from raftkv.consensus.types import NodeId
-from raftkv.kv.commands import features as kv_levels
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors import housekeeping
 from raftkv.server.monitors.housekeeping import common_level, own_report
+from raftkv.state_machine.commands import features as kv_levels
 
 N2, N3 = NodeId("n2"), NodeId("n3")
 

@@ -16,9 +16,9 @@ from raftkv import Node
 from raftkv.consensus.messages import AppendEntries, Envelope
 from raftkv.server.monitors.log_monitor import LogMonitor
 from raftkv.transport.network import PeerNetwork
-from tests.support.kv.words import Words
 from tests.support.replica.harness import Cluster, Server
 from tests.support.server.embedded import configs
+from tests.support.state_machine.words import Words
 from tests.support.waiting import until
 
 INTERVAL_S = 0.25

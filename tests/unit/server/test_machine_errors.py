@@ -12,8 +12,8 @@ import pytest
 from raftkv import Node
 from raftkv.config import Config
 from raftkv.errors import RaftkvError, ShuttingDown, StartError
-from tests.support.kv.words import Words
 from tests.support.server.embedded import configs
+from tests.support.state_machine.words import Words
 from tests.support.virtual_time import after
 from tests.support.waiting import DEADLINE_S
 

@@ -17,17 +17,17 @@ from raftkv.config import parse_cluster
 from raftkv.consensus.types import Index, Learner, Membership, NodeId
 from raftkv.database.types import Quota
 from raftkv.errors import Overloaded, QuotaExceeded
-from raftkv.kv.commands.operations import Delete, Put
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.replica.interfaces import PeerView
 from raftkv.server import memory
 from raftkv.server.monitors.housekeeping import Housekeeping
 from raftkv.server.monitors.memory import KEY_BYTES, LEASE_BYTES, MemoryMonitor, awaited_members
 from raftkv.server.os_environment import limits_of
+from raftkv.state_machine.commands.operations import Delete, Put
+from raftkv.state_machine.engine.machine import KvMachine
 from tests.support.api.node import FakeService
-from tests.support.kv.driven import Driven
-from tests.support.kv.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
 from tests.support.server.lone import Lone, config_of, lone
+from tests.support.state_machine.driven import Driven
+from tests.support.state_machine.encoded import encode_batch_of, encode_compact, encode_put, encode_tick
 from tests.support.virtual_time import advance, after
 from tests.support.waiting import until
 

@@ -10,10 +10,10 @@ import pytest
 from raftkv import Node
 from raftkv.database.consistency import Consistency
 from raftkv.errors import NotReached, Outcome, ShardMoved, ShuttingDown, TooManyRequests
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.commands import encode
-from raftkv.kv.store.ring import shard_of
 from raftkv.server.revisions import RevisionWaiters
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import encode
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.server.embedded import configs
 from tests.support.virtual_time import after, settle
 

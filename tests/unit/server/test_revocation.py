@@ -11,8 +11,8 @@ import pytest
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.client.requests import Request
 from raftkv.database.auth.account_rows import User
-from raftkv.kv.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
-from raftkv.kv.commands.operations import Delete
+from raftkv.state_machine.commands.etcd import BeginImport, EtcdImport, FollowImport, ImportPart
+from raftkv.state_machine.commands.operations import Delete
 from tests.support.server.embedded import OLD, create_token, put, running, with_token
 from tests.support.waiting import DEADLINE_S
 

@@ -14,8 +14,8 @@ import pytest
 from raftkv import AsyncClient, Node, Unauthenticated
 from raftkv.base.certificate_names import NODE_URI
 from raftkv.base.cluster_id import CERTIFIED, FORWARDED, NODE_TOKEN, RECEIVER, SENDER
-from raftkv.kv.store.locks import LOCK, LockId
 from raftkv.server.secrets import Secrets
+from raftkv.state_machine.store.locks import LOCK, LockId
 from tests.support.certificates import HOST
 from tests.support.logs import capture_logs
 from tests.support.pipes import piped

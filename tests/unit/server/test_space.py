@@ -22,8 +22,8 @@ from raftkv.server.monitors.disk_space import (
     minority_shortage,
 )
 from raftkv.storage.files import Space
-from tests.support.kv.encoded import encode_compact, encode_delete
 from tests.support.server.lone import Lone, Reluctant, lone
+from tests.support.state_machine.encoded import encode_compact, encode_delete
 from tests.support.virtual_time import after
 
 FREE_BYTES = {"full": 0, "small": 10, "fine": 100}

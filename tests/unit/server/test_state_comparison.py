@@ -10,12 +10,12 @@ import pytest
 from raftkv.consensus import ConsensusNode
 from raftkv.consensus.types import Membership, NodeId
 from raftkv.errors import StartError
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store import history
 from raftkv.replica.interfaces import PeerView
 from raftkv.server.monitors.state_comparison import EXIT_DIVERGED, StateComparison
-from tests.support.kv.encoded import encode_put
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store import history
+from tests.support.state_machine.encoded import encode_put
 
 N1, N2, N3 = NodeId("n1"), NodeId("n2"), NodeId("n3")
 

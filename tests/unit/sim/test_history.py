@@ -12,7 +12,6 @@ from click.testing import CliRunner
 from raftkv.cli import main
 from raftkv.consensus.types import InvariantBroken
 from raftkv.errors import RevisionCompacted
-from raftkv.kv.commands.operations import Put
 from raftkv.sim import play
 from raftkv.sim.history.clients import Age
 from raftkv.sim.history.model import Event, HistoryModel, Rollback, Shown, Version
@@ -22,6 +21,7 @@ from raftkv.sim.history.workload import SETTING_KEYS, SETTINGS
 from raftkv.sim.probes import HISTORY_PROBES, PROBES
 from raftkv.sim.report import report
 from raftkv.sim.world.world import World
+from raftkv.state_machine.commands.operations import Put
 from tests.support.scale import scaled
 
 KEY = b"color"

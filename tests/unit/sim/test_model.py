@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 
 from raftkv.consensus.types import InvariantBroken
-from raftkv.kv.commands import cost
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.commands.features import FEATURE_LEVEL
-from raftkv.kv.commands.operations import Compare, Relation, Target
-from raftkv.kv.idempotency.numbers import numbered_key
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.sim.checks.reference import Reference
-from tests.support.kv.encoded import (
+from raftkv.state_machine.commands import cost
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.idempotency.numbers import numbered_key
+from tests.support.state_machine.encoded import (
     encode_as_user,
     encode_batch_of,
     encode_claim,

@@ -18,18 +18,18 @@ from raftkv.consensus.types import (
     Term,
     Write,
 )
-from raftkv.kv.commands.commands import BatchId
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.sim.checks.reference import Reference
 from raftkv.sim.world.durable import DurableState
 from raftkv.sim.world.files import SimFiles, Tear
 from raftkv.sim.world.network import Network
 from raftkv.sim.world.plan import NetworkPlan
 from raftkv.sim.world.world import World
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import DamagedSnapshotError, snapshot_name
 from raftkv.storage.snapshot_files import SnapshotFiles
-from tests.support.kv.encoded import encode_delete, encode_put
+from tests.support.state_machine.encoded import encode_delete, encode_put
 
 DIRECTORY = Path("/data")
 N1, N2 = NodeId("n1"), NodeId("n2")

@@ -11,9 +11,9 @@ import pytest
 
 from raftkv.consensus.types import Index, NodeId, SnapshotMeta, Term
 from raftkv.errors import StartError
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.machine.snapshot import SnapshotChecker
 from raftkv.sim.world.files import SimFiles
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.snapshot import SnapshotChecker
 from raftkv.storage.backup import BackupSummary, BadBackup, backup_chunks, check_backup
 from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder

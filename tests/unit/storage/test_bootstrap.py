@@ -11,8 +11,8 @@ import pytest
 from raftkv.consensus.membership import encode_membership
 from raftkv.consensus.types import EntryKind, HardState, Index, Membership, NodeId, Term
 from raftkv.errors import StartError
-from raftkv.kv.machine.machine import KvMachine
 from raftkv.sim.world.files import PowerCut, SimFiles, Tear
+from raftkv.state_machine.engine.machine import KvMachine
 from raftkv.storage.bootstrap import (
     STARTING_DATA_NAME,
     NewCluster,
@@ -26,7 +26,7 @@ from raftkv.storage.bootstrap import (
 from raftkv.storage.identity import IDENTITY_NAME, NodeIdentity, read_identity
 from raftkv.storage.snapshot import snapshot_name
 from raftkv.storage.start import OpenedStorage, open_storage
-from tests.support.kv.dump import seen
+from tests.support.state_machine.dump import seen
 from tests.support.storage.bootstrap import META, machine
 from tests.support.storage.samples import DIRECTORY, open_wal
 

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import AsyncExitStack
 from typing import NamedTuple
 
-from raftkv.kv.store.ring import shard_of
+from raftkv.state_machine.store.ring import shard_of
 from tools.bench.common.groups import change, running_groups, until_settled
 from tools.bench.common.harness import Cluster, finish, say
 from tools.bench.common.process_stats import CpuMeter, load_average

@@ -14,8 +14,8 @@ from typing import Any
 import aiohttp
 
 from raftkv import AsyncClient, Put, __version__, backup
-from raftkv.kv.commands.features import FEATURE_LEVEL
 from raftkv.launcher import HOST, PROGRAM, free_ports
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
 from tests.support.cluster import access
 from tests.support.cluster.harness import Cluster, Node
 from tests.support.metrics import metric_in

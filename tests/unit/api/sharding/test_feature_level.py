@@ -6,9 +6,9 @@ from contextlib import closing
 
 import pytest
 
-from raftkv.kv.commands.operations import Increment
+from raftkv.state_machine.commands.operations import Increment
 from tests.support.api.groups import KEY, Groups
-from tests.support.kv.next_release import NEXT_LEVEL, next_release
+from tests.support.state_machine.next_release import NEXT_LEVEL, next_release
 from tests.support.virtual_time import MemoryLoop
 
 

@@ -11,8 +11,8 @@ import pytest
 
 from raftkv.database.batches import PART_OPERATIONS
 from raftkv.errors import ShardMoved
-from raftkv.kv.commands.commands import Batch
-from raftkv.kv.commands.operations import Increment
+from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.operations import Increment
 from tests.support.api.groups import KEY, Groups
 from tests.support.api.lagging import Behind
 from tests.support.api.node import RestNode

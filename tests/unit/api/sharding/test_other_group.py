@@ -9,19 +9,19 @@ import pytest
 from raftkv.database import listing
 from raftkv.database.sharding.sharding import Answer, Sharding
 from raftkv.errors import NoQuorum
-from raftkv.kv.commands import steps
-from raftkv.kv.commands.operations import Put
-from raftkv.kv.store.locks import ELECTION, LOCK, LockEntries, LockId
-from raftkv.kv.store.ring import shard_of
-from raftkv.kv.store.row import pack_row
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.operations import Put
+from raftkv.state_machine.store.locks import ELECTION, LOCK, LockEntries, LockId
+from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.row import pack_row
 from tests.support.api.client import Connection, Reply, request_bytes
 from tests.support.api.groups import JSON, KEY, SHARD, Groups
 from tests.support.api.hold import Hold
 from tests.support.api.node import RestNode
 from tests.support.api.stream import Stream
-from tests.support.kv.encoded import encode_step
 from tests.support.logs import capture_logs
 from tests.support.scale import spread_rows
+from tests.support.state_machine.encoded import encode_step
 from tests.support.virtual_time import MemoryLoop
 
 QUEUES = {"locks": LockId(LOCK, KEY.encode()), "elections": LockId(ELECTION, KEY.encode())}

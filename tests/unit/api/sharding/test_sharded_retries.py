@@ -10,19 +10,19 @@ import pytest
 from raftkv.database import large_requests
 from raftkv.database.fingerprint import fingerprint_of
 from raftkv.database.locks import AcquireRequest
-from raftkv.kv.commands.commands import Batch
-from raftkv.kv.commands.operations import Increment
-from raftkv.kv.idempotency import keys as idempotency_keys
-from raftkv.kv.idempotency import numbers as idempotency_numbers
-from raftkv.kv.idempotency.numbers import numbered_key
-from raftkv.kv.machine import txn
-from raftkv.kv.store.locks import LOCK, LockEntries, LockId
+from raftkv.state_machine.commands.commands import Batch
+from raftkv.state_machine.commands.operations import Increment
+from raftkv.state_machine.engine import txn
+from raftkv.state_machine.idempotency import keys as idempotency_keys
+from raftkv.state_machine.idempotency import numbers as idempotency_numbers
+from raftkv.state_machine.idempotency.numbers import numbered_key
+from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
 from tests.support.api.accounts import ROOT_TOKEN, create_accounts
 from tests.support.api.groups import KEY, Groups
 from tests.support.api.node import LIMITS, RestNode
-from tests.support.kv.driven import restored
-from tests.support.kv.encoded import encode_batch_of, encode_increment
 from tests.support.scale import spread
+from tests.support.state_machine.driven import restored
+from tests.support.state_machine.encoded import encode_batch_of, encode_increment
 from tests.support.virtual_time import MemoryLoop
 
 KEYS = ["payment", numbered_key("0" * 32, 1, 1), numbered_key("0" * 32, 5_000, 1)]

@@ -8,8 +8,8 @@ import pytest
 
 from raftkv.backup.continuous.copier import Copier
 from raftkv.backup.continuous.replay import restorable_periods
-from raftkv.kv.machine.machine import KvMachine
-from raftkv.kv.store.ring import shard_of
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store.ring import shard_of
 from tests.support.api.node import FakeService
 from tests.support.backup.world import Cluster, World, advised_ms, copy, refusal
 from tests.support.database.sharded import ShardedStore

@@ -17,8 +17,8 @@ from raftkv.consensus.types import Entry, EntryKind, Index, Term
 from raftkv.errors import NoQuorum
 from raftkv.server.snapshots import backup as backup_module
 from tests.support.backup.world import HOUR_MS, START_MS, World, advised_ms, copy, refusal, written
-from tests.support.kv.dump import random_command, seen
-from tests.support.kv.encoded import encode_grant, encode_put, encode_tick
+from tests.support.state_machine.dump import random_command, seen
+from tests.support.state_machine.encoded import encode_grant, encode_put, encode_tick
 
 
 @pytest.fixture

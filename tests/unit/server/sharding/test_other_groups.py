@@ -14,10 +14,10 @@ from raftkv.base.cluster_id import FORWARDED
 from raftkv.client.http.transport import NoReply, NotSent, Response
 from raftkv.database.sharding.sharding import Answer, Forwarded
 from raftkv.errors import NoQuorum, Outcome, Overloaded, RaftkvError, TimedOut, Unauthenticated
-from raftkv.kv.machine.sharding.owners import GroupIdentity
 from raftkv.server.os_environment import max_connections, max_forwarded
 from raftkv.server.sharding.group_connections import Connections
 from raftkv.server.sharding.other_groups import HttpGroups
+from raftkv.state_machine.engine.sharding.owners import GroupIdentity
 from tests.support.server.other_group import GET, OWN, PUT, REPEATABLE, THEIRS, Node
 from tests.support.virtual_time import MemoryLoop
 

@@ -26,7 +26,11 @@ TURN = ["run (uvloop/__init__.py:48)", "Driver._turn (raftkv/server/driver.py:20
         ([*PLAIN, "Driver.propose (raftkv/server/driver.py:73)"], "driver"),
         ([*TURN, "Replica.apply (raftkv/replica/replica.py:9)"], "consensus and replica"),
         (
-            [*TURN, "Replica.apply (raftkv/replica/replica.py:9)", "Store.put (raftkv/kv/store/store.py:1)"],
+            [
+                *TURN,
+                "Replica.apply (raftkv/replica/replica.py:9)",
+                "Store.put (raftkv/state_machine/store/store.py:1)",
+            ],
             "state machine",
         ),
         ([*TURN, "Disk.write (raftkv/storage/disk.py:80)"], "log"),

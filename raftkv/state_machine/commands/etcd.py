@@ -1,0 +1,227 @@
+"""The commands of etcd's API. ``commands.Etcd`` wraps them, so their tags are independent of all others."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from enum import IntEnum
+from typing import Annotated
+
+from msgspec import Meta
+
+from raftkv.state_machine.commands.base import CommandStruct, Keyless, Span
+from raftkv.state_machine.commands.cost import CHANGED, OPERATION, RANGE, write_steps
+from raftkv.state_machine.commands.operations import Compare
+from raftkv.state_machine.store.lease import MAX_ETCD_TTL_MS, MAX_ID, MIN_ID, MIN_TTL_MS
+
+# Transactions can be nested this deeply.
+MAX_DEPTH = 32
+# This stands in for an import's id, to finish an import whose process is gone.
+ANY_IMPORT = -1
+_MAX_PART_ITEMS = 20_000
+
+_LeaseId = Annotated[int, Meta(ge=MIN_ID, le=MAX_ID)]
+_TtlMs = Annotated[int, Meta(ge=MIN_TTL_MS, le=MAX_ETCD_TTL_MS)]
+_Revision = Annotated[int, Meta(ge=0, le=1 << 62)]
+
+
+# -- operations on keys: see ``state_machine/engine/etcd/txn.py`` ----------------------------------------------------
+
+
+class EtcdPut(CommandStruct, frozen=True, tag=1):
+    """Set a key. If ``value`` or ``lease`` is None, the key keeps its current value or lease."""
+
+    key: bytes
+    value: bytes | None
+    lease: int | None = 0
+    with_previous: bool = False
+
+    def spans(self) -> Iterator[Span]:
+        yield Span.of_key(self.key, reads=self.with_previous, writes=True)
+        if self.lease:
+            yield Span.of_key(self.key, writes=True, lease=self.lease)
+
+    @property
+    def least_cost(self) -> int:
+        return write_steps(self.value or b"")
+
+    @property
+    def added_bytes(self) -> int:
+        return len(self.key) + len(self.value or b"")
+
+
+class EtcdDelete(CommandStruct, frozen=True, tag=2):
+    """Delete the keys from ``start`` to before ``end`` (None: to the last)."""
+
+    start: bytes
+    end: bytes | None
+    with_previous: bool = False
+
+    def spans(self) -> Iterator[Span]:
+        yield Span(self.start, self.end, reads=self.with_previous, writes=True)
+
+    @property
+    def least_cost(self) -> int:
+        return CHANGED if self.end == self.start + b"\0" else RANGE
+
+
+class Order(IntEnum):
+    NONE = 0
+    ASCEND = 1
+    DESCEND = 2
+
+
+class SortBy(IntEnum):
+    KEY = 0
+    VERSION = 1
+    CREATE = 2
+    MOD = 3
+    VALUE = 4
+
+
+class EtcdRange(CommandStruct, frozen=True, tag=3):
+    """Read the keys from ``start`` to before ``end`` (None: no end). A limit or filter of 0 is ignored."""
+
+    start: bytes
+    end: bytes | None
+    limit: int = 0
+    revision: int = 0
+    order: Order = Order.NONE
+    sort_by: SortBy = SortBy.KEY
+    keys_only: bool = False
+    count_only: bool = False
+    min_mod: int = 0
+    max_mod: int = 0
+    min_create: int = 0
+    max_create: int = 0
+
+    def spans(self) -> Iterator[Span]:
+        yield Span(self.start, self.end, reads=True)
+
+    @property
+    def least_cost(self) -> int:
+        return OPERATION if self.end == self.start + b"\0" else RANGE
+
+    @property
+    def has_filters(self) -> bool:
+        return bool(self.min_mod or self.max_mod or self.min_create or self.max_create)
+
+
+class EtcdTxn(CommandStruct, frozen=True, tag=4):
+    """Execute ``then`` if all ``compares`` hold, and else ``otherwise``."""
+
+    compares: Sequence[Compare]
+    then: Sequence[EtcdOperation]
+    otherwise: Sequence[EtcdOperation]
+
+    def __post_init__(self) -> None:
+        if self._depth() > MAX_DEPTH:
+            raise ValueError(f"transactions are nested deeper than {MAX_DEPTH}")
+
+    def _depth(self) -> int:
+        inner = 0
+        for each in (*self.then, *self.otherwise):
+            if type(each) is EtcdTxn:
+                inner = max(inner, each._depth())
+        return 1 + inner
+
+    def spans(self) -> Iterator[Span]:
+        """Yields the spans of the comparisons and of both branches."""
+        yield from (compare.span for compare in self.compares)
+        for operation in (*self.then, *self.otherwise):
+            yield from operation.spans()
+
+    @property
+    def least_cost(self) -> int:
+        """The steps that the transaction takes with its cheaper branch, whatever the store holds."""
+        branches = (self.then, self.otherwise) if self.compares else (self.then,)
+        least = min(sum([OPERATION + each.least_cost for each in branch]) for branch in branches)
+        return OPERATION * len(self.compares) + least
+
+
+EtcdOperation = EtcdPut | EtcdDelete | EtcdRange | EtcdTxn
+
+
+# -- the parts of an import: see ``state_machine/engine/etcd/importing.py`` ------------------------------------------
+
+
+class BeginImport(CommandStruct, frozen=True, tag=1):
+    """Begin an import, after removing what an interrupted import has left.
+
+    Repeat this part while its result has ``more``.
+    """
+
+
+class ImportLeases(CommandStruct, frozen=True, tag=2):
+    """Add ``leases``, each an id and a TTL in ms.
+
+    The shortest possible TTL means that the lease has ended.
+    """
+
+    leases: Annotated[Sequence[tuple[_LeaseId, _TtlMs]], Meta(max_length=_MAX_PART_ITEMS)]
+
+
+class ImportChanges(CommandStruct, frozen=True, tag=3):
+    """Add ``changes`` in order, each a revision, a key and its row. Without a row, the key was deleted."""
+
+    changes: Annotated[Sequence[tuple[_Revision, bytes, bytes | None]], Meta(max_length=_MAX_PART_ITEMS)]
+
+
+class CompactImport(CommandStruct, frozen=True, tag=4):
+    """Keep no changes up to ``revision`` in the history, even if they arrive in later parts."""
+
+    revision: _Revision
+
+
+class FollowImport(CommandStruct, frozen=True, tag=5):
+    """Record that the import's copy is complete."""
+
+
+class FinishImport(CommandStruct, frozen=True, tag=6):
+    """The store accepts writes from now on, and each lease has its whole TTL."""
+
+
+ImportPart = BeginImport | ImportLeases | ImportChanges | CompactImport | FollowImport | FinishImport
+
+
+# -- other commands: see ``state_machine/engine/etcd/execution.py`` --------------------------------------------------
+
+
+class EtcdStart(Keyless, frozen=True, tag=5):
+    """Begin to serve etcd's API: an empty store of etcd is at revision 1, not 0."""
+
+
+class EtcdGrant(Keyless, frozen=True, tag=6):
+    """Create a lease whose id is any 64-bit number except 0."""
+
+    lease: _LeaseId
+    ttl_ms: _TtlMs
+
+
+class EtcdAlarm(Keyless, frozen=True, tag=7):
+    """Raise or clear an alarm. ``alarm`` is etcd's number for the type of alarm, and isn't 0."""
+
+    member: int
+    alarm: int
+    is_raised: bool
+
+
+class EtcdLogin(Keyless, frozen=True, tag=8):
+    """Tell all nodes of an access token, with digests of the token and of the user's stored password."""
+
+    token_digest: bytes
+    user: str
+    password_digest: bytes
+
+    def describe(self) -> dict[str, object]:
+        return {"op": self.op, "user": self.user}
+
+
+class EtcdImport(Keyless, frozen=True, tag=9):
+    """The part ``number`` of the import ``id``."""
+
+    id: int
+    number: int
+    part: ImportPart
+
+
+EtcdCommand = EtcdOperation | EtcdStart | EtcdGrant | EtcdAlarm | EtcdLogin | EtcdImport

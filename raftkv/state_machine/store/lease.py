@@ -1,0 +1,322 @@
+"""Leases: keys attached to a lease are deleted when it expires, unless it is renewed. Leases run on cluster
+time, which stops while there is no leader, because then no client can renew them.
+
+For the same reason, leases are *held* while their shard moves: they stand still, and *resume* with the time
+that they had left. After an import or a restore, that is their whole TTL. There may be 200,000 leases, so
+holding and resuming don't visit them: each shard has one number, its *shift*, that is added to the expiry
+times (*ends*) of all its leases.
+
+This module only knows when leases expire; the store knows their keys.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
+from struct import Struct
+from typing import Any, NamedTuple
+
+from raftkv.state_machine.store.fair_share import NO_USER, FairShares
+from raftkv.state_machine.store.ordered import OrderedRows
+from raftkv.state_machine.store.ring import SHARDS
+
+MIN_TTL_MS = 100
+MAX_TTL_MS = 100 * 365 * 24 * 3_600_000
+MAX_ETCD_TTL_MS = 9_000_000_000_000
+MAX_LEASES = 200_000
+# The shard of leases in a store without shards, and of leases that are older than the shards.
+NO_SHARD = -1
+# A held lease "expires" at HELD_MS plus the time that it has left. A held lease without a shard has
+# HELD_WITHOUT_SHARD_MS instead, and its whole TTL left.
+HELD_MS, HELD_WITHOUT_SHARD_MS = 1 << 62, 1 << 63
+# Real times are nearer to 0 than this. NB: a time that comes from another group may be negative here.
+MAX_TIME_MS = HELD_MS // 2
+# Only etcd's API uses this whole range of ids.
+MIN_ID, MAX_ID = -(1 << 63), (1 << 63) - 1
+# Outside of etcd's API, ids are at most this large, so they are exact even for JSON readers that only have
+# floats.
+MAX_OWN_ID = (1 << 53) - 1
+# Ids that clients choose are at most this large. Automatic ids continue after a chosen id, and must not run
+# out.
+MAX_CHOSEN_ID = 1 << 52
+
+# The layout of a ``Lease``, without the shift of its shard. The name of its user follows.
+_ROW = Struct("<Qq?")
+# A time and an id. They are big-endian, so that the bytes sort like the numbers.
+_END = Struct(">QQ")
+
+
+class Lease(NamedTuple):
+    ttl_ms: int
+    # ``expires_ms`` is a cluster time, unless the lease is held: see ``HELD_MS``.
+    expires_ms: int
+    # Whether the lease was created for one key with a TTL. It is then removed with that key.
+    own: bool
+    # The user that was granted the lease. This only says in whose share it counts, and permits nothing.
+    user: str = NO_USER
+
+    @property
+    def origin(self) -> bool | tuple[bool, str]:
+        """Returns ``own`` and ``user`` as the one value that snapshots and moves store."""
+        return self.own if self.user == NO_USER else (self.own, self.user)
+
+    @staticmethod
+    def of(ttl_ms: int, expires_ms: int, origin: Any) -> Lease:
+        """Returns a lease with ``own`` and ``user`` from ``origin``. Raises ValueError if that is invalid."""
+        match origin:
+            case bool(own):
+                return Lease(ttl_ms, expires_ms, own)
+            case [bool(own), str(user)]:
+                return Lease(ttl_ms, expires_ms, own, user)
+            case _:
+                raise ValueError("not a lease")
+
+
+class Leases:
+    def __init__(self) -> None:
+        self.next_id = 1
+        # The number of leases of each user.
+        self.shares = FairShares()
+        # From this id on, an id modulo 256 is the lease's shard.
+        self.first_sharded: int | None = None
+        # No lease expires before this cluster time.
+        self.due_ms = float("inf")
+        # The rows of all leases, by id.
+        self._leases = OrderedRows()
+        # The ids of all leases, grouped by id modulo 256.
+        self._by_shard: list[set[int]] = [set() for _ in range(SHARDS)]
+        # Each shard that was ever held has a shift, which is added to the ends in its leases' rows.
+        self._shifts_ms: dict[int, int] = {}
+        # Each lease has one key, made of the end in its row and its id. The key is in ``_ends`` if the
+        # lease's shard had no shift when the row was written, and otherwise in the shard's ``_shifted_ends``.
+        self._ends = OrderedRows()
+        self._shifted_ends: dict[int, OrderedRows] = {}
+        # For each shard, a time before which none of its ``_shifted_ends`` expires.
+        self._due_ms: dict[int, int] = {}
+
+    def __len__(self) -> int:
+        return len(self._leases)
+
+    def get(self, lease: int) -> Lease | None:
+        if not MIN_ID <= lease <= MAX_ID:
+            return None
+        key = _key(lease)
+        row = self._leases.bucket(key).get(key)
+        return None if row is None else self._unpack(lease, row, self._shifts_ms)
+
+    def grant(
+        self,
+        ttl_ms: int,
+        time_ms: int,
+        *,
+        own: bool = False,
+        lease: int = 0,
+        shard: int | None = None,
+        user: str = NO_USER,
+    ) -> int:
+        """Grant a lease from ``time_ms`` on, and return its id.
+
+        ``lease`` is an unused id, or 0 to choose an id that belongs to ``shard``.
+        """
+        # Taken ids are skipped, because a client of etcd's API may have chosen the next id.
+        while not lease or self.get(lease):
+            is_sharded = self.first_sharded is not None
+            lease = -(-self.next_id // SHARDS) * SHARDS + (shard or 0) if is_sharded else self.next_id
+            self.next_id = lease + 1
+        self.add(lease, Lease(ttl_ms, time_ms + ttl_ms, own, user))
+        return lease
+
+    def keep_alive(self, lease: int, time_ms: int) -> Lease | None:
+        """Renew a lease: its whole TTL counts from ``time_ms``. Returns None if it doesn't exist."""
+        known = self.get(lease)
+        if known is None:
+            return None
+        renewed = Lease(known.ttl_ms, time_ms + known.ttl_ms, known.own, known.user)
+        if known.expires_ms != HELD_WITHOUT_SHARD_MS:
+            self._put(lease, renewed)
+        return renewed
+
+    def add(self, lease: int, row: Lease) -> None:
+        """Add or replace a lease, such as one that ``rows`` has returned.
+
+        A held lease makes its shard held.
+        """
+        self._by_shard[lease % SHARDS].add(lease)
+        if lease <= MAX_CHOSEN_ID or self.first_sharded is not None:
+            self.next_id = max(self.next_id, lease + 1)
+        self._put(lease, row)
+
+    def remove(self, lease: int) -> None:
+        self._by_shard[lease % SHARDS].discard(lease)
+        if (row := self._leases.remove(_key(lease))) is not None:
+            self.shares.add(_user_in(row), -1)
+            self._remove_end(lease, _end_of(lease, row))
+
+    def remove_own(self, leases: Iterable[int]) -> None:
+        """Remove those of ``leases`` that were created for one key. Faster than ``remove`` for many."""
+        keys, ends = [], {}
+        for lease in leases:
+            row = self._leases.bucket(key := _key(lease)).get(key)
+            # The last byte of ``_ROW`` is ``own``.
+            if row is not None and row[_ROW.size - 1]:
+                self._by_shard[lease % SHARDS].discard(lease)
+                self.shares.add(_user_in(row), -1)
+                keys.append(key)
+                ends[lease] = _end_of(lease, row)
+        self._leases.remove_all(keys)
+        for (lease, end), found in zip(ends.items(), self._ends.remove_all([*ends.values()]), strict=True):
+            if found is None:
+                self._shifted_ends[self.shard_of(lease)].remove(end)
+
+    def first_ended(self, time_ms: int) -> int | None:
+        """Returns the lease that expired first by ``time_ms``, or None if none has.
+
+        The lease isn't removed.
+        """
+        while (first := _first_of(self._ends)) is not None and first[0] <= time_ms:
+            if (shard := self.shard_of(first[1])) not in self._shifts_ms:
+                break
+            self._ends.remove(_end(*first))
+            self._add_shifted_end(shard, *first)
+        candidates = [first or (float("inf"), 0)]
+        for shard, due_ms in list(self._due_ms.items()):
+            if due_ms > time_ms:
+                candidates.append((due_ms, 0))
+            elif (first := _first_of(self._shifted_ends[shard])) is None:
+                del self._due_ms[shard]
+            else:
+                self._due_ms[shard] = first[0] + self._shifts_ms[shard]
+                candidates.append((self._due_ms[shard], first[1]))
+        self.due_ms, lease = min(candidates)
+        return lease if self.due_ms <= time_ms else None
+
+    def page(self, after: int, limit: int) -> list[tuple[int, Lease]]:
+        """The first ``limit`` leases with an id above ``after``, in the order of their ids."""
+        if after >= MAX_ID:
+            return []
+        return list(islice(self._read(self._leases, max(MIN_ID, after + 1)), limit))
+
+    def rows(self) -> Iterator[tuple[int, Lease]]:
+        """All leases in the order of their ids, as they are now, however long the iteration takes."""
+        return self._read(self._leases.copy(), MIN_ID)
+
+    def without_keys(self, shard: int, key_counts: dict[int, int]) -> list[int]:
+        """Returns the ids of the leases of ``shard`` that have no keys in ``key_counts``, in order."""
+        unused = self._by_shard[shard].difference(key_counts)
+        return sorted(lease for lease in unused if self.shard_of(lease) == shard)
+
+    def of_shard(self, shard: int) -> list[int]:
+        """The leases for ``shard``, in order."""
+        return self.without_keys(shard, {})
+
+    def shard_of(self, lease: int) -> int:
+        return NO_SHARD if self.first_sharded is None or lease < self.first_sharded else lease % SHARDS
+
+    # -- holding leases ------------------------------------------------------------------------------------
+
+    def is_held(self, shard: int) -> bool:
+        return self._shifts_ms.get(shard, 0) > MAX_TIME_MS
+
+    def hold(self, shard: int, time_ms: int) -> None:
+        """Stop the time for the leases of ``shard`` at ``time_ms``, unless they are already held."""
+        if not self.is_held(shard):
+            self._shifts_ms[shard] = self._shifts_ms.get(shard, 0) + HELD_MS - time_ms
+            self._due_ms.pop(shard, None)
+
+    def hold_all(self) -> None:
+        """Renew all leases, and hold them for a long time. This visits all of them."""
+        for lease, row in self.rows():
+            is_sharded = self.shard_of(lease) != NO_SHARD
+            self._put(
+                lease, row._replace(expires_ms=HELD_MS + row.ttl_ms if is_sharded else HELD_WITHOUT_SHARD_MS)
+            )
+
+    def resume(self, shard: int, time_ms: int) -> None:
+        """If the leases of ``shard`` are held, the time that they have left counts from ``time_ms``."""
+        if self.is_held(shard):
+            self._shifts_ms[shard] += time_ms - HELD_MS
+            if shard in self._shifted_ends and (first := _first_of(self._shifted_ends[shard])) is not None:
+                self._note_end(shard, first[0])
+
+    # -- the rows and their order --------------------------------------------------------------------------
+
+    def _read(self, leases: OrderedRows, first: int) -> Iterator[tuple[int, Lease]]:
+        shifts_ms = self._shifts_ms.copy()
+        rows = ((int.from_bytes(key) + MIN_ID, row) for key, row in leases.ascending(_key(first)))
+        return ((lease, self._unpack(lease, row, shifts_ms)) for lease, row in rows)
+
+    def _unpack(self, lease: int, row: bytes, shifts_ms: Mapping[int, int]) -> Lease:
+        ttl_ms, expires_ms, own = _ROW.unpack_from(row)
+        if shifts_ms:
+            expires_ms += shifts_ms.get(shard := self.shard_of(lease), 0)
+            if shard == NO_SHARD and expires_ms > MAX_TIME_MS:
+                expires_ms = HELD_WITHOUT_SHARD_MS
+        return Lease(ttl_ms, expires_ms, own, _user_in(row))
+
+    def _put(self, lease: int, row: Lease) -> None:
+        ttl_ms, end_ms, own, user = row
+        # NB: a snapshot's leases are read before it is known whether there are shards. The end of a held
+        # lease tells whether it has a shard.
+        shard, is_shifted = self.shard_of(lease), True
+        if end_ms > MAX_TIME_MS:
+            is_sharded = end_ms != HELD_WITHOUT_SHARD_MS
+            shard, end_ms = (lease % SHARDS, end_ms) if is_sharded else (NO_SHARD, HELD_MS + ttl_ms)
+            self.hold(shard, 0)
+        else:
+            is_shifted = shard in self._shifts_ms and not self.is_held(shard)
+        if is_shifted:
+            end_ms -= self._shifts_ms[shard]
+        key, packed = _key(lease), _ROW.pack(ttl_ms, end_ms, own) + user.encode()
+        bucket = self._leases.bucket(key)
+        self.shares.add(user, 1)
+        if key in bucket:
+            self.shares.add(_user_in(bucket[key]), -1)
+            self._remove_end(lease, _end_of(lease, bucket[key]))
+            bucket[key] = packed
+        else:
+            self._leases.add(key, packed)
+        if is_shifted:
+            self._add_shifted_end(shard, end_ms, lease)
+        else:
+            self._ends.add(_end(end_ms, lease), b"")
+            self.due_ms = min(self.due_ms, end_ms)
+
+    def _add_shifted_end(self, shard: int, end_ms: int, lease: int) -> None:
+        if shard not in self._shifted_ends:
+            self._shifted_ends[shard] = OrderedRows()
+        self._shifted_ends[shard].add(_end(end_ms, lease), b"")
+        if not self.is_held(shard):
+            self._note_end(shard, end_ms)
+
+    def _note_end(self, shard: int, end_ms: int) -> None:
+        expires_ms = end_ms + self._shifts_ms[shard]
+        self._due_ms[shard] = min(expires_ms, self._due_ms.get(shard, expires_ms))
+        self.due_ms = min(self.due_ms, expires_ms)
+
+    def _remove_end(self, lease: int, end: bytes) -> None:
+        if self._ends.remove(end) is None:
+            self._shifted_ends[self.shard_of(lease)].remove(end)
+
+
+def _key(lease: int) -> bytes:
+    return (lease - MIN_ID).to_bytes(8)
+
+
+def _end(end_ms: int, lease: int) -> bytes:
+    return _END.pack(end_ms - MIN_ID, lease - MIN_ID)
+
+
+def _end_of(lease: int, row: bytes) -> bytes:
+    return _END.pack(_ROW.unpack_from(row)[1] - MIN_ID, lease - MIN_ID)
+
+
+def _user_in(row: bytes) -> str:
+    return row[_ROW.size :].decode()
+
+
+def _first_of(ends: OrderedRows) -> tuple[int, int] | None:
+    """Returns the end and the id of the first lease in ``ends``, or None if there is none."""
+    if (key := ends.first()) is None:
+        return None
+    end_ms, number = _END.unpack(key)
+    return end_ms + MIN_ID, number + MIN_ID

@@ -1,0 +1,187 @@
+"""Locks, elections and services, stored as keys that are attached to a lease: each is an *entry* that
+ends when its lease does.
+
+They have reserved keys (``row.py``), which key-value requests can't access: ``kind NAME 00 SUFFIX``.
+A name has no NUL, so the entries of different names never mix.
+
+The entries of a lock are ordered by creation: the one with the smallest ``create_revision`` holds the lock,
+and that revision is its fencing token. The others wait. An election is such a lock, too. The entries of a
+service are its instances.
+
+Several entries may hold a lock together: those of a semaphore up to its limit, and those of readers. Their
+keys end with ``/LIMIT``, so an entry never changes its limit. An entry holds the lock when all entries before
+it hold it, are of its kind, and are fewer than its limit. So the entries of a semaphore may have different
+limits. Entries are only added at the end, so an entry holds the lock until it ends.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from itertools import islice
+
+from raftkv.state_machine.store.ring import shard_of
+from raftkv.state_machine.store.row import FIRST_KEY, MAX_REVISION, client_key
+from raftkv.state_machine.store.store import Store, prefix_end
+
+LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
+
+# A waiter watches as many entries as its limit, so the limits are small. A plain lock or a writer has
+# EXCLUSIVE instead of a limit, a semaphore has at most MAX_LIMIT, and readers have SHARED.
+EXCLUSIVE = 0
+MAX_LIMIT = 100
+SHARED = 250
+
+
+@dataclass(frozen=True, slots=True)
+class LockId:
+    """Names a lock, an election or a service, and the keys of its entries. ``kind`` is a constant above."""
+
+    kind: bytes
+    name: bytes
+
+    @property
+    def prefix(self) -> bytes:
+        return self.kind + self.name + b"\x00"
+
+    @property
+    def end(self) -> bytes:
+        """The first key after all of its entries."""
+        return self.kind + self.name + b"\x01"
+
+    def key(self, suffix: bytes, limit: int = EXCLUSIVE) -> bytes:
+        return self.prefix + suffix + (b"/%d" % limit if limit else b"")
+
+
+@dataclass(frozen=True, slots=True)
+class LockEntry:
+    """A holder of a lock, a waiter for it, or an instance of a service."""
+
+    key: bytes
+    lease: int
+    # The fencing token, which is the revision that created the entry.
+    token: int
+    mod_revision: int
+    value: bytes
+
+    @property
+    def limit(self) -> int:
+        return limit_of(self.key)
+
+
+def limit_of(key: bytes) -> int:
+    """The limit in the key of an entry of a lock or election."""
+    return int(key.rpartition(b"\0")[2].partition(b"/")[2] or EXCLUSIVE)
+
+
+def is_semaphore(limit: int) -> bool:
+    return 0 < limit <= MAX_LIMIT
+
+
+def blocking(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
+    """Returns some of the ``earlier`` entries that block an entry with this ``limit`` while all of them
+    exist.
+
+    The list is empty if that entry holds the lock.
+    """
+    found: list[LockEntry] = []
+    for entry in earlier:
+        if not _are_of_one_kind(entry.limit, limit):
+            return [entry]
+        found.append(entry)
+        if len(found) >= limit:
+            return found
+    # An entry with a smaller limit may still wait, and is served first.
+    found.sort(key=lambda each: each.token)
+    holders = count_holders(found)
+    return found[: holders + 1] if holders < len(found) else []
+
+
+def count_holders(entries: Iterable[LockEntry]) -> int:
+    """How many of a lock's entries, which are given in order, hold it."""
+    count, previous = 0, EXCLUSIVE
+    for entry in entries:
+        limit = entry.limit
+        if count and (count >= limit or not _are_of_one_kind(limit, previous)):
+            break
+        count, previous = count + 1, limit
+    return count
+
+
+def _are_of_one_kind(limit: int, other: int) -> bool:
+    return limit == other or (is_semaphore(limit) and is_semaphore(other))
+
+
+class LockEntries:
+    """The entries of a lock as they are now, in the order of their creation. There may be thousands, and
+    only iterating visits them all.
+    """
+
+    def __init__(self, store: Store, lock: LockId) -> None:
+        self._store = store
+        self._prefix = lock.prefix
+
+    def __len__(self) -> int:
+        return self._store.lock_order.count(self._prefix)
+
+    def __iter__(self) -> Iterator[LockEntry]:
+        """Iterates over the entries in order. The store must not change meanwhile."""
+        return filter(None, map(self.at, self._store.lock_order.since(self._prefix, 0)))
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the entries' keys and rows."""
+        return self._store.lock_order.size_bytes(self._prefix)
+
+    @property
+    def first(self) -> LockEntry | None:
+        return next(iter(self), None)
+
+    def at(self, key: bytes | None) -> LockEntry | None:
+        if key is None or (item := self._store.get(key)) is None:
+            return None
+        return LockEntry(key, item.lease, item.create_revision, item.mod_revision, item.value)
+
+    def before(self, entry: LockEntry) -> Iterator[LockEntry]:
+        """The earlier entries, the last one first."""
+        # No two entries have the same token: only a transaction can create several keys at one revision, and
+        # it can't access reserved keys.
+        return filter(None, map(self.at, self._store.lock_order.before(self._prefix, entry.token)))
+
+    def find(self, *, lease: int = 0, token: int = 0) -> LockEntry | None:
+        """Returns the first entry that has this ``lease`` or this ``token``."""
+        keys = list(self._store.leased_keys.of(lease, self._prefix, prefix_end(self._prefix)))
+        if 0 < token <= MAX_REVISION:
+            keys += islice(self._store.lock_order.since(self._prefix, token), 1)
+        found = [each for each in map(self.at, keys) if each and (each.lease == lease or each.token == token)]
+        return min(found, key=lambda each: each.token, default=None)
+
+
+def governing_keys(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None] | None:
+    """Returns the range of keys that decides the permissions and the shard of a range.
+
+    That is the range itself, except for reserved keys: the keys of a lock stand for the key that has the
+    lock's name. Returns None for keys that aren't clients' data.
+    """
+    if start >= FIRST_KEY:
+        return start, end
+    for kind in (LOCK, ELECTION, SERVICE):
+        if not start.startswith(kind) or end is None or end > (kind_end := prefix_end(kind) or b""):
+            continue
+        if (start, end) == (kind, kind_end):
+            return FIRST_KEY, None
+        name, separator, _ = start[len(kind) :].partition(b"\0")
+        if name and separator and end <= kind + name + b"\x01":
+            return name, name + b"\0"
+    return None
+
+
+def shard_of_row(key: bytes) -> int | None:
+    """Returns the shard of a row of the store. A lock entry belongs to the shard of the lock's name.
+
+    Returns None for a row that isn't clients' data, and so never moves.
+    """
+    if key[:1] != b"\0":
+        return shard_of(key)
+    governing = governing_keys(key, key + b"\0")
+    return None if governing is None else shard_of(client_key(governing[0]))

@@ -1,0 +1,46 @@
+"""A machine that is driven command by command, and what it is as bytes."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
+from tests.support.state_machine.encoded import encode_level
+
+
+class Driven:
+    """A machine of the latest level, one command a batch."""
+
+    def __init__(self) -> None:
+        self.machine = KvMachine()
+        self.seq = 0
+        self.time_ms = 0
+        self.log: list[tuple[int, bytes]] = []
+        self.do(encode_level(FEATURE_LEVEL))
+
+    def do(self, command: bytes) -> Any:
+        return self.do_all([command])[0]
+
+    def do_all(self, commands: list[bytes]) -> list[Any]:
+        """Apply ``commands`` as one entry."""
+        self.seq += 1
+        data = self.machine.encode_batch(BatchId("n1", 1, self.seq, self.seq), commands)
+        self.log.append((self.time_ms, data))
+        applied = self.machine.apply(self.time_ms, data)
+        assert applied is not None
+        assert applied.results is not None
+        return list(applied.results)
+
+
+def chunks_of(machine: KvMachine) -> list[bytes]:
+    return [chunk for chunk in machine.export() if chunk]
+
+
+def restored(machine: KvMachine) -> KvMachine:
+    copy = KvMachine()
+    restoring = copy.restorer()
+    for chunk in chunks_of(machine):
+        restoring.feed(chunk)
+    return restoring.finish()

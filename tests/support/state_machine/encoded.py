@@ -1,0 +1,119 @@
+"""Commands as the log has them, written by hand. So the tests of the state machine state the format
+independently of ``raftkv.state_machine.commands``, and can write commands that are invalid.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from typing import Any
+
+import msgspec
+
+from raftkv.state_machine.commands.operations import Compare, Condition
+from raftkv.state_machine.idempotency.numbers import parse_numbered_key
+
+
+def _pack(*command: Any) -> bytes:
+    return msgspec.msgpack.encode(command)
+
+
+def _nested(commands: Iterable[bytes]) -> list[msgspec.Raw]:
+    return [msgspec.Raw(command) for command in commands]
+
+
+def _condition(condition: Condition | None) -> Any:
+    return None if condition is None else [condition.kind, condition.revisions]
+
+
+def encode_put(
+    key: bytes,
+    value: bytes,
+    content_type: str | None = None,
+    condition: Condition | None = None,
+    *,
+    lease: int = 0,
+    ttl_ms: int = 0,
+) -> bytes:
+    return _pack(1, key, value, content_type, _condition(condition), lease, ttl_ms)
+
+
+def encode_delete(key: bytes, condition: Condition | None = None) -> bytes:
+    return _pack(2, key, _condition(condition))
+
+
+def encode_level(level: int) -> bytes:
+    return _pack(3, level)
+
+
+def encode_tick() -> bytes:
+    return _pack(4)
+
+
+def encode_get(key: bytes) -> bytes:
+    return _pack(5, key)
+
+
+def encode_range(
+    start: bytes, end: bytes | None, limit: int, *, reverse: bool = False, keys_only: bool = False
+) -> bytes:
+    return _pack(6, start, end, limit, reverse, keys_only)
+
+
+def encode_delete_range(start: bytes, end: bytes | None, limit: int = 0) -> bytes:
+    return _pack(7, start, end, limit)
+
+
+def encode_increment(key: bytes, by: int) -> bytes:
+    return _pack(8, key, by)
+
+
+def encode_claim(start: bytes, end: bytes | None, lease: int = 0, waiter: bytes = b"") -> bytes:
+    return _pack(20, start, end, lease, waiter)
+
+
+def encode_txn(compares: Sequence[Compare], then: Sequence[bytes], otherwise: Sequence[bytes]) -> bytes:
+    listed = [[each.key, each.target, each.relation, each.operand, each.end] for each in compares]
+    return _pack(9, listed, _nested(then), _nested(otherwise))
+
+
+def encode_batch_of(commands: Sequence[bytes]) -> bytes:
+    return _pack(10, _nested(commands))
+
+
+def encode_puts(puts: Iterable[tuple[bytes, bytes]]) -> bytes:
+    return encode_batch_of([encode_put(key, value) for key, value in puts])
+
+
+def encode_once(key: str, fingerprint: bytes, command: bytes) -> bytes:
+    if (by_client := parse_numbered_key(key)) is not None:
+        return _pack(16, *by_client, fingerprint, msgspec.Raw(command))
+    return _pack(11, key, fingerprint, msgspec.Raw(command))
+
+
+def encode_grant(ttl_ms: int, lease: int = 0, key: bytes | None = None) -> bytes:
+    return _pack(12, lease, ttl_ms, key)
+
+
+def encode_keep_alive(lease: int) -> bytes:
+    return _pack(13, lease)
+
+
+def encode_revoke(lease: int) -> bytes:
+    return _pack(14, lease)
+
+
+def encode_compact(revision: int) -> bytes:
+    return _pack(15, revision)
+
+
+def encode_step(home: str, kind: type, *fields: Any) -> bytes:
+    """``kind``: a class of ``raftkv.state_machine.commands.steps``."""
+    return _pack(17, home, kind(*fields))
+
+
+def encode_as_user(user: str, command: bytes) -> bytes:
+    return _pack(19, user, msgspec.Raw(command))
+
+
+def encode_custom(data: bytes) -> bytes:
+    return _pack(64, data)

@@ -1,0 +1,33 @@
+"""Makes this build act as a release that has raised the feature level."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from unittest.mock import patch
+
+from raftkv.state_machine.commands.base import CommandStruct
+from raftkv.state_machine.commands.features import COMMAND_LEVELS, FEATURE_LEVEL
+
+NEXT_LEVEL = FEATURE_LEVEL + 1
+
+
+@contextmanager
+def next_release(*new: type[CommandStruct]) -> Iterator[None]:
+    """Support ``NEXT_LEVEL``, as if it had introduced the commands ``new``.
+
+    State machines that exist already keep their level, as during an upgrade.
+    """
+    _support(NEXT_LEVEL)
+    try:
+        with patch.dict(COMMAND_LEVELS, {kind.__name__: NEXT_LEVEL for kind in new}):
+            yield
+    finally:
+        _support(NEXT_LEVEL - 1)
+
+
+def _support(level: int) -> None:
+    for name, module in list(sys.modules.items()):
+        if name.startswith(("raftkv.", "tests.support.")) and "FEATURE_LEVEL" in vars(module):
+            vars(module)["FEATURE_LEVEL"] = level

@@ -1,0 +1,75 @@
+"""Sample state machines, and the chunks of their snapshots."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable
+
+import msgpack
+
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.features import FEATURE_LEVEL
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.snapshot import VERSION
+from tests.support.state_machine.encoded import (
+    encode_delete,
+    encode_grant,
+    encode_level,
+    encode_once,
+    encode_put,
+)
+
+
+def chunks_of(machine: KvMachine) -> list[bytes]:
+    return [chunk for chunk in machine.export() if chunk]
+
+
+def key_chunks(machine: KvMachine) -> list[bytes]:
+    """The last chunks, which have the keys. Only they begin with bytes."""
+    return [chunk for chunk in chunks_of(machine) if isinstance(msgpack.unpackb(chunk)[0], bytes)]
+
+
+def restored(chunks: Iterable[bytes]) -> KvMachine:
+    restore = KvMachine().restorer()
+    for chunk in chunks:
+        restore.feed(chunk)
+    return restore.finish()
+
+
+def filled(keys: int, *, seed: int = 1) -> KvMachine:
+    """``keys`` keys of 16 bytes, put in no order, and every tenth again."""
+    rng = random.Random(seed)
+    machine = KvMachine()
+    names = [b"%016d" % number for number in rng.sample(range(10 * keys), keys)]
+    for name in names + names[::10]:
+        machine.store.put(name, rng.randbytes(64), rng.choice([None, "", "text/plain"]))
+    return machine
+
+
+def sample() -> KvMachine:
+    """With sessions of two nodes, one of which is in its ninth life."""
+    machine = filled(3_000)
+    for node, incarnation in (("n1", 9), ("n2", 1)):
+        machine.apply(
+            0, machine.encode_batch(BatchId(node, incarnation, 1, 1), [encode_put(b"last", node.encode())])
+        )
+    return machine
+
+
+def newer(chunks: list[bytes]) -> list[bytes]:
+    return [msgpack.packb([VERSION + 1, *msgpack.unpackb(chunks[0])[1:]]), *chunks[1:]]
+
+
+def advanced() -> KvMachine:
+    """With a lease, an idempotency key, and more changes than one chunk holds."""
+    machine = KvMachine()
+    commands = [
+        encode_level(FEATURE_LEVEL),
+        encode_grant(60_000),
+        encode_put(b"leased", b"v", lease=1),
+        encode_once("payment", b"print", encode_put(b"once", b"v")),
+        *[encode_put(b"%d" % number, b"v") for number in range(1_000)],
+        encode_delete(b"7"),
+    ]
+    machine.apply(0, machine.encode_batch(BatchId("n1", 1, 1, 1), commands))
+    return machine

@@ -1,0 +1,31 @@
+"""The state machine gives the same results in every process."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.state_machine.dump import dump
+from tests.support.waiting import DEADLINE_S
+
+
+def test_hash_seeds_decide_nothing() -> None:
+    root = Path(__file__).parents[3]
+    environment = {**os.environ, "PYTHONPATH": str(root)}
+    processes = [
+        subprocess.Popen(
+            [sys.executable, "-m", "tests.support.state_machine.dump"],
+            env={**environment, "PYTHONHASHSEED": seed},
+            cwd=root,
+            stdout=subprocess.PIPE,
+            text=True,
+        )
+        for seed in ("1", "2")
+    ]
+    first, second = (process.communicate(timeout=DEADLINE_S)[0] for process in processes)
+    assert first == second
+    assert first.rstrip("\n") == dump(7)
+    assert "Malformed" in first
+    assert "ConditionNotMet" in first

@@ -1,0 +1,116 @@
+"""``raftkv.testing.check_state_machine``."""
+
+from __future__ import annotations
+
+import json
+import pickle
+import sys
+import threading
+from typing import Any
+from uuid import uuid4
+
+import pytest
+
+from raftkv.state_machine.engine.custom_machine import CustomMachineError
+from raftkv.testing import check_state_machine
+from tests.support.state_machine.words import Words
+
+COMMANDS = [b"one", b"two", b"one"]
+
+
+class RandomState(Words):
+    def apply(self, time_ms: int, command: bytes) -> int:
+        return super().apply(time_ms, uuid4().hex.encode())
+
+
+class RandomResult(Words):
+    def apply(self, time_ms: int, command: bytes) -> Any:
+        return uuid4().hex
+
+
+class MergingRestore(Words):
+    def restore(self, data: bytes) -> None:
+        self.words += data.decode().split()
+
+
+class ForgottenSlot(Words):
+    __slots__ = ("last",)
+
+    def apply(self, time_ms: int, command: bytes) -> int:
+        self.last = command
+        return 0
+
+
+class WithLock(Words):
+    def __init__(self) -> None:
+        super().__init__()
+        self.lock = threading.Lock()
+
+
+class Pickled:
+    def __init__(self) -> None:
+        self.rows: list[Any] = []
+
+    def apply(self, time_ms: int, command: bytes) -> None:
+        self.rows.append({"name": command.decode(), "times": {time_ms: True}})
+
+    def snapshot(self) -> bytes:
+        return pickle.dumps(self.rows)
+
+    def restore(self, data: bytes) -> None:
+        self.rows = pickle.loads(data)
+
+
+class IntegerKeysInJson(Pickled):
+    def snapshot(self) -> bytes:
+        return json.dumps(self.rows).encode()
+
+    def restore(self, data: bytes) -> None:
+        self.rows = json.loads(data)
+
+
+@pytest.mark.parametrize("factory", [Words, WithLock, Pickled])
+def test_correct_state_machine_passes(factory: Any) -> None:
+    check_state_machine(factory, COMMANDS, ignore=["times_ms"])
+
+
+def test_forgotten_field_is_reported_even_if_no_result_depends_on_it() -> None:
+    with pytest.raises(AssertionError, match=r"command 1 .*'times_ms' is \[\] instead of \[1000\]"):
+        check_state_machine(Words, COMMANDS)
+
+
+@pytest.mark.parametrize(
+    ("factory", "message"),
+    [
+        (RandomState, "command 1 .*isn't deterministic: the snapshot"),
+        (RandomResult, "command 1 .*isn't deterministic: the result"),
+        (MergingRestore, "command 2 .*doesn't replace all earlier state"),
+        (ForgottenSlot, "round trip .*attribute 'last'"),
+        (IntegerKeysInJson, "round trip .*attribute 'rows'"),
+    ],
+)
+def test_first_difference_is_reported(factory: Any, message: str) -> None:
+    with pytest.raises(AssertionError, match=message):
+        check_state_machine(factory, COMMANDS, ignore=["times_ms"])
+
+
+@pytest.mark.parametrize("method", ["apply", "snapshot", "restore"])
+def test_sys_exit_is_reported_as_failure(method: str) -> None:
+    exiting = type("Exiting", (Words,), {method: lambda *args: sys.exit(0)})
+    with pytest.raises(CustomMachineError, match=rf"{method}\(\) failed with SystemExit"):
+        check_state_machine(exiting, [b"one"])
+
+
+@pytest.mark.parametrize("commands", [["one"], b"one"])
+def test_commands_must_be_bytes(commands: Any) -> None:
+    with pytest.raises(TypeError, match="must be a list of bytes"):
+        check_state_machine(Words, commands)
+
+
+def test_check_fails_if_all_commands_are_rejected() -> None:
+    class Numbers(Words):
+        def apply(self, time_ms: int, command: bytes) -> int:
+            return int(command)
+
+    with pytest.raises(AssertionError, match=r"rejected all commands.*invalid literal"):
+        check_state_machine(Numbers, [b"one"])

@@ -1,0 +1,174 @@
+"""A guest: a machine of somebody else's, replicated beside the keys."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.results import CustomResult, Malformed, PutResult
+from raftkv.state_machine.engine.custom_machine import CustomMachineError, Guest, HostMachine
+from raftkv.state_machine.engine.machine import KvMachine
+from tests.support.state_machine.encoded import encode_batch_of, encode_custom, encode_once, encode_put
+from tests.support.state_machine.words import Words
+
+
+class Host:
+    """A machine with a log of its own."""
+
+    def __init__(self, guest: Guest) -> None:
+        self.machine = HostMachine(guest)
+        self.seq = 0
+
+    def do(self, command: bytes, time_ms: int = 5) -> object:
+        self.seq += 1
+        batch = BatchId("n1", 1, self.seq, self.seq)
+        applied = self.machine.apply(time_ms, self.machine.encode_batch(batch, [command]))
+        assert applied is not None
+        assert applied.results is not None
+        return applied.results[0]
+
+
+def copy(source: HostMachine, guest: Guest) -> HostMachine:
+    other = HostMachine(guest)
+    restoring = other.restorer()
+    for chunk in source.export():
+        restoring.feed(chunk)
+    assert restoring.finish() is other
+    return other
+
+
+def test_commands_of_both_kinds_are_applied_in_one_order() -> None:
+    words = Words()
+    host = Host(words)
+    assert host.do(encode_custom(b"one"), time_ms=7) == CustomResult(1)
+    assert host.do(encode_put(b"k", b"v")) == PutResult(1, 1)
+    assert host.do(encode_custom(b"two"), time_ms=3) == CustomResult(2)
+    assert words.words == ["one", "two"]
+    assert words.times_ms == [7, 7]  # time never goes back
+
+
+def test_a_refusal_is_the_answer_and_changes_nothing() -> None:
+    words = Words()
+    host = Host(words)
+    host.do(encode_custom(b"one"))
+    assert host.do(encode_custom(b"one")) == Malformed("'one' is there already")
+    assert words.words == ["one"]
+
+
+def test_under_an_idempotency_key_a_command_is_applied_once() -> None:
+    words = Words()
+    host = Host(words)
+    once = encode_once("payment", b"fingerprint", encode_custom(b"one"))
+    assert host.do(once) == host.do(once) == CustomResult(1)
+    refused = encode_once("another", b"fingerprint", encode_custom(b"one"))
+    assert host.do(refused) == host.do(refused) == Malformed("'one' is there already")
+    batch = host.do(encode_batch_of([encode_custom(b"two"), encode_put(b"k", b"v")]))
+    assert getattr(batch, "results", None) == (CustomResult(2), PutResult(1, 1))
+
+
+@pytest.mark.parametrize("result", [[b"one"], 1.5, 1 << 63])
+def test_a_result_that_could_not_be_kept_is_a_bug(result: Any) -> None:
+    class Bad(Words):
+        def apply(self, time_ms: int, command: bytes) -> int:
+            return result  # type: ignore[no-any-return]
+
+    with pytest.raises(CustomMachineError, match="a state machine's result must be"):
+        Host(Bad()).do(encode_custom(b"one"))
+
+
+@pytest.mark.parametrize("count", [0, 1, 30_000])
+def test_a_snapshot_holds_both_and_replaces_what_the_guest_was(count: int) -> None:
+    words = Words()
+    host = Host(words)
+    host.do(encode_put(b"k", b"v"))
+    words.words = [f"w{number}" for number in range(count)]
+    other = Words()
+    other.words = ["before"]
+    copied = copy(host.machine, other)
+    assert other.words == words.words
+    assert copied.store.get(b"k") == host.machine.store.get(b"k")
+    assert list(copied.export()) == list(host.machine.export())
+
+
+def test_what_is_applied_while_a_snapshot_is_read_is_not_in_it() -> None:
+    words = Words()
+    host = Host(words)
+    host.do(encode_custom(b"one"))
+    export = host.machine.export()
+    host.do(encode_custom(b"two"))
+    other = Words()
+    restoring = HostMachine(other).restorer()
+    for chunk in export:
+        restoring.feed(chunk)
+    restoring.finish()
+    assert other.words == ["one"]
+
+
+def test_snapshots_with_and_without_a_guest_are_told_apart() -> None:
+    host, plain = Host(Words()), KvMachine()
+    host.do(encode_put(b"k", b"v"))
+    with pytest.raises(ValueError, match="no custom state machine"):
+        HostMachine(Words()).restorer().feed(next(plain.export()))
+    with pytest.raises(ValueError, match="this node has none"):
+        plain.restorer().feed(next(host.machine.export()))
+
+
+@pytest.mark.parametrize(
+    "chunks",
+    [
+        [["guest", 5, 3, b"ab"], ["guest", 5, 0, b"c"]],
+        [["guest", 5, 3, b"ab"], ["guest", 5, 0, b"cdef"]],
+        [["guest", 5, 3, b""]],
+        [["guest", 5, -1, b"a"]],
+        [["guest", 5, 0]],
+        [7],
+    ],
+)
+def test_a_guest_that_is_not_whole_is_refused(chunks: list[object]) -> None:
+    words = Words()
+    words.words = ["before"]
+    restoring = HostMachine(words).restorer()
+    *before, last = map(msgpack.packb, chunks)
+    for chunk in before:
+        restoring.feed(chunk)
+    with pytest.raises(ValueError, match="custom state machine"):
+        restoring.feed(last)
+    assert words.words == ["before"]
+
+
+def test_text_snapshot_of_earlier_release_is_restored_as_utf8() -> None:
+    words = Words()
+    restoring = HostMachine(words).restorer()
+    restoring.feed(msgpack.packb(["guest", 5, 3, "café "]))
+    restoring.feed(msgpack.packb(["guest", 5, 0, "thé"]))
+    for chunk in KvMachine().export():
+        restoring.feed(chunk)
+    restoring.finish()
+    assert words.words == ["café", "thé"]
+
+
+def test_restore_that_returns_new_instance_is_an_error() -> None:
+    class Factory(Words):
+        @classmethod
+        def restore(cls, data: bytes) -> Any:
+            return cls()
+
+    with pytest.raises(CustomMachineError, match="must change self in place"):
+        copy(HostMachine(Words()), Factory())
+
+
+def test_nothing_is_restored_from_half_a_snapshot() -> None:
+    host, words = Host(Words()), Words()
+    words.words = ["before"]
+    host.do(encode_custom(b"one"))
+    chunks = list(host.machine.export())
+    restoring = HostMachine(words).restorer()
+    restoring.feed(chunks[0])
+    with pytest.raises(ValueError, match="no chunk was fed"):
+        restoring.finish()
+    with pytest.raises(ValueError, match="incomplete"):
+        HostMachine(words).restorer().finish()
+    assert words.words == ["before"]

@@ -1,0 +1,227 @@
+"""etcd's commands in the state machine. ``tests/system/etcd`` compares their results with etcd's."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftkv.state_machine.commands.commands import BatchId, Etcd, encode
+from raftkv.state_machine.commands.etcd import (
+    ANY_IMPORT,
+    BeginImport,
+    CompactImport,
+    EtcdAlarm,
+    EtcdCommand,
+    EtcdDelete,
+    EtcdGrant,
+    EtcdImport,
+    EtcdPut,
+    EtcdRange,
+    EtcdTxn,
+    FinishImport,
+    FollowImport,
+    ImportChanges,
+    ImportLeases,
+    ImportPart,
+    Order,
+    SortBy,
+)
+from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.commands.results import Reason, Rejected
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.store import history
+from raftkv.state_machine.store.lease import MAX_CHOSEN_ID
+from raftkv.state_machine.store.row import pack_row
+from raftkv.state_machine.store.watch import Hub
+from tests.support.state_machine.driven import Driven, chunks_of, restored
+from tests.support.state_machine.encoded import (
+    encode_delete_range,
+    encode_grant,
+    encode_increment,
+    encode_put,
+    encode_tick,
+    encode_txn,
+)
+
+ODD = [None, True, -1, 0, 1, 2, 1 << 63, -(1 << 63), 1.0, "a", b"", b"a", b"a" * 40, [], [[]], {}]
+
+
+def encoded(command: EtcdCommand) -> bytes:
+    return encode(Etcd(command))
+
+
+def part(driven: Driven, content: ImportPart) -> EtcdImport:
+    return EtcdImport(5, driven.machine.etcd.last_import.number + 1, content)
+
+
+def change(revision: int, key: bytes, lease: int = 0) -> tuple[int, bytes, bytes]:
+    return revision, key, pack_row(b"v", revision, revision, 1, None, lease)
+
+
+def damaged(random: Random, value: Any) -> Any:
+    if random.random() < 0.03:
+        return random.choice(ODD)
+    return [damaged(random, each) for each in value] if isinstance(value, list) else value
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("seed", range(20))
+def test_any_command_leaves_a_state_that_can_be_restored(seed: int) -> None:
+    """... and a node that was restored continues like the others."""
+    random, driven = Random(seed), Driven()
+    driven.do(encoded(part(driven, BeginImport())))
+    for _ in range(150):
+        key, lease, now = (
+            random.choice([b"a", b"b"]),
+            random.choice([0, -3, 1 << 62]),
+            driven.machine.store.revision,
+        )
+        put, delete = EtcdPut(key, b"v", lease, with_previous=True), EtcdDelete(key, None, with_previous=True)
+        query = EtcdRange(b"a", None, 1, now - 1, Order.DESCEND, SortBy.MOD)
+        parts = [
+            ImportChanges([change(now + 1, key, lease), (now + 1, b"b", None)]),
+            ImportLeases([(lease, 500)]),
+        ] * 3
+        parts += [CompactImport(now - 1), BeginImport(), FollowImport(), FinishImport()]
+        is_absent = Compare(key, Target.VERSION, Relation.EQUAL, 0)
+        operations = [put, delete, EtcdTxn([is_absent], [delete, put, query], [query])]
+        operations += [
+            EtcdGrant(lease, 500),
+            EtcdAlarm(1, 1, is_raised=True),
+            *[part(driven, random.choice(parts))] * 5,
+        ]
+        copy, driven.time_ms = restored(driven.machine), driven.time_ms + 20
+        command = msgpack.unpackb(encoded(random.choice(operations)))
+        result = driven.do(msgpack.packb(damaged(random, command)))
+        assert copy.apply(*driven.log[-1]).results == [result]
+        assert chunks_of(copy) == chunks_of(driven.machine)
+
+
+def test_automatic_lease_ids_skip_those_of_etcd() -> None:
+    driven = Driven()
+    driven.do(encoded(EtcdGrant(MAX_CHOSEN_ID + 1, 500)))
+    driven.do(encode_grant(500, MAX_CHOSEN_ID))
+    assert driven.do(encode_grant(500)).lease == MAX_CHOSEN_ID + 2
+
+
+def test_an_import_excludes_writes_of_the_same_batch() -> None:
+    driven = Driven()
+    commands = [encoded(part(driven, BeginImport())), encode_put(b"k", b"")]
+    applied = driven.machine.apply(0, driven.machine.encode_batch(BatchId("n2", 1, 1, 1), commands))
+    assert applied.results[1].reason == Reason.IMPORTING
+    assert isinstance(
+        driven.do(encoded(EtcdImport(ANY_IMPORT, 1, FinishImport()))), Rejected
+    )  # it is incomplete
+
+
+def test_parts_are_applied_once_and_leases_wait() -> None:
+    driven = Driven()
+    for content in (
+        BeginImport(),
+        ImportLeases([(-3, 2000)]),
+        ImportChanges([change(2, b"a", -3)]),
+        FollowImport(),
+        FinishImport(),
+    ):
+        driven.time_ms += 10_000
+        command = encoded(part(driven, content))
+        assert driven.do(command) == driven.do(command)
+    assert len(driven.machine.store.history) == 1
+    for later_ms, keys in ((1999, 1), (1, 0)):
+        driven.time_ms += later_ms
+        driven.do(encode_tick())
+        assert len(driven.machine.store) == keys
+
+
+def test_the_history_begins_when_an_import_ends() -> None:
+    driven = Driven()
+    driven.machine.wall_clock = lambda: driven.time_ms
+    for content in (BeginImport(), ImportChanges([change(7, b"a")]), FollowImport(), FinishImport()):
+        driven.time_ms += 1000
+        driven.do(encoded(part(driven, content)))
+    timeline = restored(driven.machine).timeline
+    assert (timeline.begins_after, timeline.begins_ms) == (7, driven.time_ms)
+
+
+def test_an_imported_history_may_be_longer_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "MAX_CHANGES", 20)
+    monkeypatch.setattr(history, "BLOCK_BYTES", 500)
+    driven, changes = Driven(), [change(at, b"k") for at in range(2, 202)]
+    for content in (BeginImport(), ImportChanges(changes), FollowImport(), FinishImport()):
+        driven.do(encoded(part(driven, content)))
+    driven.machine, lengths = restored(driven.machine), []
+    for _ in range(300):
+        driven.do(encode_put(b"k", b""))
+        lengths.append(len(driven.machine.store.history))
+    assert (lengths[15], max(lengths) < 230, lengths[-1] < 30) == (216, True, True)
+    founded = KvMachine().restorer()
+    for chunk in initial_chunks(chunks_of(driven.machine), driven.machine.store.revision + 10):
+        founded.feed(chunk)
+    assert not founded.finish().etcd.values()
+
+
+def test_watchers_learn_that_a_revision_came_in_parts() -> None:
+    driven = Driven()
+    driven.do(encoded(part(driven, BeginImport())))
+    watcher = Hub(driven.machine.store, lambda wake: wake()).watch_range(b"a", None, None, lambda: None)
+    driven.do(encoded(part(driven, ImportChanges([change(2, b"a"), change(3, b"b")]))))
+    assert [len(watcher.pull(until).changes) for until in (2, 2, 3)] == [1, 0, 1]
+    driven.do(encoded(part(driven, ImportChanges([change(3, b"c")]))))
+    with pytest.raises(history.Compacted):
+        watcher.pull()
+
+
+def test_a_range_counts_with_the_changes_of_its_transaction_or_at_its_revision() -> None:
+    driven = Driven()
+    for key in (b"a", b"b", b"c"):
+        driven.do(encode_put(key, b""))
+    then = driven.machine.store.revision
+    driven.do(encode_put(b"gone again", b""))
+    driven.do(encoded(EtcdDelete(b"g", b"h")))
+    ranges = [EtcdRange(b"a", b"z", revision=revision) for revision in (0, then)]
+    done = driven.do(encoded(EtcdTxn([], [EtcdDelete(b"a", b"c"), *ranges], [])))
+    assert [each.count for each in done.results] == [2, 1, 3]
+
+
+@pytest.mark.parametrize(
+    ("keys", "ttl_ms", "with_previous"),
+    [(4_950, 0, False), (2_100, 1_000, False), (3_300, 0, True), (1_750, 1_000, True)],
+)
+def test_the_documented_numbers_of_keys_are_deleted_at_once(
+    keys: int, ttl_ms: int, with_previous: bool
+) -> None:
+    """A hundredth of them, with a hundredth of the budget."""
+    driven = Driven()
+    driven.machine.work_limit //= 100
+    for number in range(keys + 100):
+        driven.do(encode_put(b"session/%05d" % number, b"", ttl_ms=ttl_ms))
+    assert driven.do(encoded(EtcdDelete(b"s", b"t", with_previous))).reason == Reason.TOO_COSTLY
+    assert driven.do(encoded(EtcdDelete(b"session/00100", b"t", with_previous))).count == keys
+
+
+def test_only_accounts_change_during_an_import_and_take_no_revision() -> None:
+    driven, user, counter = Driven(), b"\0auth/user/ada", b"\0auth/changes"
+    driven.do(encoded(part(driven, BeginImport())))
+    driven.do(encoded(part(driven, ImportChanges([change(2, b"a")]))))
+    lagging, noted = restored(driven.machine), []
+    hub = Hub(lagging.store, lambda work: None)
+    hub.note(counter, lambda: noted.append(lagging.store.get(user)))
+    for value in (b"1", b"2", b"3"):
+        assert driven.do(
+            encode_txn([], [encode_put(user, value), encode_increment(counter, 1)], [])
+        ).succeeded
+    for other in (encode_put(b"a", b""), encode_delete_range(user, b"b"), encode_put(user, b"", ttl_ms=500)):
+        for then, otherwise in (([encode_put(user, b""), other], []), ([encode_put(user, b"")], [other])):
+            assert driven.do(encode_txn([], then, otherwise)).reason == Reason.IMPORTING
+    store = driven.machine.store
+    assert (store.revision, len(store.history), store.get(counter).value) == (2, 1, b"3")
+    restoring = lagging.restorer()  # a follower that gets them in a snapshot notices them, too
+    for chunk in chunks_of(driven.machine):
+        restoring.feed(chunk)
+    restoring.finish()
+    hub.look()
+    assert [item.value for item in noted] == [b"3"]

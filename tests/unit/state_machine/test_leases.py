@@ -1,0 +1,109 @@
+"""When leases end, on nodes with different pasts."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.state_machine.store.lease import (
+    HELD_MS,
+    HELD_WITHOUT_SHARD_MS,
+    MAX_ID,
+    MIN_ID,
+    NO_SHARD,
+    Lease,
+    Leases,
+)
+
+FIRST_SHARDED = 256
+SHARD_OF = {MIN_ID: NO_SHARD, -1: NO_SHARD, 1: NO_SHARD, 256: 0, 257: 1, 513: 1, 769: 1, MAX_ID: 255}
+OWN = {1, 257, 769}  # each was created for one key
+_STEPS = [*["grant", "resume"] * 2, "renew", "remove", "remove own", "hold", "restart", "restore", "wait"]
+
+
+def _restarted(rows: dict[int, Lease]) -> Leases:
+    restarted = Leases()
+    for lease, row in rows.items():
+        restarted.add(lease, row)
+    restarted.first_sharded = FIRST_SHARDED
+    return restarted
+
+
+def _held(lease: int, ttl_ms: int) -> Lease:
+    """With its whole TTL."""
+    expires_ms = HELD_WITHOUT_SHARD_MS if SHARD_OF[lease] == NO_SHARD else HELD_MS + ttl_ms
+    return Lease(ttl_ms, expires_ms, lease in OWN)
+
+
+def _later(row: Lease, by_ms: int) -> Lease:
+    expires_ms = HELD_MS + row.ttl_ms if row.expires_ms == HELD_WITHOUT_SHARD_MS else row.expires_ms
+    return row._replace(expires_ms=expires_ms + by_ms)
+
+
+@given(
+    st.lists(
+        st.tuples(st.sampled_from(_STEPS), st.sampled_from(list(SHARD_OF)), st.integers(1, 300)), min_size=30
+    )
+)
+def test_leases_end_as_if_each_were_held_and_resumed(steps: list[tuple[str, int, int]]) -> None:
+    leases, now_ms = _restarted({}), 0
+    expected: dict[int, Lease] = {}
+    held: set[int] = set()
+    for step, lease, ttl_ms in steps:
+        now_ms += ttl_ms if step == "wait" else ttl_ms // 20
+        shard = SHARD_OF[lease]
+        of_shard = {each: row for each, row in expected.items() if SHARD_OF[each] == shard}
+        if step == "grant" and shard in held:  # it is copied from elsewhere
+            leases.add(lease, _held(lease, ttl_ms))
+            expected[lease] = _held(lease, ttl_ms)
+        elif step == "grant" and lease not in expected:
+            leases.grant(ttl_ms, now_ms, own=lease in OWN, lease=lease)
+            expected[lease] = Lease(ttl_ms, now_ms + ttl_ms, lease in OWN)
+        elif step == "renew" and shard not in held and leases.keep_alive(lease, now_ms):
+            expected[lease] = expected[lease]._replace(expires_ms=now_ms + expected[lease].ttl_ms)
+        elif step == "remove":
+            leases.remove(lease)
+            expected.pop(lease, None)
+        elif step == "remove own":
+            leases.remove_own([each for each in SHARD_OF if each >= lease])
+            expected = {each: row for each, row in expected.items() if each < lease or not row.own}
+        elif step == "hold" and shard != NO_SHARD:
+            leases.hold(shard, now_ms)
+            if shard not in held:
+                expected |= {each: _later(row, HELD_MS - now_ms) for each, row in of_shard.items()}
+            held.add(shard)
+        elif step == "resume":
+            leases.resume(shard, now_ms)
+            if shard in held:
+                expected |= {each: _later(row, now_ms - HELD_MS) for each, row in of_shard.items()}
+            held.discard(shard)
+        elif step == "restart":
+            leases = _restarted(dict(leases.rows()))
+        elif step == "restore":
+            leases.hold_all()
+            held |= {SHARD_OF[each] for each in expected}
+            expected = {each: _held(each, row.ttl_ms) for each, row in expected.items()}
+        assert list(leases.rows()) == sorted(expected.items())
+        assert leases.get(lease) == expected.get(lease)
+        assert leases.without_keys(1, {}) == sorted(each for each in expected if SHARD_OF[each] == 1)
+        assert leases.page(lease, 2) == sorted(each for each in expected.items() if each[0] > lease)[:2]
+        ends = [(row.expires_ms, each) for each, row in expected.items() if SHARD_OF[each] not in held]
+        first_ms, first = min(ends, default=(float("inf"), 0))
+        assert leases.due_ms <= first_ms
+        assert leases.first_ended(now_ms) == (first if first_ms <= now_ms else None)
+
+
+def test_rows_are_those_of_the_moment() -> None:
+    leases = Leases()
+    first, second = leases.grant(100, 0), leases.grant(100, 0)
+    rows = leases.rows()
+    leases.remove(first)
+    leases.keep_alive(second, 50)
+    leases.hold_all()
+    assert dict(rows) == dict.fromkeys([first, second], Lease(100, 100, own=False))
+
+
+def test_there_is_no_lease_beyond_64_bits() -> None:
+    leases = Leases()
+    assert leases.get(MAX_ID + 1) is leases.get(MIN_ID - 1) is None
+    assert leases.page(MAX_ID + 1, 1) == leases.page(MIN_ID - 2, 1) == []

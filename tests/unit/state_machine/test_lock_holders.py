@@ -1,0 +1,37 @@
+"""Which entries hold a lock, for all short queues of writers, readers and permits with any limits."""
+
+from __future__ import annotations
+
+from itertools import product
+
+from raftkv.state_machine.store.locks import (
+    EXCLUSIVE,
+    LOCK,
+    SHARED,
+    LockEntry,
+    LockId,
+    blocking,
+    count_holders,
+)
+
+
+def may_hold_together(limits: list[int]) -> bool:
+    if EXCLUSIVE in limits:
+        return len(limits) == 1
+    if SHARED in limits:
+        return set(limits) == {SHARED}
+    return all(earlier < limit for earlier, limit in enumerate(limits))
+
+
+def test_the_holders_are_the_first_entries_and_a_waiter_watches_what_keeps_it_out() -> None:
+    for limits in product((EXCLUSIVE, SHARED, 1, 2, 4), repeat=4):
+        *earlier, last = (
+            LockEntry(LockId(LOCK, b"name").key(b"%d" % token, limit), token, token, token, b"")
+            for token, limit in enumerate(limits)
+        )
+        holds = may_hold_together(list(limits))
+        assert (count_holders([*earlier, last]) == len(limits)) == holds
+        for order in (earlier, earlier[::-1]):
+            watched = sorted(blocking(last.limit, order), key=lambda each: each.token)
+            assert bool(watched) != holds
+            assert may_hold_together([each.limit for each in (*watched, last)]) == holds

@@ -1,0 +1,55 @@
+"""The order of entries that the store keeps is the one that sorting its rows would give."""
+
+from __future__ import annotations
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.state_machine.store.locks import LOCK, LockEntries, LockId
+from raftkv.state_machine.store.row import item_of, pack_row
+from raftkv.state_machine.store.store import Store
+
+_LOCKS = [LockId(LOCK, name) for name in (b"a", b"a\xff", b"b")]
+_KEYS = st.builds(LockId.key, st.sampled_from(_LOCKS), st.sampled_from([b"1", b"2", b"3", b"\xff"]))
+_STEPS = st.sampled_from(["put", "put", "delete", "move in", "restart"])
+
+
+def _restarted(store: Store) -> Store:
+    read, restarted = Store(), Store()
+    read.revision = store.revision
+    for key, row in store.rows(b"", None):
+        read.extend([key], [row])
+    restarted.become(read)
+    return restarted
+
+
+@given(st.lists(st.tuples(_STEPS, _KEYS, st.integers(1, 3), st.binary(max_size=3))))
+def test_entries_are_in_the_order_of_their_creation(steps: list[tuple[str, bytes, int, bytes]]) -> None:
+    store = Store()
+    for step, key, lease, value in steps:
+        revision, former = store.revision + 1, store.get(key)
+        if step == "put":
+            created = former.create_revision if former else revision
+            store.take({key: pack_row(value, created, revision, 1, None, lease)})
+        elif step == "move in":  # it was deleted and created again in another group
+            store.revision = revision
+            store.adopt([(key, pack_row(value, revision, revision, 1, None, lease))])
+        elif step == "delete":
+            store.delete(key)
+        else:
+            store = _restarted(store)
+        for lock in _LOCKS:
+            rows = sorted(store.rows(lock.prefix, lock.end), key=lambda each: item_of(each[1])[1])
+            entries = LockEntries(store, lock)
+            found = list(entries)
+            assert [each.key for each in found] == [key for key, _ in rows]
+            assert (len(entries), entries.first) == (len(rows), next(iter(found), None))
+            assert entries.size_bytes == sum(len(key) + len(row) for key, row in rows)
+            assert [list(entries.before(each)) for each in found] == [
+                found[:at][::-1] for at in range(len(found))
+            ]
+            assert entries.find(lease=lease) == next((each for each in found if each.lease == lease), None)
+            for token in (*range(revision + 1), 1 << 64):
+                assert entries.find(token=token) == next(
+                    (each for each in found if each.token == token), None
+                )

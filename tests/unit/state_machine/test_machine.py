@@ -1,0 +1,210 @@
+"""The machine is total and deterministic: whatever an entry holds, no exception, the same on every node."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import msgpack
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import BATCH_VERSION, BatchId, encode_batch
+from raftkv.state_machine.commands.cost import MAX_WORK
+from raftkv.state_machine.commands.interface import Applied
+from raftkv.state_machine.commands.results import Malformed, PutResult
+from raftkv.state_machine.engine.machine import KvMachine
+from tests.support.state_machine.dump import seen
+from tests.support.state_machine.encoded import encode_put, encode_step
+from tests.support.state_machine.strategies import COMMANDS, SCALARS, VALUES, unless_newer
+
+
+def started() -> KvMachine:
+    """A machine with ``b"k"`` at revision 1, put by the first batch of ``n1``."""
+    machine = KvMachine()
+    assert apply(machine, 1, encode_put(b"k", b"first")) == [PutResult(1, 1)]
+    return machine
+
+
+def apply(machine: KvMachine, seq: int, *commands: bytes) -> Any:
+    applied = machine.apply(0, machine.encode_batch(BatchId("n1", 1, seq, 1), commands))
+    assert applied is not None
+    return applied.results
+
+
+def check_agreement(data: bytes) -> None:
+    """Two machines make the same of ``data``, at any time; nothing, if it is no batch; and both go on."""
+    one, other = started(), started()
+    before = seen(one)
+    with unless_newer():
+        result = one.apply(1, data)
+    assert result == other.apply(2, data)
+    assert seen(one) == seen(other)
+    if result is None:
+        assert seen(one) == before
+    assert apply(one, 99, encode_put(b"z", b"")) == apply(other, 99, encode_put(b"z", b""))
+
+
+@given(st.binary(max_size=60))
+def test_random_bytes(data: bytes) -> None:
+    check_agreement(data)
+
+
+@given(VALUES)
+def test_random_msgpack(value: Any) -> None:
+    check_agreement(msgpack.packb(value))
+
+
+@given(
+    st.tuples(
+        st.just(BATCH_VERSION) | SCALARS, st.just("n1") | SCALARS, SCALARS, SCALARS, SCALARS, SCALARS, VALUES
+    )
+)
+def test_random_batches(value: Any) -> None:
+    check_agreement(msgpack.packb(value))
+
+
+@given(st.lists(COMMANDS, max_size=3), st.binary(max_size=3))
+def test_random_commands(commands: list[Any], junk: bytes) -> None:
+    data = msgpack.packb([BATCH_VERSION, "n1", 1, 2, 1, MAX_WORK, [msgpack.packb(each) for each in commands]])
+    check_agreement(data)
+    check_agreement(data + junk)
+
+
+@given(st.lists(COMMANDS, min_size=1, max_size=4))
+def test_a_malformed_command_changes_nothing_and_spoils_no_other(commands: list[Any]) -> None:
+    machine = started()
+    for command in commands:
+        seq = machine.store.revision + 1
+        before = seen(machine)
+        batch = BatchId("n2", seq, seq, 1)
+        data = machine.encode_batch(batch, [msgpack.packb(command), encode_put(b"s", b"")])
+        with unless_newer():
+            applied = machine.apply(0, data)
+        assert applied is not None
+        assert applied.results is not None
+        result, sound = applied.results
+        if isinstance(result, Malformed):
+            assert sound == PutResult(before[0] + 1, sound.version)
+        assert isinstance(sound, PutResult)
+
+
+BROKEN: list[Any] = [
+    [],
+    [1],
+    [1, b"k"],
+    [1, b"k", b"v", None, None, 0, 0, 0],
+    [1, b"k", b"v", None, None, None],
+    [1, 7, b"v", None, None],
+    [1, "k", b"v", None, None],
+    [1, b"k", "v", None, None],
+    [1, b"k", None, None, None],
+    [1, b"k", b"v", b"text/plain", None],
+    [1, b"k", b"v", 1, None],
+    [True, b"k", b"v", None, None],
+    [1.0, b"k", b"v", None, None],
+    [0, b"k", b"v", None, None],
+    [-1, b"k", None],
+    [2**64 - 1, b"k", None],
+    [2],
+    [2, b"k", b"v", None, None],
+    [2, None, None],
+    [3, b"k", None],
+    {"1": 2},
+    "put",
+    None,
+    msgpack.ExtType(2, b"k"),
+    *(
+        [2, b"k", condition]
+        for condition in (
+            True,
+            0,
+            b"",
+            [],
+            [1, None],
+            [1, {}],
+            [2, 1],
+            [2, [True]],
+            [2, [1.0]],
+            [2, [None]],
+            [2, [[1]]],
+            [2, ["1"]],
+            [True, []],
+            [1.0, []],
+            [0, []],
+            [5, []],
+            [-1, [1]],
+            [2**63, [1]],
+            [2, [1], 0],
+            msgpack.ExtType(1, b""),
+        )
+    ),
+]
+
+
+@pytest.mark.parametrize("command", BROKEN, ids=repr)
+def test_malformed(command: Any) -> None:
+    machine = started()
+    before = seen(machine)
+    (result,) = apply(machine, 2, msgpack.packb(command))
+    assert isinstance(result, Malformed)
+    assert seen(machine) == before
+
+
+@pytest.mark.parametrize("command", BROKEN, ids=repr)
+def test_malformed_in_a_store_with_several_groups(command: Any) -> None:
+    machine = started()
+    begin = encode_step("home", steps.Begin, "g1", [])
+    *_, result = apply(machine, 2, begin, msgpack.packb(command))
+    assert isinstance(result, Malformed)
+
+
+def test_numbers_of_any_size_are_revisions_that_no_key_has() -> None:
+    machine = started()
+    for i, revision in enumerate((-(2**63), -1, 2**63, 2**64 - 1)):
+        (refused,) = apply(machine, 2 + i, msgpack.packb([2, b"k", [2, [revision]]]))
+        assert refused.mod_revision == 1
+
+
+def as_batch(command: bytes) -> bytes:
+    return encode_batch(BatchId("n1", 1, 2, 1), [command])
+
+
+BEFORE_COMMANDS = encode_batch(BatchId("n1", 1, 2, 1), [])[:-1]
+
+
+def test_fields_at_the_end_may_be_left_out() -> None:
+    """So a later release can add a field with a default, and still read the logs of this one."""
+    assert apply(started(), 2, msgpack.packb([1, b"k", b"v"])) == [PutResult(2, 2)]
+
+
+@pytest.mark.parametrize("txn", [b"\x94\x09", b"\x94\x04"], ids=["own", "etcd"])
+def test_transactions_of_any_depth_are_rejected(txn: bytes) -> None:
+    for depth in (40, 500, 5_000, 100_000):
+        nested = (txn + b"\x90\x90\x91") * depth + txn + b"\x90\x90\x90"
+        (result,) = apply(started(), 2, nested if txn == b"\x94\x09" else b"\x92\x12" + nested)
+        assert isinstance(result, Malformed)
+        assert "nested" in result.reason
+
+
+def test_deep_nesting_is_no_batch() -> None:
+    for depth in (500, 5_000, 100_000):
+        check_agreement(b"\x91" * depth + b"\xc0")
+        check_agreement(BEFORE_COMMANDS + b"\x91" * depth + b"\xc0")
+        check_agreement(as_batch(b"\x91" * depth + b"\xc0"))
+
+
+def test_lengths_that_promise_what_is_not_there_take_no_memory() -> None:
+    for head in (b"\xdd", b"\xdf", b"\xc6", b"\xdb", b"\xc9"):
+        check_agreement(head + b"\xff\xff\xff\xff")
+        check_agreement(BEFORE_COMMANDS + head + b"\xff\xff\xff\xff")
+        check_agreement(as_batch(b"\x92\x0a" + head + b"\xff\xff\xff\xff"))
+
+
+def test_a_batch_that_comes_again_is_named_but_not_applied() -> None:
+    machine = started()
+    data = machine.encode_batch(BatchId("n1", 1, 2, 1), [encode_put(b"k", b"second")])
+    assert machine.apply(0, data) == Applied(BatchId("n1", 1, 2, 1), [PutResult(2, 2)])
+    assert machine.apply(5, data) == Applied(BatchId("n1", 1, 2, 1), None)
+    assert machine.store.revision == 2

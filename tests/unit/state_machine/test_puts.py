@@ -1,0 +1,140 @@
+"""Adjacent writes are applied together, as a run, with the same effect as one by one."""
+
+from __future__ import annotations
+
+from random import Random
+from typing import Any
+
+import msgpack
+import pytest
+
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.commands import BatchId
+from raftkv.state_machine.commands.cost import SHORT_WORK
+from raftkv.state_machine.commands.operations import Condition, ConditionKind
+from raftkv.state_machine.commands.results import BatchResult, Malformed, Postponed, PutResult, Rejected
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.idempotency.numbers import numbered_key
+from raftkv.state_machine.store import history
+from raftkv.state_machine.store.ring import shard_of
+from tests.support.scale import scaled
+from tests.support.state_machine.driven import Driven, chunks_of
+from tests.support.state_machine.encoded import (
+    encode_as_user,
+    encode_batch_of,
+    encode_compact,
+    encode_delete,
+    encode_increment,
+    encode_once,
+    encode_put,
+    encode_puts,
+    encode_step,
+    encode_txn,
+)
+
+KEYS = (b"a", b"b", b"c", b"d")
+CLIENT = "c" * 32
+
+
+def draw(random: Random, *, with_invalid: bool) -> bytes:
+    key, value = random.choice(KEYS), random.randbytes(random.choice([0, 20, 200]))
+    others = [
+        encode_put(key, value, "text/plain"),
+        encode_put(key, value, None, Condition(ConditionKind.EXISTS)),
+        encode_put(key, value, ttl_ms=60_000),
+        encode_delete(key),
+        encode_increment(key, 1),
+    ]
+    if with_invalid:
+        others += [msgpack.packb([True, key, value]), msgpack.packb([1, "text", value])]
+    return encode_put(key, value) if random.random() < 0.7 else random.choice(others)
+
+
+def state_of(machine: KvMachine) -> Any:
+    """All but the sessions, which tell how many batches there were."""
+    return [chunk for chunk in chunks_of(machine)[1:] if msgpack.unpackb(chunk)[0] != "n1"], machine.checksum
+
+
+@pytest.mark.parametrize("seed", range(scaled(8)))
+def test_together_or_one_by_one(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    random = Random(seed)
+    monkeypatch.setattr(history, "BLOCK_BYTES", random.choice([1, 400, 256 << 10]))
+    monkeypatch.setattr(history, "MAX_CHANGES", random.choice([10, 100_000]))
+    together, alone = Driven(), Driven()
+    for _ in range(40):
+        is_one_request = random.random() < 0.5
+        commands = [draw(random, with_invalid=not is_one_request) for _ in range(random.randint(1, 12))]
+        if is_one_request:
+            result = together.do(encode_batch_of(commands))
+            assert isinstance(result, BatchResult)
+            found = list(result.results)
+        else:
+            together.seq += 1
+            data = together.machine.encode_batch(BatchId("n1", 1, together.seq, together.seq), commands)
+            applied = together.machine.apply(0, data)
+            assert applied is not None
+            assert applied.results is not None
+            found = list(applied.results)
+        assert found == [alone.do(command) for command in commands]
+        assert state_of(together.machine) == state_of(alone.machine)
+        if random.random() < 0.2:
+            compact = encode_compact(random.randint(0, alone.machine.store.revision))
+            assert together.do(compact) == alone.do(compact)
+
+
+def put_of(key: bytes, seq: int, *, is_numbered: bool = True) -> bytes:
+    put = encode_put(key, b"v")
+    return encode_once(numbered_key(CLIENT, seq, 1), b"print", put) if is_numbered else put
+
+
+@pytest.mark.parametrize("is_numbered", [False, True])
+def test_a_run_ends_where_the_user_changes(is_numbered: bool) -> None:
+    driven = Driven()
+    driven.do(encode_as_user("ada", put_of(b"a", 1)))
+    runs: list[tuple[str, int]] = []
+    driven.machine.store.on_changes = lambda changes: runs.append((driven.machine.user, len(changes)))
+    puts = [put_of(b"a", seq, is_numbered=is_numbered) for seq in (2, 3, 4, 5)]
+    driven.do_all([*map(encode_as_user, ["ada", "ada", "bob"], puts), puts[3]])
+    assert runs == [("ada", 2), ("bob", 1), ("", 1)]
+
+
+def test_a_run_ends_where_the_client_changes() -> None:
+    driven = Driven()
+    driven.do(put_of(b"a", 1))
+    of_another = encode_once(numbered_key("d" * 32, 3, 1), b"print", encode_put(b"b", b"v"))
+    results = driven.do_all([put_of(b"a", 2), of_another])
+    assert driven.do(of_another) == results[1]
+
+
+@pytest.mark.parametrize("is_numbered", [False, True])
+def test_a_run_ends_before_a_key_whose_shard_is_frozen(is_numbered: bool) -> None:
+    driven = Driven()
+    driven.do(encode_step("home", steps.Begin, "g1", []))
+    driven.do(encode_step("home", steps.Freeze, shard_of(b"b"), 9))
+    driven.do(put_of(b"a", 1))
+    puts = [put_of(key, seq, is_numbered=is_numbered) for seq, key in enumerate([b"a", b"b", b"c"], 2)]
+    assert list(map(type, driven.do_all(puts))) == [PutResult, Rejected, PutResult]
+    assert driven.machine.store.get(b"b") is None
+
+
+def test_after_a_costly_command_only_writes_without_an_idempotency_key_go_on() -> None:
+    driven = Driven()
+    driven.machine.work_limit = SHORT_WORK
+    driven.do(put_of(b"a", 1))
+    costly = encode_txn([], [encode_put(b"large", bytes(1 << 20))], [])
+    conditional = encode_as_user("ada", encode_put(b"a", b"w", None, Condition(ConditionKind.EXISTS)))
+    results = driven.do_all([costly, put_of(b"a", 2), encode_put(b"a", b"v"), conditional])
+    assert list(map(type, results[1:])) == [Postponed, PutResult, PutResult]
+
+
+def test_what_stands_in_a_batch_must_be_a_command() -> None:
+    driven = Driven()
+    strange = [None, [], [[1]], [{}], [1.0, b"k", b"v", None, None], [True, b"k", b"v", None, None], b"put"]
+    for member in [*strange, [10, []], [3, 1]]:
+        assert isinstance(driven.do(msgpack.packb([10, [[1, b"k", b"v"], member]])), Malformed)
+    assert driven.do(msgpack.packb([10, [[1, b"k", b"v"]]])).results == (PutResult(1, 1),)
+
+
+def test_many_are_encoded_as_each_would_be() -> None:
+    puts = [(b"a", b"1"), (b"\xff", b""), (b"a", bytes(70_000))]
+    assert encode_puts(puts) == encode_batch_of([encode_put(key, value) for key, value in puts])

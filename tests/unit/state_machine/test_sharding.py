@@ -1,0 +1,231 @@
+"""Every order of steps in which shards can move, with the real rules and decisions.
+
+Each step that was ever sent may arrive at any later time, repeatedly, or never. Movers may die and be
+replaced, an operator may give up a move at any moment, and a group may be restored from a backup. A
+breadth-first search visits all states that this can lead to.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+import pytest
+
+from raftkv.state_machine.commands import steps
+from raftkv.state_machine.commands.steps import Step
+from raftkv.state_machine.engine.sharding import owners
+from raftkv.state_machine.engine.sharding.owners import Owner, Send, confirmation, next_action
+from raftkv.state_machine.engine.shards import Holding, Stage, advance
+
+MAX_WRITES = 2
+NAMES = "abc"
+
+
+class Message(NamedTuple):
+    group: str
+    step: Step
+    epoch: int
+    writes: int = 0  # that ACTIVATE takes along
+    stage: Stage = Stage.NONE  # that CONFIRM sets
+
+
+class Backup(NamedTuple):
+    """``is_restored``: the group has this state again, and must not serve before it is confirmed."""
+
+    group: str
+    held: Holding
+    writes: int
+    is_restored: bool = False
+
+
+class World(NamedTuple):
+    """One shard. ``groups``: what each has of it, and how many writes that includes."""
+
+    groups: tuple[tuple[Holding, int], ...]
+    owner: Owner
+    acknowledged: int = 0
+    sent: frozenset[Message] = frozenset()
+    backup: Backup | None = None  # one in each run
+    was_restored: bool = False  # so writes after the backup are lost
+
+    def with_group(self, name: str, held: Holding, writes: int) -> World:
+        at = NAMES.index(name)
+        return self._replace(groups=(*self.groups[:at], (held, writes), *self.groups[at + 1 :]))
+
+    def held(self, name: str) -> Holding:
+        return self.groups[NAMES.index(name)][0]
+
+    def writes(self, name: str) -> int:
+        return self.groups[NAMES.index(name)][1]
+
+    def is_confirmed(self, name: str) -> bool:
+        return self.backup is None or not self.backup.is_restored or self.backup.group != name
+
+    def serves(self, name: str) -> bool:
+        return self.held(name).stage is Stage.SERVING and self.is_confirmed(name)
+
+
+Advance = Callable[[Holding, Step, int], Holding | None]
+
+
+def begin(groups: int) -> World:
+    held = [(Holding(Stage.SERVING, 1, has_rows=True), 0), *[(Holding(), 0)] * (groups - 1)]
+    return World(tuple(held), Owner("a"))
+
+
+def following(world: World, moves: int, advance: Advance) -> Iterator[tuple[str, World]]:
+    yield from after_backups(world)
+    owner = world.owner
+    for name, (held, writes) in zip(NAMES, world.groups, strict=False):
+        if world.serves(name) and world.acknowledged < MAX_WRITES:
+            written = world.with_group(name, held, writes + 1)
+            yield f"write in {name}", written._replace(acknowledged=world.acknowledged + 1)
+        if not owner.target and not owner.former and name != owner.group and owner.epoch <= moves:
+            yield f"move to {name}", world._replace(owner=Owner(owner.group, owner.epoch + 1, name))
+    if owner.target and not owner.gives_up:
+        yield "give up", world._replace(owner=owner._replace(gives_up=True))
+    action = next_action(owner, world.held)
+    if isinstance(action, Owner):
+        yield f"{action}", world._replace(owner=action)
+    elif isinstance(action, Send):
+        copied = world.writes(owner.group) if action.step is steps.Activate else 0
+        sent = Message(action.group, action.step, owner.epoch, copied)
+        yield f"send {sent}", world._replace(sent=world.sent | {sent})
+    for message in world.sent:
+        if (after := arrive(world, message, advance)) is not None:
+            yield f"{message} arrives", after
+
+
+def after_backups(world: World) -> Iterator[tuple[str, World]]:
+    backup = world.backup
+    if backup is None:
+        return
+    name, held, writes, is_restored = backup
+    if not held.epoch and not is_restored:  # it is to be made
+        made = Backup(
+            name, world.held(name)._replace(epoch=max(1, world.held(name).epoch)), world.writes(name)
+        )
+        yield f"back up {name}", world._replace(backup=made)
+    elif not is_restored and not world.was_restored:
+        restored = world.with_group(name, held, writes)
+        yield (
+            f"restore {name}",
+            restored._replace(backup=backup._replace(is_restored=True), was_restored=True),
+        )
+    elif is_restored:
+        stage, owner = confirmation(world.owner, name, held)
+        if owner != world.owner:
+            yield f"{owner}", world._replace(owner=owner)
+        else:
+            sent = Message(name, steps.Confirm, owner.epoch, stage=stage)
+            yield f"send {sent}", world._replace(sent=world.sent | {sent})
+
+
+def arrive(world: World, message: Message, advance: Advance) -> World | None:
+    name, step, epoch, copied, stage = message
+    held, writes = world.held(name), world.writes(name)
+    if step is steps.Confirm:
+        if world.is_confirmed(name):
+            return None
+        return world.with_group(name, Holding(stage, epoch, has_rows=True), writes)._replace(backup=None)
+    if not world.is_confirmed(name):
+        return None
+    if step is steps.Sweep:
+        is_left = held.has_rows and held.epoch == epoch and held.stage not in (Stage.SERVING, Stage.FROZEN)
+        return world.with_group(name, held._replace(has_rows=False), 0) if is_left else None
+    after = advance(held, step, epoch)
+    if after is None:
+        return None
+    return world.with_group(name, after, copied if step is steps.Activate else writes)
+
+
+def fault(world: World) -> str | None:
+    serving = [world.writes(name) for name in NAMES[: len(world.groups)] if world.serves(name)]
+    if len(serving) > 1:
+        return "two groups serve"
+    if world.was_restored:
+        return None
+    if serving and serving[0] != world.acknowledged:
+        return "a write is lost"
+    kept = [writes for held, writes in world.groups if held.stage in (Stage.SERVING, Stage.FROZEN)]
+    return None if world.acknowledged in kept else "no group has all writes"
+
+
+class Found(NamedTuple):
+    states: int
+    fault: str | None
+    stuck: int  # states from which the shard can't be served again
+
+
+def search(groups: int, moves: int, advance: Advance = advance, restored: str = "") -> Found:
+    """``restored``: a group that may be restored from a backup, once."""
+    first = begin(groups)
+    if restored:
+        first = first._replace(backup=Backup(restored, Holding(), 0))
+    before: dict[World, list[World]] = {first: []}
+    queue = deque([first])
+    while queue:
+        world = queue.popleft()
+        for _, after in following(world, moves, advance):
+            if after not in before:
+                if (found := fault(after)) is not None:
+                    return Found(len(before), found, 0)
+                before[after] = []
+                queue.append(after)
+            before[after].append(world)
+    settled = [each for each in before if each.serves(each.owner.group)]
+    reached, queue = set(settled), deque(settled)
+    while queue:
+        for each in before[queue.popleft()]:
+            if each not in reached:
+                reached.add(each)
+                queue.append(each)
+    return Found(len(before), None, len(before) - len(reached))
+
+
+def test_no_order_of_steps_loses_a_write_or_has_two_owners() -> None:
+    found = search(groups=2, moves=2)
+    assert found.states > 1_000
+    assert found[1:] == (None, 0)
+
+
+@pytest.mark.deep
+def test_three_groups_and_three_moves() -> None:
+    found = search(groups=3, moves=3)
+    assert found.states > 100_000
+    assert found[1:] == (None, 0)
+
+
+@pytest.mark.parametrize("group", ["a", "b"])
+@pytest.mark.deep
+def test_a_group_that_is_restored_from_a_backup(group: str) -> None:
+    found = search(2, 2, restored=group)
+    assert found.states > 5_000
+    assert found[1:] == (None, 0)
+
+
+def test_a_restored_group_must_be_confirmed(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(World, "is_confirmed", lambda world, name: True)
+    assert search(2, 2, restored="a").fault == "two groups serve"
+
+
+def test_epochs_are_needed() -> None:
+    def careless(held: Holding, step: Step, epoch: int) -> Holding | None:
+        return advance(held, step, held.epoch if step is steps.Activate else epoch)
+
+    assert search(2, 3, careless).fault
+
+
+def test_a_refusal_is_needed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The source must not continue because someone gave up the move: the target may be activated later."""
+
+    def careless(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | None:
+        here = held(owner.group)
+        if owner.gives_up and here.stage is Stage.FROZEN:
+            return Send(owner.group, steps.Thaw)
+        return owners.next_action(owner, held)
+
+    monkeypatch.setattr(f"{__name__}.next_action", careless)
+    assert search(2, 2).fault == "two groups serve"

@@ -1,0 +1,209 @@
+"""A large command is applied in short slices, and nothing shows half of it."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from random import Random
+from typing import Any
+
+import pytest
+
+from raftkv.state_machine.commands.commands import (
+    Batch,
+    BatchId,
+    Command,
+    Etcd,
+    Grant,
+    Once,
+    Revoke,
+    Tick,
+    encode,
+)
+from raftkv.state_machine.commands.cost import PLAIN
+from raftkv.state_machine.commands.etcd import EtcdDelete, EtcdPut, EtcdRange, EtcdTxn
+from raftkv.state_machine.commands.operations import (
+    Compare,
+    DeleteRange,
+    GetRange,
+    Put,
+    Relation,
+    Target,
+    Txn,
+)
+from raftkv.state_machine.commands.results import EtcdResult, Rejected, TxnResult
+from raftkv.state_machine.engine.machine import KvMachine
+from raftkv.state_machine.store import history
+from raftkv.state_machine.store.locks import LOCK, LockId
+from raftkv.state_machine.store.range_reader import RangeReader
+from raftkv.state_machine.store.slices import SLICE_ROWS, batched
+from tests.support.state_machine.driven import Driven, chunks_of, restored
+
+LEASE, TTL_MS, QUEUE = 1_000_000, 1_000, LockId(LOCK, b"lock")
+UNCHANGED = Compare(b"k", Target.VERSION, Relation.EQUAL, 1, b"l")
+COMMANDS: dict[str, Command] = {
+    "deletion": DeleteRange(b"k", b"l"),
+    "revocation": Revoke(LEASE),
+    "expiry": Tick(),
+    "transaction": Txn(
+        [UNCHANGED],
+        [
+            Put(b"new", b"", ttl_ms=10**6),
+            DeleteRange(b"k", b"l"),
+            Put(b"k1", b"", lease=LEASE),
+            GetRange(b"k", None, 9),
+        ],
+        [],
+    ),
+    "failure": Txn(
+        [], [Put(b"new", b"", ttl_ms=10**6), DeleteRange(b"k", b"l"), Put(b"x", b"", lease=10**9)], []
+    ),
+    "etcd": Etcd(
+        EtcdTxn(
+            [UNCHANGED],
+            [
+                EtcdDelete(b"k", b"l", True),
+                EtcdPut(b"new", b""),
+                EtcdRange(b"k", None),
+                EtcdRange(b"k", None, 0, 2),
+            ],
+            [],
+        )
+    ),
+    "stored result": Once("key", b"", Etcd(EtcdDelete(b"k", b"l", True))),
+}
+
+
+def filled(keys: int, slice_rows: int = SLICE_ROWS) -> Driven:
+    """A third of the keys is attached to ``LEASE``, and a third has TTLs."""
+    driven = Driven()
+    driven.do(encode(Grant(LEASE, TTL_MS)))
+    puts = [
+        Put(b"k%06d" % n, b"v", lease=LEASE * (n % 3 == 1), ttl_ms=10**6 * (n % 3 == 2)) for n in range(keys)
+    ]
+    Random(1).shuffle(puts)
+    for some in batched([*puts, Put(QUEUE.key(b"1"), b"", lease=LEASE)], 300):
+        assert isinstance(driven.do(encode(Txn([], some, []))), TxnResult)
+    driven.machine.store.slice_rows = slice_rows
+    return driven
+
+
+def apply(machine: KvMachine, name: str, between: Callable[[], object] = lambda: None) -> Any:
+    data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS[name])])
+    slices = machine.apply_in_slices(TTL_MS * (name == "expiry"), data)
+    try:
+        while True:
+            next(slices)
+            between()
+    except StopIteration as done:
+        return done.value.results[0]
+
+
+def content(result: Any) -> Any:
+    if isinstance(result, TxnResult):
+        return result.succeeded, [content(each) for each in result.results]
+    return (list(result.items), result.count) if isinstance(result, EtcdResult) else result
+
+
+def visible(machine: KvMachine) -> Any:
+    store = machine.store
+    return (
+        (
+            store.revision,
+            store.size_bytes,
+            len(store),
+            machine.checksum,
+            store.lock_order.count(QUEUE.prefix),
+        ),
+        list(store.rows(b"", None)),
+        list(store.changes_since(0)),
+        [store.get_at(b"k%06d" % number, 2) for number in range(9)],
+        {lease: store.leased(lease) for lease, row in machine.leases.rows() if machine.shows(lease, row)},
+    )
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+def test_readers_see_all_of_it_or_nothing_wherever_the_slices_end(name: str) -> None:
+    sliced, whole = filled(900, 100).machine, filled(900, 10**6).machine
+    before, revision, seen = visible(sliced), sliced.store.revision, []
+    result = apply(sliced, name, lambda: seen.append(visible(sliced)))
+    assert content(result) == content(apply(whole, name, pytest.fail))
+    assert chunks_of(sliced) == chunks_of(whole)
+    assert isinstance(result, Rejected) == (name == "failure")
+    assert sliced.store.revision == revision + (name != "failure")
+    after = visible(restored(whole))
+    assert visible(sliced) == after
+    assert len(seen) > 3
+    assert seen == [before] * seen.count(before) + [after] * (len(seen) - seen.count(before))
+
+
+@pytest.mark.parametrize("first", range(0, 24, 2))
+def test_a_snapshot_of_the_store_may_begin_and_be_read_between_any_slices(first: int) -> None:
+    machine = filled(2_400, 400).machine
+    store, snapshots, rows, expected = machine.store, [machine.store.snapshot()], [], []
+    numbers = iter(range(1_000))
+
+    def between() -> None:
+        if (number := next(numbers)) == first:
+            snapshots.append(store.snapshot())
+            expected.extend(part for pair in store.rows(b"", None) for part in pair)
+        if number >= first and number % 6 == 0 and not snapshots[1].is_read:
+            rows.extend(snapshots[1].step())
+
+    apply(machine, "deletion", between)
+    while len(snapshots) < 2 or not snapshots[1].is_read:
+        between()
+    assert rows == expected
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("name", COMMANDS)
+def test_each_slice_is_short(name: str) -> None:
+    """Counted in function calls. There are more keys than a slice may make calls."""
+    machine, calls = filled(30_000).machine, [0]
+
+    def count(frame: Any, event: str, argument: Any) -> None:
+        calls[-1] += event in ("call", "c_call")
+
+    sys.setprofile(count)
+    try:
+        apply(machine, name, lambda: calls.append(0))
+    finally:
+        sys.setprofile(None)
+    assert max(calls) < 30_000 < sum(calls)
+
+
+def test_a_page_from_before_a_large_revision_catches_up_in_steps() -> None:
+    machine = filled(5_000).machine
+    reader = RangeReader(machine.store, machine.store.revision, b"k", b"l")
+    apply(machine, "deletion")
+    assert [reader.catch_up() for _ in range(3)] == [False, False, True]
+    assert reader.count() == len(reader.page(10_000).items) == 5_000
+
+
+def test_the_next_write_does_not_push_a_large_revision_out_of_the_history(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    driven = filled(5_000)
+    before = driven.machine.store.revision
+    monkeypatch.setattr(history, "MAX_CHANGES", 4_000)
+    apply(driven.machine, "deletion")
+    driven.do(encode(Put(b"next", b"")))
+    assert len(list(driven.machine.store.changes_since(before))) == 5_001
+
+
+def test_a_deletion_whose_leases_cost_too_much_does_no_unpaid_work() -> None:
+    """Else one batch could hold up all nodes for hours."""
+    machine = filled(3_000, 100).machine
+    machine.work_limit = 30_000
+    data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(Batch([DeleteRange(b"k", b"l")] * 60))])
+    assert len(list(machine.apply_in_slices(0, data))) <= machine.work_limit // (PLAIN * 100)
+    assert machine.store.count(b"k", b"l") == 3_000
+
+
+def test_a_snapshot_leaves_nothing_of_the_command_that_it_overtakes() -> None:
+    machine, other = filled(900, 100).machine, filled(9).machine
+    data = machine.encode_batch(BatchId("n2", 1, 1, 1), [encode(COMMANDS["deletion"])])
+    assert any(machine.store.emptied_leases for _ in machine.apply_in_slices(0, data))
+    machine.store.become(other.store)
+    assert not machine.store.emptied_leases

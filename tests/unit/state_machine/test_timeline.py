@@ -1,0 +1,137 @@
+"""The times of changes follow from the log, never decrease, and are in snapshots."""
+
+from __future__ import annotations
+
+from random import Random
+
+import pytest
+
+from raftkv.state_machine.commands.commands import Compact, Purge, Tick, encode
+from raftkv.state_machine.commands.operations import Put
+from raftkv.state_machine.engine.restore import initial_chunks
+from raftkv.state_machine.engine.timeline import MAX_SETBACKS, Setback, Timeline
+from tests.support.state_machine.driven import Driven, chunks_of, restored
+
+START = 1_800_000_000_000
+YEAR = 365 * 86_400_000
+
+
+class Clocks:
+    """``true_ms`` has passed since the start, and the clocks are ``error_ms`` ahead."""
+
+    def __init__(self, error_ms: int = 0) -> None:
+        self.timeline, self.true_ms, self.error_ms = Timeline(), 0, error_ms
+
+    @property
+    def wall_ms(self) -> int:
+        return START + self.true_ms + self.error_ms
+
+    def run(self, seconds: int) -> int:
+        """A batch each second. Returns the time of the last."""
+        for _ in range(seconds):
+            self.true_ms += 1000
+            self.timeline.advance(self.wall_ms, self.true_ms)
+        return self.timeline.now_ms
+
+    def age(self, age_ms: int) -> tuple[int, int]:
+        return self.timeline.period_of(self.wall_ms - age_ms, self.wall_ms, self.true_ms, is_age=True)
+
+    def time(self, wall_ms: int) -> tuple[int, int]:
+        return self.timeline.period_of(wall_ms, self.wall_ms, self.true_ms, is_age=False)
+
+
+def test_a_late_batch_is_no_setback() -> None:
+    timeline = Timeline()
+    for stamp_ms, cluster_ms, expected_ms in [
+        (START, 1, START),
+        (START - 50, 2, START),
+        (0, 3, START),
+        (START - 60_000, 502, START + 500),
+        (START + 20_000, 20_002, START + 20_000),
+        (START - 60_000, 20_003, START + 20_001),
+    ]:
+        timeline.advance(stamp_ms, cluster_ms)
+        assert (timeline.now_ms, timeline.setbacks) == (expected_ms, ())
+    assert timeline.needs_stamp(START + 20_001, 20_003)
+
+
+@pytest.mark.parametrize("seconds_since", [1, 3, 4, 60])
+@pytest.mark.parametrize("step_ms", [3_000, 30_000, YEAR])
+def test_an_age_is_exact_across_a_setback(step_ms: int, seconds_since: int) -> None:
+    clocks = Clocks(step_ms)
+    then_ms = clocks.run(5)
+    clocks.run(5)
+    clocks.error_ms = 0
+    now_ms = clocks.run(seconds_since)
+    assert clocks.age((5 + seconds_since) * 1000) == (then_ms, then_ms)
+    assert clocks.timeline.wall_ms(then_ms) == START + 5000 + step_ms
+    assert (clocks.timeline.wall_ms(now_ms) == clocks.wall_ms) == (seconds_since > 3)
+
+
+def test_a_time_before_a_setback_may_be_of_either_clock() -> None:
+    clocks = Clocks(30_000)
+    then_ms = clocks.run(40)
+    clocks.run(5)
+    clocks.error_ms = 0
+    now_ms = clocks.run(90)
+    assert clocks.time(START + 40_000) == (then_ms - 30_000, then_ms)
+    assert clocks.time(START + 70_000) == (then_ms, then_ms + 30_000)
+    assert clocks.time(clocks.wall_ms) == (now_ms, now_ms)
+
+
+def test_a_clock_that_was_briefly_a_year_ahead_leaves_later_times_exact() -> None:
+    clocks = Clocks()
+    before_ms = clocks.run(5)
+    clocks.run(5)
+    clocks.error_ms = YEAR
+    clocks.run(5)
+    clocks.error_ms = 0
+    now_ms = clocks.run(20)
+    assert clocks.time(clocks.wall_ms) == (now_ms, now_ms)
+    assert clocks.time(START + 5000)[0] == clocks.age(30_000)[0] == before_ms
+
+
+def test_an_idle_log_gets_the_two_stamps_that_confirm_a_setback() -> None:
+    clocks, stamped = Clocks(30_000), []
+    clocks.run(1)
+    clocks.error_ms = 0
+    for _ in range(60):
+        clocks.true_ms += 1000
+        if clocks.timeline.needs_stamp(clocks.wall_ms, clocks.true_ms):
+            clocks.timeline.advance(clocks.wall_ms, clocks.true_ms)
+            stamped.append(clocks.true_ms)
+    assert stamped == [2000, 5000]
+    assert clocks.timeline.setbacks == (Setback(START + 35_000, 30_000, START + 31_000),)
+
+
+def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
+    random, clocks, node = Random(1), Clocks(), Driven()
+    times = []
+    for _ in range(4 * MAX_SETBACKS):
+        clocks.error_ms += random.choice((-60_000, -5_000, 9_000))
+        times.append(clocks.run(12))
+        assert clocks.timeline.wall_ms(times[-1]) == clocks.wall_ms
+    assert (times, len(clocks.timeline.setbacks)) == (sorted(times), MAX_SETBACKS)
+    node.machine.timeline = clocks.timeline
+    for command in (Put(b"k", b"1"), Compact(1), Purge(b"k")):
+        node.do(encode(command))
+    assert restored(node.machine).timeline == clocks.timeline
+    assert (clocks.timeline.compacted, clocks.timeline.purged) == (1, 2)
+
+
+def test_a_restored_history_begins_with_its_first_stamp() -> None:
+    old, new = Driven(), Driven()
+    old.machine.wall_clock = lambda: START + YEAR
+    old.do(encode(Put(b"k", b"1")))
+    restore = new.machine.restorer()
+    for chunk in initial_chunks(chunks_of(old.machine), 1000):
+        restore.feed(chunk)
+    restore.finish()
+    new.machine.wall_clock, timeline = lambda: START, new.machine.timeline
+    assert (timeline.begins_after, timeline.has(START), timeline.needs_stamp(START, 0)) == (1000, False, True)
+    new.do(encode(Tick()))
+    assert (timeline.has(START - 1), timeline.has(START), timeline.needs_stamp(START, 0)) == (
+        False,
+        True,
+        False,
+    )

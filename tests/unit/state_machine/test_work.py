@@ -1,0 +1,323 @@
+"""What a command may cost is bounded, whatever the store holds. Counted in steps, so no clock is needed."""
+
+from __future__ import annotations
+
+import pytest
+
+from raftkv.state_machine.commands import etcd
+from raftkv.state_machine.commands.commands import BatchId, Etcd, encode
+from raftkv.state_machine.commands.cost import MAX_DELETED, OPERATION, RANGE, SHORT_WORK, most_leased
+from raftkv.state_machine.commands.operations import Compare, Relation, Target
+from raftkv.state_machine.commands.results import (
+    BatchResult,
+    DeleteResult,
+    LeaseResult,
+    Postponed,
+    PutResult,
+    Reason,
+    Rejected,
+    TxnResult,
+)
+from raftkv.state_machine.engine.machine import KvMachine
+from tests.support.state_machine.driven import Driven, restored
+from tests.support.state_machine.encoded import (
+    encode_batch_of,
+    encode_compact,
+    encode_delete,
+    encode_delete_range,
+    encode_get,
+    encode_grant,
+    encode_increment,
+    encode_keep_alive,
+    encode_once,
+    encode_put,
+    encode_puts,
+    encode_range,
+    encode_revoke,
+    encode_tick,
+    encode_txn,
+)
+
+KEYS = 30_000
+ALL = Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"l")
+
+
+class Costed(Driven):
+    """It has the smallest budget. ``work`` is what the last entry took."""
+
+    work = 0
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.machine.work_limit = SHORT_WORK
+
+    def do(self, command: bytes) -> object:
+        self.seq += 1
+        data = self.machine.encode_batch(BatchId("n1", 1, self.seq, self.seq), [command])
+        applied = self.machine.apply(self.time_ms, data)
+        assert applied is not None
+        assert applied.results is not None
+        self.work = applied.work
+        return applied.results[0]
+
+    def is_too_costly(self, command: bytes, limit: int = SHORT_WORK) -> bool:
+        """Then nothing has changed, and no more than the budget was spent."""
+        before = self.machine.store.revision, self.machine.checksum, len(self.machine.store)
+        result = self.do(command)
+        if not isinstance(result, Rejected):
+            return False
+        assert result.reason is Reason.TOO_COSTLY
+        assert before == (self.machine.store.revision, self.machine.checksum, len(self.machine.store))
+        assert self.work <= limit
+        return True
+
+
+def fill(driven: Driven, keys: int) -> None:
+    for start in range(0, keys, 1_000):
+        puts = [(b"k%06d" % number, b"x") for number in range(start, min(keys, start + 1_000))]
+        assert isinstance(driven.do(encode_puts(puts)), BatchResult)
+
+
+@pytest.fixture(scope="module")
+def large() -> Costed:
+    """Shared: no test may change it."""
+    driven = Costed()
+    fill(driven, KEYS)
+    driven.do(encode_put(b"big", b"v" * (1 << 20)))
+    return driven
+
+
+@pytest.mark.parametrize(
+    "command",
+    [
+        pytest.param(encode_txn([ALL], [encode_put(b"new", b"")], []), id="one compare of all keys"),
+        pytest.param(encode_txn([ALL] * 60, [encode_put(b"new", b"")], []), id="many of them"),
+        pytest.param(
+            encode_txn([], [encode_put(b"new", b""), encode_delete_range(b"k", None)], []), id="delete"
+        ),
+        pytest.param(encode_delete_range(b"", None), id="delete of everything"),
+        pytest.param(encode_delete_range(b"", None, KEYS), id="a page that is too large"),
+        pytest.param(encode_txn([], [encode_range(b"k", None, 10_000)] * 3, []), id="reads of many rows"),
+        pytest.param(
+            encode_txn([Compare(b"big", Target.VALUE, Relation.NOT_EQUAL, b"")] * 100, [], []),
+            id="compares of a large value",
+        ),
+        pytest.param(
+            encode_txn([], [encode_delete_range(b"k00", b"k01"), *[encode_range(b"a", b"b", 1)] * 900], []),
+            id="ranges over what it has changed",
+        ),
+        pytest.param(encode_batch_of([encode_increment(b"n", 1)] * 20_000), id="a batch of too much"),
+    ],
+)
+def test_what_costs_too_much_changes_nothing(large: Costed, command: bytes) -> None:
+    assert large.is_too_costly(command)
+    assert large.is_too_costly(encode_once("payment" + str(hash(command)), b"", command))
+
+
+def test_a_compare_stops_at_the_first_row_that_decides_it(large: Costed) -> None:
+    for compare in (
+        Compare(b"k", Target.VERSION, Relation.GREATER, 1, b"l"),
+        Compare(b"k", Target.VALUE, Relation.EQUAL, b"y", b"l"),
+        Compare(b"k", Target.EXISTS, Relation.EQUAL, 1, b"l"),
+        Compare(b"k", Target.EXISTS, Relation.EQUAL, 0, b""),
+    ):
+        result = large.do(encode_txn([compare] * 50, [], []))
+        assert isinstance(result, TxnResult)
+        assert result.succeeded == (compare.target is Target.EXISTS and compare.operand == 1)
+        assert large.work < 50 * (OPERATION + RANGE + 3), compare
+    undecided = encode_txn([Compare(b"k", Target.VERSION, Relation.EQUAL, 7, b"l"), ALL], [], [])
+    assert isinstance(large.do(undecided), TxnResult), "those behind one that fails aren't looked at"
+
+
+def test_in_a_batch_only_what_costs_too_much_is_rejected(large: Costed) -> None:
+    commands = [encode_get(b"k000000"), encode_txn([ALL], [], []), *[encode_get(b"k000001")] * 1_000]
+    result = large.do(encode_batch_of(commands))
+    assert isinstance(result, BatchResult)
+    assert result.results is not None
+    rejected = [at for at, each in enumerate(result.results) if isinstance(each, Rejected)]
+    assert rejected == [1]
+    assert large.work <= SHORT_WORK
+
+
+def test_a_large_range_is_deleted_in_pages() -> None:
+    driven = Costed()
+    fill(driven, KEYS)
+    pages = []
+    while not pages or pages[-1].more:
+        page = driven.do(encode_delete_range(b"k", b"l", MAX_DELETED))
+        assert isinstance(page, DeleteResult)
+        assert driven.work <= SHORT_WORK
+        pages.append(page)
+    assert sum(page.deleted for page in pages) == KEYS
+    assert len(pages) == -(-KEYS // MAX_DELETED)
+    assert not len(driven.machine.store)
+    assert driven.do(encode_delete_range(b"k", b"l", 5)) == DeleteResult(0, driven.machine.store.revision)
+
+
+def test_long_keys_shorten_a_page() -> None:
+    driven = Costed()
+    for start in (0, 1_000):
+        driven.do(encode_puts([(b"%4000d" % number, b"") for number in range(start, start + 1_000)]))
+    assert driven.is_too_costly(encode_delete_range(b"", None))
+    page = driven.do(encode_delete_range(b"", None, MAX_DELETED))
+    assert page == DeleteResult(MAX_DELETED // 2, driven.machine.store.revision, more=True)
+
+
+@pytest.mark.parametrize(
+    ("own", "of_etcd"),
+    [
+        (encode_put(b"k000001", b"v" * 3_000), etcd.EtcdPut(b"k000001", b"v" * 3_000)),
+        (encode_delete(b"k000001"), etcd.EtcdDelete(b"k000001", b"k000001\0")),
+        (encode_delete_range(b"k", b"l"), etcd.EtcdDelete(b"k", b"l")),
+        (encode_range(b"k", b"l", 1_000), etcd.EtcdRange(b"k", b"l")),
+    ],
+    ids=["put", "delete", "delete a range", "read a range"],
+)
+def test_etcds_operations_cost_as_much(own: bytes, of_etcd: etcd.EtcdOperation) -> None:
+    steps = []
+    for txn in (encode_txn([], [own], []), encode(Etcd(etcd.EtcdTxn([], [of_etcd], [])))):
+        driven = Costed()
+        fill(driven, 500)
+        assert isinstance(driven.do(txn), TxnResult)
+        steps.append(driven.work - OPERATION * (not steps))  # etcd's transaction itself is free
+    assert steps[0] <= steps[1] <= 1.1 * steps[0]
+
+
+def test_a_lease_has_no_more_keys_than_can_go_at_once() -> None:
+    driven = Costed()
+    granted = driven.do(encode_grant(1_000, 7))
+    assert isinstance(granted, LeaseResult)
+    for start in range(0, most_leased(SHORT_WORK), 250):
+        puts = [encode_put(b"k%06d" % number, b"", lease=7) for number in range(start, start + 250)]
+        assert isinstance(driven.do(encode_txn([], puts, [])), TxnResult)
+    assert isinstance(driven.do(encode_put(b"k000000", b"again", lease=7)), PutResult)
+    assert driven.is_too_costly(encode_put(b"one more", b"", lease=7))
+    assert isinstance(driven.do(encode_put(b"one more", b"")), PutResult)
+    driven.time_ms = 1_000
+    driven.do(encode_tick())
+    assert len(driven.machine.store) == 1
+    assert driven.work <= SHORT_WORK
+
+
+@pytest.mark.parametrize("time_ms", [0, 1_000], ids=["revocation", "expiry"])
+def test_the_end_of_a_lease_takes_one_revision_whatever_the_budget(time_ms: int) -> None:
+    driven = Driven()
+    driven.do(encode_grant(1_000, 7))
+    driven.do(encode_txn([], [encode_put(b"%d" % number, b"", lease=7) for number in range(5_000)], []))
+    driven.time_ms, driven.machine.work_limit, store = time_ms, SHORT_WORK, driven.machine.store
+    assert (store.revision, len(store)) == (1, 5_000)
+    driven.do(encode_revoke(7))
+    assert (store.revision, len(store), driven.machine.leases.get(7)) == (2, 0, None)
+
+
+def test_many_leases_that_end_at_once_take_several_entries() -> None:
+    driven = Costed()
+    leases = 10_000
+    for start in range(0, leases, 200):
+        puts = [encode_put(b"%d" % number, b"", ttl_ms=1_000) for number in range(start, start + 200)]
+        assert isinstance(driven.do(encode_batch_of(puts)), BatchResult)
+    driven.time_ms = 1_000
+    left = [leases]
+    while left[-1]:
+        assert driven.machine.due_ms <= driven.time_ms, "somebody must go on"
+        driven.do(encode_tick())
+        assert driven.work <= SHORT_WORK
+        left.append(len(driven.machine.leases))
+        assert left[-1] == len(driven.machine.store) < left[-2]
+        if len(left) == 2:  # what has not ended yet can be renewed
+            assert isinstance(driven.do(encode_keep_alive(leases)), LeaseResult)
+            driven.machine = restored(driven.machine)
+            driven.time_ms += 999
+        if left[-1] == 1:
+            break
+    assert len(left) > 5
+    assert driven.machine.leases.get(leases) is not None
+
+
+def apply_all(machine: KvMachine, commands: list[bytes], seq: int) -> list[object]:
+    applied = machine.apply(0, machine.encode_batch(BatchId("n2", 1, seq, seq), commands))
+    assert applied is not None
+    assert applied.results is not None
+    assert applied.work < 2 * SHORT_WORK
+    return list(applied.results)
+
+
+def test_costly_commands_of_one_batch_wait_for_each_other(large: Costed) -> None:
+    costly = encode_txn([Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"k02")], [], [])
+    commands = [encode_put(b"same", b""), *[costly] * 5, encode_put(b"same", b"")]
+    rounds = 0
+    while commands:
+        results = apply_all(large.machine, commands, rounds := rounds + 1)
+        assert len(results) == len(commands)
+        assert not isinstance(results[0], Postponed), "there is always progress"
+        assert not isinstance(results[-1], Postponed) or rounds > 1, "plain puts never wait"
+        commands = [encode(result.command) for result in results if isinstance(result, Postponed)]
+    assert rounds == 5
+
+
+def test_the_limit_comes_with_the_batch(large: Costed) -> None:
+    """So a node of a release with other limits comes to the same verdict."""
+    ten = encode_txn([Compare(b"k", Target.VERSION, Relation.GREATER, 0, b"k00001")], [], [])
+    data = [large.machine.encode_batch(BatchId("n3", 1, 1, 1), [ten])]
+    large.machine.work_limit = 20
+    data.append(large.machine.encode_batch(BatchId("n3", 1, 2, 2), [ten]))
+    large.machine.work_limit = SHORT_WORK
+    results = [applied.results for each in data if (applied := large.machine.apply(0, each))]
+    assert [type(each[0]) for each in results if each] == [TxnResult, Rejected]
+
+
+def test_the_costs_of_writes_stay_what_they_are() -> None:
+    """Another release applies the same entries: other costs need a new feature level."""
+    driven = Costed()
+    driven.do(encode_grant(1_000, 7))
+    puts = [encode_put(b"%d" % number, bytes(2_048), lease=7) for number in range(500)]
+    assert isinstance(driven.do(encode_txn([], puts[:200], [])), TxnResult)
+    assert driven.work == 6_008
+    assert driven.is_too_costly(encode_txn([], puts, []))
+
+
+def test_the_costs_of_deletions_stay_what_they_are() -> None:
+    driven = Costed()
+    fill(driven, 2_000)
+    assert driven.is_too_costly(encode_delete_range(b"k", b"l"))
+    assert driven.do(encode_delete_range(b"k", b"k001300")).deleted == 1_300
+
+
+def test_keys_with_leases_shorten_a_page() -> None:
+    driven = Costed()
+    for number in range(1_100):
+        driven.do(encode_put(b"k%06d" % number, b"", ttl_ms=1_000))
+    assert driven.is_too_costly(encode_delete_range(b"k", b"k000570"))
+    assert driven.do(encode_delete_range(b"k", b"l", MAX_DELETED)).deleted == MAX_DELETED // 2
+    assert driven.do(encode_delete_range(b"k", b"k001059")).deleted == 559
+    assert len(driven.machine.leases) == 1_100 - 1_059
+
+
+def test_the_text_of_a_stored_result_stays_what_it_is() -> None:
+    """Its size counts towards the limit of idempotency keys, also on nodes of the release before."""
+    driven = Costed()
+    assert driven.do(encode_txn([], [encode_get(b"a")] * 1_001, [])).detail == (
+        "the operation needs more work than the limit of 8000 steps, which is enough to delete 1300 short "
+        "keys (550 with leases or TTLs); more can be deleted in pages. It was not applied. Split it, use a "
+        "batch if it needn't be atomic, or start the nodes with a larger --work-budget"
+    )
+
+
+def test_a_compaction_gives_memory_back_in_small_steps() -> None:
+    """... and until it has, the past that is left reads as it was."""
+    driven = Costed()
+    fill(driven, KEYS)
+    for _ in range(3):
+        driven.do(encode_delete_range(b"k", b"l", MAX_DELETED))
+    store, history = driven.machine.store, driven.machine.store.history
+    assert history is not None
+    driven.do(encode_put(b"k000000", b"again"))
+    before = store.revision - 1
+    driven.do(encode_compact(before))
+    assert store.get_at(b"k000000", before) is None
+    assert store.get_at(b"k000001", before) is None
+    while left := sum(map(len, history._gone)):
+        driven.do(encode_tick())
+        assert 0 < left - sum(map(len, history._gone)) <= 8_192 < KEYS
+    assert not history._deleted
+    assert store.get_at(b"k000000", before) is None
