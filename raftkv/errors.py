@@ -81,7 +81,9 @@ class RaftkvError(Exception):
 class BadRequest(RaftkvError):
     """The request is invalid, or a custom state machine has rejected the command."""
 
-    status, code, title = 400, "bad_request", "Bad request"
+    status = 400
+    code = "bad_request"
+    title = "Bad request"
 
 
 class CrossShard(RaftkvError):
@@ -90,79 +92,105 @@ class CrossShard(RaftkvError):
     Give the keys the same ``{tag}``, as described in docs/operations/sharding.md.
     """
 
-    status, code, title = 400, "cross_shard", "Keys are in different shards"
+    status = 400
+    code = "cross_shard"
+    title = "Keys are in different shards"
 
 
 class Unauthenticated(RaftkvError):
     """The request has no valid credentials."""
 
-    status, code, title = 401, "unauthenticated", "Not authenticated"
+    status = 401
+    code = "unauthenticated"
+    title = "Not authenticated"
 
 
 class PermissionDenied(RaftkvError):
     """The user's roles don't allow the request. ``extra["permission"]`` is the permission that is missing."""
 
-    status, code, title = 403, "permission_denied", "Permission denied"
+    status = 403
+    code = "permission_denied"
+    title = "Permission denied"
 
 
 class CrossSite(RaftkvError):
     """A browser sent the request on behalf of another site's page."""
 
-    status, code, title = 403, "cross_site", "Requests from other sites are rejected"
+    status = 403
+    code = "cross_site"
+    title = "Requests from other sites are rejected"
 
 
 class UnknownHost(RaftkvError):
     """The request's ``Host`` may be another site's name for this node (DNS rebinding)."""
 
-    status, code, title = 403, "unknown_host", "Unknown host name"
+    status = 403
+    code = "unknown_host"
+    title = "Unknown host name"
 
 
 class KeyNotFound(RaftkvError):
     """The key doesn't exist. The clients' ``get`` returns None instead of raising this."""
 
-    status, code, title = 404, "key_not_found", "No such key"
+    status = 404
+    code = "key_not_found"
+    title = "No such key"
 
 
 class NotFound(RaftkvError):
     """The path, or the user, role, member or group that the request names, doesn't exist."""
 
-    status, code, title = 404, "not_found", "No such resource"
+    status = 404
+    code = "not_found"
+    title = "No such resource"
 
 
 class MethodNotAllowed(RaftkvError):
     """The path doesn't support this HTTP method."""
 
-    status, code, title = 405, "method_not_allowed", "Method not allowed"
+    status = 405
+    code = "method_not_allowed"
+    title = "Method not allowed"
 
 
 class FutureRevision(RaftkvError):
     """The request names a revision that the store hasn't reached yet."""
 
-    status, code, title = 400, "future_revision", "Revision doesn't exist yet"
+    status = 400
+    code = "future_revision"
+    title = "Revision doesn't exist yet"
 
 
 class RequestTimeout(RaftkvError):
     """The client did not send its whole request in time."""
 
-    status, code, title = 408, "request_timeout", "Request was not received in time"
+    status = 408
+    code = "request_timeout"
+    title = "Request was not received in time"
 
 
 class NotANumber(RaftkvError):
     """The key can't be incremented, because its value isn't a decimal integer."""
 
-    status, code, title = 409, "not_a_number", "Value is not a number"
+    status = 409
+    code = "not_a_number"
+    title = "Value is not a number"
 
 
 class NumberTooLarge(RaftkvError):
     """The result of an increment doesn't fit into a signed integer of 64 bits."""
 
-    status, code, title = 409, "number_too_large", "Number is too large"
+    status = 409
+    code = "number_too_large"
+    title = "Number is too large"
 
 
 class RevisionCompacted(RaftkvError):
     """The revision is no longer kept. ``extra["oldest"]``, if present, is the oldest one that can be read."""
 
-    status, code, title = 410, "compacted", "Revision is compacted"
+    status = 410
+    code = "compacted"
+    title = "Revision is compacted"
 
 
 class ConditionFailed(RaftkvError):
@@ -171,25 +199,33 @@ class ConditionFailed(RaftkvError):
     ``extra["mod_revision"]`` is the revision of the key's last write, or 0 if the key doesn't exist.
     """
 
-    status, code, title = 412, "condition_failed", "Condition failed"
+    status = 412
+    code = "condition_failed"
+    title = "Condition failed"
 
 
 class TooLarge(RaftkvError):
     """A key, a value, the request or its response is larger than the node allows."""
 
-    status, code, title = 413, "too_large", "Too large"
+    status = 413
+    code = "too_large"
+    title = "Too large"
 
 
 class TooCostly(RaftkvError):
     """The request would take every node too long. See docs/guide/transactions.md for the limits."""
 
-    status, code, title = 413, "too_costly", "Too much work for one request"
+    status = 413
+    code = "too_costly"
+    title = "Too much work for one request"
 
 
 class UnsupportedMediaType(RaftkvError):
     """The node doesn't support the format or the compression of the request's body."""
 
-    status, code, title = 415, "unsupported_media_type", "Unsupported media type or encoding"
+    status = 415
+    code = "unsupported_media_type"
+    title = "Unsupported media type or encoding"
 
 
 class WrongCluster(RaftkvError):
@@ -199,55 +235,73 @@ class WrongCluster(RaftkvError):
     restored from or has replaced.
     """
 
-    status, code, title = 421, "wrong_cluster", "This node belongs to another cluster"
+    status = 421
+    code = "wrong_cluster"
+    title = "This node belongs to another cluster"
 
 
 class TokenReused(RaftkvError):
     """The idempotency key was already used for a different request. This request wasn't applied."""
 
-    status, code, title = 422, "token_reused", "Idempotency key was used for another request"
+    status = 422
+    code = "token_reused"
+    title = "Idempotency key was used for another request"
 
 
 class KeyReleased(RaftkvError):
     """The request is a delayed copy of one that its client has already completed or given up."""
 
-    status, code, title = 409, "key_released", "Request is already completed"
+    status = 409
+    code = "key_released"
+    title = "Request is already completed"
 
 
 class TooManyKeys(RaftkvError):
     """Idempotency keys are never forgotten early, so new ones are rejected when there is no room."""
 
-    status, code, title = 429, "too_many_idempotency_keys", "Too many idempotency keys"
+    status = 429
+    code = "too_many_idempotency_keys"
+    title = "Too many idempotency keys"
 
 
 class TooManyLeases(RaftkvError):
     """The cluster, or the user, has the maximum number of leases. Each key with a TTL counts as one."""
 
-    status, code, title = 429, "too_many_leases", "Too many leases"
+    status = 429
+    code = "too_many_leases"
+    title = "Too many leases"
 
 
 class TooManyRequests(RaftkvError):
     """The node has too many pending requests or watches. Try again later."""
 
-    status, code, title = 429, "too_many_requests", "Too many pending requests"
+    status = 429
+    code = "too_many_requests"
+    title = "Too many pending requests"
 
 
 class UserLimit(RaftkvError):
     """The user has used up its requests per second, connections or watches on this node."""
 
-    status, code, title = 429, "user_limit", "Limit of the user reached"
+    status = 429
+    code = "user_limit"
+    title = "Limit of the user reached"
 
 
 class TooManyLogins(RaftkvError):
     """Too many logins with a password have failed or are pending. Try again later, or use a token."""
 
-    status, code, title = 429, "too_many_logins", "Too many failed or pending logins"
+    status = 429
+    code = "too_many_logins"
+    title = "Too many failed or pending logins"
 
 
 class NoQuorum(RaftkvError):
     """There was no leader with a majority of the nodes before the deadline."""
 
-    status, code, title = 503, "no_quorum", "No quorum"
+    status = 503
+    code = "no_quorum"
+    title = "No quorum"
 
 
 class ShardMoved(RaftkvError):
@@ -257,7 +311,9 @@ class ShardMoved(RaftkvError):
         shard: The number of the shard, or None if it isn't known.
     """
 
-    status, code, title = 503, "moved", "Shard is moving to another group"
+    status = 503
+    code = "moved"
+    title = "Shard is moving to another group"
     shard: int | None = None
 
 
@@ -267,115 +323,152 @@ class NotInStore(RaftkvError):
     ``extra["group_status"]`` says whether the group is waiting, removed or replaced.
     """
 
-    status, code, title = 503, "not_in_store", "Group is not a member of the store"
+    status = 503
+    code = "not_in_store"
+    title = "Group is not a member of the store"
 
 
 class TooStale(RaftkvError):
     """The node can't confirm that its data is as recent as ``max_staleness`` requires."""
 
-    status, code, title = 503, "too_stale", "Data may be older than requested"
+    status = 503
+    code = "too_stale"
+    title = "Data may be older than requested"
 
 
 class NotReached(RaftkvError):
     """The node didn't reach ``min_revision`` before the deadline."""
 
-    status, code, title = 503, "revision_not_reached", "Revision is not applied on this node yet"
+    status = 503
+    code = "revision_not_reached"
+    title = "Revision is not applied on this node yet"
 
 
 class NoSuccessor(RaftkvError):
     """Leadership can't be transferred, because no suitable member is reachable and up to date."""
 
-    status, code, title = 503, "no_successor", "No eligible transfer target"
+    status = 503
+    code = "no_successor"
+    title = "No eligible transfer target"
 
 
 class ChangeRefused(RaftkvError):
     """A change of the members or groups is unsafe or impossible now. The message says why."""
 
-    status, code, title = 409, "change_refused", "Membership change rejected"
+    status = 409
+    code = "change_refused"
+    title = "Membership change rejected"
 
 
 class WrongStep(RaftkvError):
     """A step of a shard's move came too late, or twice."""
 
-    status, code, title = 409, "wrong_step", "Step of a move isn't possible"
+    status = 409
+    code = "wrong_step"
+    title = "Step of a move isn't possible"
 
 
 class Importing(RaftkvError):
     """The cluster accepts no writes during an import from etcd, or the import itself isn't possible."""
 
-    status, code, title = 409, "importing", "Conflict with an import from etcd"
+    status = 409
+    code = "importing"
+    title = "Conflict with an import from etcd"
 
 
 class NoSuchLease(RaftkvError):
     """The lease never existed, or has expired and its keys are deleted."""
 
-    status, code, title = 404, "no_such_lease", "No such lease"
+    status = 404
+    code = "no_such_lease"
+    title = "No such lease"
 
 
 class LeaseExists(RaftkvError):
     """A lease with the requested id exists already."""
 
-    status, code, title = 409, "lease_exists", "Lease already exists"
+    status = 409
+    code = "lease_exists"
+    title = "Lease already exists"
 
 
 class LockHeld(RaftkvError):
     """Another client holds the lock. ``extra["holder"]`` has its lease, fencing token and value."""
 
-    status, code, title = 409, "lock_held", "Already held"
+    status = 409
+    code = "lock_held"
+    title = "Already held"
 
 
 class NotHolder(RaftkvError):
     """The request is only allowed for the holder of a lock or the leader of an election."""
 
-    status, code, title = 409, "not_holder", "Not held with this lease"
+    status = 409
+    code = "not_holder"
+    title = "Not held with this lease"
 
 
 class LeaseLost(RaftkvError):
     """A lease has ended or may have ended, so the keys that are attached to it may be deleted."""
 
-    code, title = "lease_lost", "The lease has ended"
+    code = "lease_lost"
+    title = "The lease has ended"
 
 
 class JobLost(LeaseLost):
     """A delivery of a job has ended. Another worker may have the job by now."""
 
-    status, code, title = 409, "job_lost", "The job is lost"
+    status = 409
+    code = "job_lost"
+    title = "The job is lost"
 
 
 class NoSuchJob(RaftkvError):
     """A queue has no job and no dead letter with this id."""
 
-    status, code, title = 404, "no_such_job", "No such job"
+    status = 404
+    code = "no_such_job"
+    title = "No such job"
 
 
 class UpgradeUnfinished(RaftkvError):
     """The request needs a feature that not all members support yet. Finish the upgrade first."""
 
-    status, code, title = 503, "upgrade_unfinished", "Not all members support this yet"
+    status = 503
+    code = "upgrade_unfinished"
+    title = "Not all members support this yet"
 
 
 class Overloaded(RaftkvError):
     """There are too many connections, or there is too little memory for the requests in progress."""
 
-    status, code, title = 503, "overloaded", "Node is overloaded"
+    status = 503
+    code = "overloaded"
+    title = "Node is overloaded"
 
 
 class SnapshotFailed(RaftkvError):
     """The node couldn't write a snapshot. The message says why."""
 
-    status, code, title = 503, "snapshot_failed", "Snapshot failed"
+    status = 503
+    code = "snapshot_failed"
+    title = "Snapshot failed"
 
 
 class ShuttingDown(RaftkvError):
     """The node is stopping. The clients retry this at another node."""
 
-    status, code, title = 503, "shutting_down", "Node is stopping"
+    status = 503
+    code = "shutting_down"
+    title = "Node is stopping"
 
 
 class TimedOut(RaftkvError):
     """There is a leader, but the request wasn't completed before its deadline."""
 
-    status, code, title = 504, "timeout", "Timeout"
+    status = 504
+    code = "timeout"
+    title = "Timeout"
 
 
 class NotReplicated(RaftkvError):
@@ -385,19 +478,25 @@ class NotReplicated(RaftkvError):
     sharded store, ``extra["groups"]`` lists the groups that lack a confirmation.
     """
 
-    status, code, title = 504, "not_replicated", "Applied, but not confirmed by all members"
+    status = 504
+    code = "not_replicated"
+    title = "Applied, but not confirmed by all members"
 
 
 class QuotaExceeded(RaftkvError):
     """The write would make the store larger than its quota. Deletes still work."""
 
-    status, code, title = 507, "quota_exceeded", "Quota exceeded"
+    status = 507
+    code = "quota_exceeded"
+    title = "Quota exceeded"
 
 
 class DiskFull(RaftkvError):
     """No majority of the members has disk space. Deletes still work, and free space."""
 
-    status, code, title = 507, "disk_full", "Disks are nearly full"
+    status = 507
+    code = "disk_full"
+    title = "Disks are nearly full"
 
 
 class NotInstalled(ImportError):

@@ -11,7 +11,8 @@ class CopiedDownload:
     """A ``ReadFile`` whose bytes also go to ``write`` as they are read."""
 
     def __init__(self, download: ReadFile, write: Callable[[bytes], object]) -> None:
-        self._download, self._write = download, write
+        self._download = download
+        self._write = write
 
     def read(self, size_bytes: int) -> bytes:
         data = self._download.read(size_bytes)

@@ -56,8 +56,11 @@ def recover(
 
 def _create_from(config: Config, survivor: Survivor, revision: int) -> str:
     """Fill the data directory with the survivor's data, and create a cluster there. Returns its id."""
-    files, directory, previous = OsFiles(), config.data_dir, survivor.cluster_ids
-    cluster_id, chunks = random_id(files), initial_chunks(survivor.machine.export(), revision)
+    files = OsFiles()
+    directory = config.data_dir
+    previous = survivor.cluster_ids
+    cluster_id = random_id(files)
+    chunks = initial_chunks(survivor.machine.export(), revision)
     with locked(directory):
         check_empty(files, directory)
         identity = write_starting_data(

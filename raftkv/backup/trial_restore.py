@@ -70,7 +70,8 @@ def restore_to_temporary_cluster(
     ``summary`` is the result of checking ``part``. Raises ``BackupError``, ``StartError`` and
     ``RaftkvError``.
     """
-    expected, revision = _content(part.path, part.open()), first_revision(0, None)
+    expected = _content(part.path, part.open())
+    revision = first_revision(0, None)
     try:
         with tempfile.TemporaryDirectory(prefix="raftkv-restore-") as directory:
             configs = _configs(Path(directory))

@@ -60,7 +60,8 @@ class KnownCluster:
         Returns whether to retry, which is so if the node's cluster was created from the known cluster's
         data, or has replaced it on the same nodes.
         """
-        cluster_id, previous = refusal.get("cluster_id"), refusal.get("previous_cluster_ids")
+        cluster_id = refusal.get("cluster_id")
+        previous = refusal.get("previous_cluster_ids")
         if isinstance(cluster_id, str) and isinstance(previous, list) and self.id in previous:
             self.id = cluster_id
             for listener in self.switch_listeners.copy():

@@ -40,7 +40,8 @@ def _segments_of(path: str) -> list[str]:
 def named_target(target: str) -> str:
     """Return the named form of ``target``, which is a path that isn't stable, and perhaps a query."""
     path, _, query = target.partition("?")
-    segments, parameters = [], []
+    segments = []
+    parameters = []
     for segment in _segments_of(path):
         if segment != _PLACEHOLDER and _STABLE_SEGMENT.fullmatch(segment):
             segments.append(segment)

@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping
 
 PACKED = "Raftkv-Packed"
 
-PREFER, PREFERENCE = "Prefer", "raftkv-packed"
+PREFER = "Prefer"
+PREFERENCE = "raftkv-packed"
 """The header and value that ask for packed headers (RFC 7240). A node or a proxy may ignore them."""
 
 OFFERS_SOCKET = "Raftkv-Socket"
@@ -28,7 +29,8 @@ def is_preferred(lines: Iterable[str]) -> bool:
 
 def pack(headers: Iterable[tuple[str, str]], method: str) -> list[tuple[str, str]]:
     """Returns the headers to send instead of ``headers``, in the response to a request with ``method``."""
-    kept, pairs = [], []
+    kept = []
+    pairs = []
     for name, value in headers:
         lower = name.lower()
         if lower.startswith(_PREFIX):

@@ -23,7 +23,8 @@ class _Warnings(logging.Handler):
 @contextmanager
 def warnings_shown() -> Iterator[None]:
     """Print the client's warnings, such as outages and failed runs, which don't end this process."""
-    logger, handler = logging.getLogger("raftkv.client"), _Warnings(logging.WARNING)
+    logger = logging.getLogger("raftkv.client")
+    handler = _Warnings(logging.WARNING)
     logger.addHandler(handler)
     try:
         yield

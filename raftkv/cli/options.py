@@ -113,7 +113,8 @@ def _for_clients(ctx: click.Context, parameter: click.Parameter, value: Path | N
     if value is None:
         return
     assert isinstance(parameter, click.Option)
-    name, before = f"RAFTKV_{option_word(parameter).upper()}", os.environ.copy()
+    name = f"RAFTKV_{option_word(parameter).upper()}"
+    before = os.environ.copy()
     os.environ[name] = str(value.absolute())
     is_argument = ctx.get_parameter_source(str(parameter.name)) is ParameterSource.COMMANDLINE
     if name == TOKEN_FILE_VARIABLE and is_argument:

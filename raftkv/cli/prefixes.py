@@ -62,7 +62,8 @@ class PrefixCommand(click.Command):
         """Return ``args``, with ``_NO_VALUE`` after each ``--prefix`` that has no value."""
         options = [each for each in self.params if isinstance(each, click.Option)]
         with_value = {name for each in options if not each.is_flag for name in each.opts}
-        found, at = list(args), 0
+        found = list(args)
+        at = 0
         while at < len(found) and found[at] != "--":
             following = found[at + 1] if at + 1 < len(found) else "--"
             if found[at] == "--prefix" and (following.startswith("--") or following == "-h"):

@@ -22,7 +22,8 @@ class Closer:
 
     async def wait(self) -> None:
         """Waits if the client is still closing, for example because the task that closed it was cancelled."""
-        runtime, closing = self._caller.runtime, self._closing
+        runtime = self._caller.runtime
+        closing = self._closing
         if closing is not None and runtime.owns(closing) and not self._life.is_within_activity:
             await wait_for(runtime, closing)
 

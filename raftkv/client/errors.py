@@ -25,7 +25,8 @@ _TURNED_AWAY = UNFIT_STATUSES | {401, 407, 408, 429}
 class Unreachable(RaftkvError):
     """No node responded in time. ``outcome`` says whether a node may have received the request."""
 
-    code, title = "unreachable", "No node answered"
+    code = "unreachable"
+    title = "No node answered"
 
 
 class StaleConnection(Unreachable):
@@ -35,25 +36,31 @@ class StaleConnection(Unreachable):
 class BadAnswer(RaftkvError):
     """The response isn't from a raftkv node, or from a version that this client doesn't know."""
 
-    code, title = "bad_answer", "Not a response of a raftkv node"
+    code = "bad_answer"
+    title = "Not a response of a raftkv node"
 
 
 class LockLost(LeaseLost):
     """A lock or a leadership isn't held, or no longer. Another client may hold it by now."""
 
-    code, title = "lock_lost", "The lock is lost"
+    code = "lock_lost"
+    title = "The lock is lost"
 
 
 class DuplicateJob(RaftkvError):
     """A job wasn't added, because a job with its id waits or runs. Nothing was changed."""
 
-    status, code, title = 409, "duplicate_job", "The job exists already"
+    status = 409
+    code = "duplicate_job"
+    title = "The job exists already"
 
 
 class BarrierBroken(RaftkvError):
     """A party of a barrier has died, failed or run out of time, so no one has passed the round."""
 
-    status, code, title = 409, "barrier_broken", "The barrier is broken"
+    status = 409
+    code = "barrier_broken"
+    title = "The barrier is broken"
 
 
 class RateLimited(RaftkvError):
@@ -62,7 +69,9 @@ class RateLimited(RaftkvError):
     Its ``retry_after_ms`` says when the next permit is due.
     """
 
-    status, code, title = 429, "rate_limited", "No permit"
+    status = 429
+    code = "rate_limited"
+    title = "No permit"
 
 
 class ResultsNotKept(RaftkvError):
@@ -72,7 +81,8 @@ class ResultsNotKept(RaftkvError):
     the ``revision`` and, for a transaction, whether it ``succeeded``.
     """
 
-    code, title = "results_not_kept", "Done, but the results are lost"
+    code = "results_not_kept"
+    title = "Done, but the results are lost"
 
 
 def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvError:
@@ -81,7 +91,8 @@ def error_from(document: Mapping[str, Any], status: int, sender: str) -> RaftkvE
     made = _classes().get(code, RaftkvError)
     detail = document.get("detail") or document.get("title")
     fallback = f"{sender} answered with HTTP status {status}"
-    leader, retry_after_ms = document.get("leader"), document.get("retry_after_ms")
+    leader = document.get("leader")
+    retry_after_ms = document.get("retry_after_ms")
     # Some responses have no outcome, such as those of health checks and of etcd's API.
     default = Outcome.UNKNOWN if status >= 500 else Outcome.NOT_APPLIED
     outcome = document.get("outcome", default)

@@ -52,7 +52,8 @@ class Setbacks:
         self.what = what
         self.has_started = self.waits_at_start = False
         self.deadline = inf
-        self._now, self._current = now, current
+        self._now = now
+        self._current = current
         self._failures = 0
         # The errors with these codes were logged since the last success.
         self._logged: set[str] = set()

@@ -29,7 +29,8 @@ class Backlog:
         The sender retries after a long wait. A batch that waits here, or is in our log but not yet in the
         sender's, is ignored: on a slow link it waits behind other entries, and copies would only add to them.
         """
-        log, progress = self._core.log, leader.progress[sender]
+        log = self._core.log
+        progress = leader.progress[sender]
         progress.forget_asked(log.boundary.index)
         for batch in batches:
             # No correct node sends a batch of this size.

@@ -70,7 +70,8 @@ class LeaderClock:
         """Make the clock stop at the cluster time ``limit_ms``, or at once if that time has passed. None lets
         the clock run again.
         """
-        reached_ms, self.limit_ms = self.at(now_ms), None
+        reached_ms = self.at(now_ms)
+        self.limit_ms = None
         self.stopped_ms += self.at(now_ms) - reached_ms
         self.limit_ms = None if limit_ms is None else max(limit_ms, reached_ms)
 

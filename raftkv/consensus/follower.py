@@ -78,7 +78,8 @@ class Following:
             # NB: the grant must be sent before the reply. The reply may confirm the round, and the leader
             # ignores grants for confirmed rounds.
             grant_vote_lease(core, sender, heartbeat.round)
-            fitness, now_ms = core.fitness, core.now_ms
+            fitness = core.fitness
+            now_ms = core.now_ms
             reply = HeartbeatReply(heartbeat.round, fitness.objection(now_ms), fitness.is_slow(now_ms))
             core.send(sender, reply)
 
@@ -109,7 +110,8 @@ class Following:
         """Replace the log by the leader's snapshot, unless the log already covers it (Figure 13,
         rules 6-8).
         """
-        core, meta = self._core, message.meta
+        core = self._core
+        meta = message.meta
         if core.log.matches(meta.index, meta.term):
             # NB: we may have acknowledged entries after the snapshot, so the log must stay (L12). The
             # snapshot isn't needed then.

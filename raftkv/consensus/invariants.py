@@ -25,7 +25,8 @@ def check_log_matching(one: Log, other: Log) -> None:
     matched = False
     first = max(one.boundary.index, other.boundary.index)
     for index in range(min(one.last_index, other.last_index), first, -1):
-        mine, theirs = _at(one, index), _at(other, index)
+        mine = _at(one, index)
+        theirs = _at(other, index)
         matched = matched or mine.term == theirs.term
         if matched and mine != theirs:
             raise InvariantBroken(f"log matching: logs agree later but differ at {index}: {mine} / {theirs}")

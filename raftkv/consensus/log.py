@@ -66,7 +66,8 @@ class Log:
 
     def tail_within(self, max_bytes: int) -> Index:
         """Return the index up to which to compact, so that at most ``max_bytes`` of entry data remain."""
-        kept, size = len(self._entries), 0
+        kept = len(self._entries)
+        size = 0
         while kept and (size := size + len(self._entries[kept - 1].data)) <= max_bytes:
             kept -= 1
         return Index(self.boundary.index + kept)
@@ -91,7 +92,8 @@ class Log:
         # This is a shortcut for the usual case of a single entry.
         if end == position + 1:
             return (self._entries[position],)
-        taken, size = position, 0
+        taken = position
+        size = 0
         while taken < end:
             size += len(self._entries[taken].data)
             if size > max_bytes and taken > position:

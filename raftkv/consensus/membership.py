@@ -292,7 +292,8 @@ def with_promoted(current: Membership, learner: Learner) -> Membership:
 
 
 def _with_learner(current: Membership, change: AddLearner, *, force: bool) -> Membership:
-    node, replaces = change.node, change.replaces
+    node = change.node
+    replaces = change.replaces
     known = current.address(node)
     if node in current.members and known != change.address:
         raise ChangeRejected(
@@ -312,7 +313,8 @@ def _with_learner(current: Membership, change: AddLearner, *, force: bool) -> Me
 
 
 def _with_run(current: Membership, change: RegisterRun) -> Membership:
-    node, run = change.node, change.run
+    node = change.node
+    run = change.run
     if node not in current.members:
         raise ChangeRejected(f"{node} is not a member")
     known = current.run(node)

@@ -82,7 +82,9 @@ class PaxosElection(RaftElection):
 
     def _catch_up(self, promise: Promise) -> bool:
         """Adopt the voter's log if it is better than ours. Returns whether ours is now at least as good."""
-        core, last, asked = self._core, promise.entries[-1], self._core.peers
+        core = self._core
+        last = promise.entries[-1]
+        asked = self._core.peers
         if (core.log.last_term, core.log.last_index) >= (last.term, last.index):
             return True
         if not core.log.matches(promise.prev_log_index, promise.prev_log_term) or self._is_obsolete(promise):

@@ -140,13 +140,16 @@ class Progress:
     match_at_heartbeat: Index = Index(0)
 
     def record_contact(self, now_ms: float) -> None:
-        self.last_contact_ms, self.answered, self.link_lost = now_ms, True, False
+        self.last_contact_ms = now_ms
+        self.answered = True
+        self.link_lost = False
 
     def lost(self) -> None:
         """Record that the connection broke. Until its next message, membership changes don't count on the
         follower.
         """
-        self.answered, self.link_lost = False, True
+        self.answered = False
+        self.link_lost = True
 
     def wake(self, now_ms: float, commit_index: Index) -> None:
         """Record that something waits for the follower. If it was idle, it gets at once what it lacks."""
@@ -227,7 +230,8 @@ class Progress:
         advanced = match_index > self.match_index
         self.match_index = max(self.match_index, match_index)
         if self.mode is not Mode.REPLICATE and (advanced or match_index == self.next_index - 1):
-            self.mode, self.probing = Mode.REPLICATE, False
+            self.mode = Mode.REPLICATE
+            self.probing = False
             self.next_index = Index(self.match_index + 1)
         self.next_index = max(self.next_index, Index(self.match_index + 1))
         return advanced

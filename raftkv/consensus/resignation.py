@@ -32,9 +32,11 @@ class Resignation:
     def tick(self, leader: Leader) -> bool:
         """Begin a transfer if it is due. Returns whether the leader must step down instead."""
         core = self._core
-        now_ms, timing = core.now_ms, core.timing
+        now_ms = core.now_ms
+        timing = core.timing
         if core.fitness.is_fit(now_ms):
-            leader.unfit_since_ms, leader.resigning = float("inf"), False
+            leader.unfit_since_ms = float("inf")
+            leader.resigning = False
             return False
         leader.unfit_since_ms = min(leader.unfit_since_ms, now_ms)
         is_due = now_ms >= max(

@@ -83,7 +83,8 @@ class Transfers:
 
     def _can_catch_up(self, progress: Progress) -> bool:
         """Whether the entries that the follower lacks fit in one window of in-flight messages."""
-        log, match = self._core.log, progress.match_index
+        log = self._core.log
+        match = progress.match_index
         if progress.mode is Mode.SNAPSHOT or (progress.mode is Mode.REPLICATE and match < log.boundary.index):
             return False
 
@@ -126,7 +127,8 @@ class Transfers:
 
     def tick(self, leader: Leader) -> None:
         """End a transfer that has timed out."""
-        core, transfer = self._core, leader.transfer
+        core = self._core
+        transfer = leader.transfer
         if transfer is not None and core.now_ms >= transfer.deadline_ms:
             leader.transfer = None
             if transfer.target in leader.progress:
@@ -141,7 +143,8 @@ class Transfers:
         """At the end of each turn: tell a target that has the whole log to start an election. Repeated with
         each heartbeat, because the message may be lost.
         """
-        core, transfer = self._core, leader.transfer
+        core = self._core
+        transfer = leader.transfer
         if transfer is None or core.now_ms < transfer.ask_due_ms:
             return
         if leader.resign_due_ms is not None and core.commit_index < core.log.last_index:

@@ -252,7 +252,8 @@ class RaftkvJobStore(BaseJobStore):  # type: ignore[misc]
 
     def _wake_if_earlier(self, index: dict[str, raftkv.Item]) -> None:
         known = {(key, entry.mod_revision) for key, entry in index.items()}
-        added, self._known = known - self._known, known
+        added = known - self._known
+        self._known = known
         if added:
             first_key, _ = min(added)
             due = first_key.removeprefix(self._index).partition("/")[0]
@@ -327,7 +328,8 @@ def _merged(stored: State, job: Job) -> State:
         return state | stored | changes
 
     # Each process that starts adds its jobs again. That must neither drop a due run, nor bring one back.
-    old, new = stored.get("next_run_time"), state["next_run_time"]
+    old = stored.get("next_run_time")
+    new = state["next_run_time"]
     is_periodic = not isinstance(job.trigger, DateTrigger)
     if old and new and is_periodic and repr(stored["trigger"]) == repr(job.trigger) and _is_from_trigger(job):
         state["next_run_time"] = old
@@ -336,7 +338,8 @@ def _merged(stored: State, job: Job) -> State:
 
 def _is_from_trigger(job: Job) -> bool:
     """Says whether a new job's first run is the trigger's next one, and not one that the user has chosen."""
-    trigger, jitter = copy(job.trigger), timedelta(seconds=getattr(job.trigger, "jitter", None) or 0)
+    trigger = copy(job.trigger)
+    jitter = timedelta(seconds=getattr(job.trigger, "jitter", None) or 0)
     if jitter:
         trigger.jitter = None
     first = job.next_run_time.astimezone(UTC)

@@ -52,7 +52,8 @@ def page(path: str, origins: Iterable[str], script: str = "dashboard.js") -> Fil
 
 def file(name: str) -> File | None:
     """Returns a file that the page uses, or None if there is no file with this name."""
-    content, kind = _files().get(name), _TYPES.get(Path(name).suffix)
+    content = _files().get(name)
+    kind = _TYPES.get(Path(name).suffix)
     return (_HEADERS | {"Content-Type": f"{kind}; charset=utf-8"}, content) if content and kind else None
 
 

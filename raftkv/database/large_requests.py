@@ -129,7 +129,8 @@ def within_read_limit(results: Sequence[Any], read_before: int = 0) -> tuple[lis
     returned. The results are None if a transaction or claim is beyond the limit, because an error would deny
     that its writes happened. ``read_before`` is the bytes that other parts of the request have read.
     """
-    kept, total_bytes = list(results), 0
+    kept = list(results)
+    total_bytes = 0
 
     # This is a fast path: most large batches only write.
     if {PutResult, DeleteResult}.issuperset(map(type, results)):

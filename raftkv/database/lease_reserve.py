@@ -50,7 +50,8 @@ class LeaseReserve:
 
     def admits(self, added: int, user: str) -> bool:
         """Whether so many new leases leave the reserve free, and a part of the user's own share."""
-        shares, more = self._machine.leases.shares, self._pending + added - 1
+        shares = self._machine.leases.shares
+        more = self._pending + added - 1
 
         # Each lease of a user adds to what it has, and takes from what is free.
         return shares.admits(user, MAX_LEASES - RESERVED_LEASES - more * (1 if user == NO_USER else 2))

@@ -47,7 +47,8 @@ class RangeView:
         self.revision = revision
         self._store = store
         self._hides = hides
-        self._start, self._end = start, end
+        self._start = start
+        self._end = end
         self._archive = archive if start >= FIRST_KEY else None
         self._view = RangeReader(store, revision, start, end, hides)
 
@@ -62,7 +63,8 @@ class RangeView:
             return self._view.count()
 
         # Counting page by page is rare: it happens while shards move, or from the archive.
-        count, bound = 0, None
+        count = 0
+        bound = None
         while True:
             page = await self.page(_ITEMS, bound=bound, keys_only=True)
             count += len(page.items)
@@ -154,9 +156,11 @@ class RangeView:
         self, start: bytes, end: bytes | None, limit: int, *, reverse: bool
     ) -> tuple[RangeReader, bytes | None]:
         """A reader for about ``limit`` keys at the beginning of a range, and where the range continues."""
-        store, archive = self._store, self._archive
+        store = self._store
+        archive = self._archive
         while archive is not None and await archive.can_read(self.revision):
-            now, only_row = store.revision, store.row(start) if end == start + b"\0" else None
+            now = store.revision
+            only_row = store.row(start) if end == start + b"\0" else None
             rows = islice(store.rows(start, end, reverse=reverse), max(limit, _FOLDERS), None)
             rest = next((key + b"\0" * reverse for key, _ in rows), None)
             low, high = (rest or start, end) if reverse else (start, rest or end)

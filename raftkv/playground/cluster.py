@@ -49,7 +49,10 @@ class PlaygroundCluster:
         self.load = WriteLoad(http, [])
         # A story about clients sets this picture, which the page draws instead of the nodes (stories.js).
         self.scene: dict[str, Any] | None = None
-        self._directory, self._port, self._origins, self._http = directory, port, origins, http
+        self._directory = directory
+        self._port = port
+        self._origins = origins
+        self._http = http
         # This id changes with each new cluster.
         self._run = ""
         # These are the nodes of a second group.
@@ -92,7 +95,8 @@ class PlaygroundCluster:
 
     async def stop(self) -> None:
         """Kills all nodes, and deletes their data."""
-        nodes, self._run = [*self.nodes.values(), *self._others], ""
+        nodes = [*self.nodes.values(), *self._others]
+        self._run = ""
         self.scene = None
         kill_all(nodes)
         await self.load.stop()
@@ -146,7 +150,8 @@ class PlaygroundCluster:
     def cut(self, sources: Collection[str], targets: Collection[str], *, both_ways: bool = True) -> None:
         """Cuts the links from ``sources`` to ``targets`` silently: nothing arrives, and there is no error."""
         for relay in self._relays:
-            source, target = relay.source.name, relay.target.name
+            source = relay.source.name
+            target = relay.target.name
             if (source in sources and target in targets) or (
                 both_ways and source in targets and target in sources
             ):

@@ -12,13 +12,15 @@ import aiohttp
 
 _PREFIX = "load/"
 _PAUSE_S = 0.02
-_WRITE_TIMEOUT, _READ_TIMEOUT = aiohttp.ClientTimeout(total=1.5), aiohttp.ClientTimeout(total=3)
+_WRITE_TIMEOUT = aiohttp.ClientTimeout(total=1.5)
+_READ_TIMEOUT = aiohttp.ClientTimeout(total=3)
 
 
 class WriteLoad:
     def __init__(self, http: aiohttp.ClientSession, urls: Sequence[str]) -> None:
         self.keys: dict[str, set[str]] = {"acknowledged": set(), "failed": set(), "unknown": set()}
-        self._http, self._urls = http, urls
+        self._http = http
+        self._urls = urls
         self._numbers = count(1)
         self._task: asyncio.Task[None] | None = None
         self._check: dict[str, Any] | None = None
@@ -71,7 +73,8 @@ class WriteLoad:
             text = f"Acknowledged but missing: {len(acknowledged - found)}. "
             text += f"Failed but stored: {len(failed & found)}. The first is {wrong[0]}."
         else:
-            is_good, text = True, f"None of {len(acknowledged):,} acknowledged writes is missing."
+            is_good = True
+            text = f"None of {len(acknowledged):,} acknowledged writes is missing."
             if unknown:
                 applied = len(unknown & found)
                 text += f" Of the {len(unknown)} with an unknown outcome, {applied} were applied."

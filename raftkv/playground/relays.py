@@ -35,7 +35,9 @@ class Relay:
     """
 
     def __init__(self, source: Endpoint, target: Endpoint, port: int = 0) -> None:
-        self.source, self.target, self.port = source, target, port
+        self.source = source
+        self.target = target
+        self.port = port
         self.delay_s = 0.0
         # This limit applies in each direction, to all connections together.
         self.bytes_per_s = math.inf

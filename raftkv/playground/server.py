@@ -61,7 +61,8 @@ async def running(settings: Settings) -> AsyncIterator[PlaygroundCluster]:
 
 class _Server:
     def __init__(self, settings: Settings, cluster: PlaygroundCluster) -> None:
-        self._settings, self._cluster = settings, cluster
+        self._settings = settings
+        self._cluster = cluster
         self._one_at_a_time = asyncio.Lock()
         # This is the current story, in the form in which the page gets it.
         self._story: dict[str, Any] | None = None
@@ -124,7 +125,8 @@ class _Server:
             raise PlaygroundError(f"this file isn't a recorded trace: {error}") from None
 
     async def _command(self, request: web.Request) -> web.Response:
-        cluster, fields = self._cluster, await request.json()
+        cluster = self._cluster
+        fields = await request.json()
         async with self._one_at_a_time:
             match request.match_info["command"], fields:
                 case "node", {

@@ -101,7 +101,9 @@ class Confirmations:
             self._ask(progress, now_ms)
         else:
             self._confirmed.clear()
-            self._asked_index, self._resend_due_ms, self._expiry_due_ms = Index(0), inf, inf
+            self._asked_index = Index(0)
+            self._resend_due_ms = inf
+            self._expiry_due_ms = inf
 
     def after_apply(self, ready: Ready, applied: Index, now_ms: float) -> bool:
         return applied != self._applied and self.is_active

@@ -104,8 +104,11 @@ class PendingMembershipChanges:
             if request.asked not in (None, routed):
                 # Ask again: the new leader knows whether a change that the old leader began is lost or
                 # continues.
-                request.accepted, request.is_joint, request.done_at = None, False, None
-                request.asked, request.ask_due_ms = None, -inf
+                request.accepted = None
+                request.is_joint = False
+                request.done_at = None
+                request.asked = None
+                request.ask_due_ms = -inf
             if now_ms >= request.ask_due_ms:
                 self._ask(request, routed, now_ms)
 
@@ -140,7 +143,8 @@ class PendingMembershipChanges:
             elif request.accepted is not None and not request.is_joint and request.accepted[0] <= applied:
                 # The entry was lost, came in a snapshot, or was applied before the reply arrived. Ask the
                 # leader again, which knows the result.
-                request.accepted, request.ask_due_ms = None, -inf
+                request.accepted = None
+                request.ask_due_ms = -inf
         return self.due_ms <= now_ms
 
     def _ask(self, request: _Request, routed: tuple[NodeId | None, Term], now_ms: float) -> None:
@@ -159,16 +163,19 @@ class PendingMembershipChanges:
     def _handle_reply(self, request: _Request, reply: ChangeMembersReply, term: Term) -> None:
         match reply.status:
             case ChangeStatus.ACCEPTED:
-                request.accepted, request.was_accepted = (reply.index, term), True
+                request.accepted = (reply.index, term)
+                request.was_accepted = True
             case ChangeStatus.DONE:
-                request.done_at, request.was_accepted = reply.index, True
+                request.done_at = reply.index
+                request.was_accepted = True
             case ChangeStatus.BUSY:
                 request.reason = reply.reason
             case ChangeStatus.REJECTED:
                 self._end(request, ChangeRefused(reply.reason, leader=self._node.leader))
 
     def _timeout_error(self, request: _Request) -> RaftkvError:
-        leader, outcome = self._node.leader, request.outcome
+        leader = self._node.leader
+        outcome = request.outcome
         if leader is None:
             detail = "Cluster unavailable: no quorum"
             return NoQuorum(detail, outcome=outcome)

@@ -96,7 +96,8 @@ class TransferRequests:
 
     def _result_of(self, request: _Request, now_ms: float) -> tuple[NodeId, Term] | RaftkvError | None:
         node = self._node
-        leader, term = node.leader, node.current_term
+        leader = node.leader
+        term = node.current_term
         if leader is not None and _is_fulfilled(request, leader):
             return leader, term
         if now_ms >= request.deadline_ms:

@@ -45,7 +45,8 @@ class BackgroundTasks:
             task.cancel()
 
     async def _supervise(self, name: str, work: Callable[[], Awaitable[object]]) -> None:
-        loop, backoff_s = asyncio.get_running_loop(), _MIN_BACKOFF_S
+        loop = asyncio.get_running_loop()
+        backoff_s = _MIN_BACKOFF_S
         while True:
             began_s = loop.time()
             try:

@@ -77,7 +77,8 @@ def report_loop_error(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) 
     closed socket (``findings/uvloop-cancelled-tls-connect.sh``), or report that the peer has closed it. The
     request has its own error by then.
     """
-    error, future = context.get("exception"), context.get("future")
+    error = context.get("exception")
+    future = context.get("future")
 
     # Only the error's text identifies this case, because that transport's ``is_closing`` returns False.
     is_late_write = context["message"] == "Fatal error on SSL protocol" and "handler is closed" in str(error)

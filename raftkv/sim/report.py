@@ -89,7 +89,8 @@ def _simulation(
 
 def report(sim: Run) -> Report:
     """Plays ``sim``, and returns its report. Errors aren't raised but reported, as ``Report.failure``."""
-    failure, details = None, ""
+    failure = None
+    details = ""
     try:
         # A run is short, and looking for reference cycles would take a tenth of its time.
         with gc_disabled(), record_logs(sim.world):

@@ -43,7 +43,8 @@ def fewest_faults(
         for chosen in _without_each(faults, size)[:max_runs]:
             max_runs -= 1
             if (fewer := fails_with(frozenset(chosen))) is not None:
-                faults, size = fewer, min(size, max(1, len(fewer) // 2))
+                faults = fewer
+                size = min(size, max(1, len(fewer) // 2))
                 break
         else:
             size //= 2

@@ -173,7 +173,8 @@ def _decode(fields: Mapping[str, Any]) -> NodeIdentity:
     starting = fields["starting_data"]
     if starting is not None:
         last = SnapshotMeta(**starting["last"])
-        cluster_ids, min_revision = tuple(starting["cluster_ids"]), starting.get("min_revision", 0)
+        cluster_ids = tuple(starting["cluster_ids"])
+        min_revision = starting.get("min_revision", 0)
         starting = StartingData(starting["checksum"], last, cluster_ids, min_revision)
     return NodeIdentity(
         NodeId(fields["node_id"]),

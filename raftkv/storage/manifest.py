@@ -101,7 +101,8 @@ def write_manifest(files: Files, directory: Path, owner: FileOwner, manifest: Ma
         *(manifest.incarnation, manifest.segment, manifest.first_index, manifest.durable_bytes),
         *(manifest.is_open, manifest.max_term, *manifest.max_end),
     )
-    data, path = encode_file_header(_FIELDS, _MAGIC, owner, numbers), directory / MANIFEST_NAME
+    data = encode_file_header(_FIELDS, _MAGIC, owner, numbers)
+    path = directory / MANIFEST_NAME
     if MANIFEST_NAME in files.names(directory):
         _finish(files.rewrite(path, data))
         return

@@ -253,7 +253,8 @@ class Recovery:
             elif record.type == RecordType.POSITION:
                 self._position(path, record, decode_position(record))
             elif record.type == RecordType.BOUNDARY:
-                boundary, floor = decode_position(record), self.log.summary.floor
+                boundary = decode_position(record)
+                floor = self.log.summary.floor
                 if not self.log.begin_after(boundary):
                     what = f"a boundary at {boundary.index}@{boundary.term} follows one at {floor}"
                     raise damaged(path, record.offset, what)

@@ -225,7 +225,8 @@ def _in_batches(entries: Sequence[Entry]) -> list[tuple[Entry, ...]]:
         size_bytes += len(entry.data)
         if size_bytes >= _BATCH_BYTES or end == len(entries):
             batches.append(tuple(entries[begin:end]))
-            begin, size_bytes = end, 0
+            begin = end
+            size_bytes = 0
     return batches
 
 

@@ -80,7 +80,9 @@ class SegmentScan:
 
     def batches(self) -> Iterator[Batch]:
         """The complete batches in order. Raises ``StartError`` for damage, and stops at a torn batch."""
-        data, salt, size = self.data, self.header.salt, len(self.data)
+        data = self.data
+        salt = self.header.salt
+        size = len(self.data)
         while self.valid_bytes < size or self.next_batch == self.header.first_batch:
             records: list[Record] = []
             offset = self.valid_bytes
@@ -125,7 +127,8 @@ class SegmentScan:
 
         Raises ``StartError`` if a later batch proves damage.
         """
-        start, batch = self.valid_bytes, self.next_batch
+        start = self.valid_bytes
+        batch = self.next_batch
         if not self.is_last or batch == self.header.first_batch:
             return False
         own: tuple[Record, Commit] | None = None

@@ -26,7 +26,11 @@ from raftkv.storage.files import is_out_of_space
 
 HEADER_BYTES = 512
 TEMPORARY_SUFFIX = ".tmp"
-EXIT_DAMAGED, EXIT_INVARIANT, EXIT_UNUSABLE, EXIT_DISK, EXIT_CONFIG = 65, 70, 73, 74, 78
+EXIT_DAMAGED = 65
+EXIT_INVARIANT = 70
+EXIT_UNUSABLE = 73
+EXIT_DISK = 74
+EXIT_CONFIG = 78
 
 _MAGIC = b"raftkvWL"
 # The format version of segments and snapshots.
@@ -95,7 +99,8 @@ def encode_file_header(
 
     ``layout`` packs the magic, version, cluster id, ``numbers``, length of the node id, and node id.
     """
-    cluster_id, node_id = bytes.fromhex(owner.cluster_id), owner.node_id.encode()
+    cluster_id = bytes.fromhex(owner.cluster_id)
+    node_id = owner.node_id.encode()
     fields = layout.pack(magic, FORMAT_VERSION, cluster_id, *numbers, len(node_id), node_id).ljust(
         CRC_AT, b"\0"
     )

@@ -37,7 +37,8 @@ def maybe_install(files: Files, directory: Path) -> bool:
     """Let the staged data replace that of ``directory``, if it belongs to a cluster. The caller must have
     locked ``directory``. Returns whether it did. Raises ``StartError``.
     """
-    staging, installing = directory / STAGING_NAME, directory / _INSTALLING_NAME
+    staging = directory / STAGING_NAME
+    installing = directory / _INSTALLING_NAME
     with disk_errors(directory, "replacing the data with the restored data"):
         if staging.is_dir() and (identity := read_identity(files, staging)) and identity.cluster_id:
             replaced = directory / f"{_REPLACED_PREFIX}{identity.cluster_id}"

@@ -114,7 +114,8 @@ def _make_room(files: Files, directory: Path, snapshots: SnapshotFiles, choice: 
 
 def choose_snapshot(snapshots: SnapshotFiles, recovery: Recovery) -> SnapshotChoice:
     """The newest intact snapshot, if the log continues it. Raises ``StartError`` if one is missing."""
-    paths, log = snapshots.paths(), recovery.log
+    paths = snapshots.paths()
+    log = recovery.log
     if paths and not recovery.segments:
         raise damaged(paths[0], 0, "the log of this snapshot is missing, and with it the node's votes")
     bad: list[DamagedSnapshotError] = []
@@ -151,7 +152,8 @@ def _gap(
 
 def _join(wal: Wal, recovery: Recovery, snapshot: SnapshotMeta) -> None:
     """Ensure that the log has ``snapshot``'s last entry, or begins after it, and has at least its term."""
-    log, hard_state = recovery.log, None
+    log = recovery.log
+    hard_state = None
     if log.hard_state.current_term < snapshot.term:
         # The state machine was ahead of this disk. There was no vote in that term: it would be durable.
         log.hard_state = hard_state = HardState(snapshot.term, None)

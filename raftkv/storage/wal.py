@@ -301,7 +301,8 @@ class Wal:
         checked: list[Write] = []
         summary = self._summary
         for write in writes:
-            boundary, was_there = write.boundary, False
+            boundary = write.boundary
+            was_there = False
             if boundary is not None:
                 was_there = summary.term_at(boundary.index) == boundary.term
                 if not summary.begin_after(boundary):
@@ -389,7 +390,8 @@ class Wal:
 
     def _write_manifest(self, *, is_open: bool = True) -> None:
         """Record how far the log goes, all of which must be durable, and how far it may go."""
-        header, term = self._header, self._hard_state.current_term
+        header = self._header
+        term = self._hard_state.current_term
         assert header is not None
         if is_open:
             term = Term(min(term + TERMS_AHEAD, MAX_NUMBER))

@@ -39,8 +39,10 @@ Function = Callable[..., Awaitable[object]]
 
 _WIDTH = 100
 # A story with more steps than the maximum is shortened to its last steps, and those around faults.
-_MAX_STEPS, _LAST_STEPS = 40, 16
-_BEFORE_FAULT, _AFTER_FAULT = 4, 8
+_MAX_STEPS = 40
+_LAST_STEPS = 16
+_BEFORE_FAULT = 4
+_AFTER_FAULT = 8
 # A hint is shown if Python's message contains its key.
 _HINTS = {
     "takes 0 positional arguments but 1": "A process gets a client: write async def worker(client).",
@@ -116,7 +118,8 @@ def simulate(
         @functools.wraps(function)
         def run_seeds(*args: Any, **named: Any) -> None:
             __tracebackhide__ = True
-            given, wanted = others.bind(*args, **named).arguments, options.current
+            given = others.bind(*args, **named).arguments
+            wanted = options.current
             search = _Search(lambda sim: function(**given, **{name: sim}), duration_ms)
             title = wanted.test.rpartition("/")[2] or function.__name__
             failed = search.play(
@@ -212,7 +215,8 @@ def _faults(run: ProgramRun) -> list[int]:
 
 def _report(run: ProgramRun, *, is_repeatable: bool) -> SimulationFailed:
     assert run.failure is not None
-    count, replay = len(_faults(run)), Replay(run.seed, frozenset(_faults(run)))
+    count = len(_faults(run))
+    replay = Replay(run.seed, frozenset(_faults(run)))
     faults = {0: "without any fault", 1: "with 1 fault"}.get(count, f"with {count} faults")
     console = Console(width=_WIDTH, color_system=None, force_jupyter=False, highlight=False)
     parts = [f"Seed {run.seed} fails {faults}:\n  {run.failure}", as_text(_shortened(run), console)]
@@ -257,7 +261,8 @@ def _shortened(run: ProgramRun) -> Story:
 
 
 def _record(run: ProgramRun, directory: Path, title: str) -> None:
-    name, story = re.sub(r"\W+", "-", title).strip("-"), run.story(f"{title}, seed {run.seed}")
+    name = re.sub(r"\W+", "-", title).strip("-")
+    story = run.story(f"{title}, seed {run.seed}")
     directory.mkdir(parents=True, exist_ok=True)
     (directory / f"{name}.trace.json").write_text(encode_stories([story]), encoding="utf-8")
     history = "".join(write_history(run.history.operations()))

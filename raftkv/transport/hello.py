@@ -105,7 +105,8 @@ def check_hello(
     ``welcome`` has the known peers when listening, and the expected peer when connecting. ``known`` is what
     the node knows about the sender now, and ``before`` is what it knew before ``hello`` was written.
     """
-    me, sender = own.node_id, hello.node_id
+    me = own.node_id
+    sender = hello.node_id
     older, newer = sorted((own.versions, hello.versions))
     # The nodes have no version in common.
     if older[1] < newer[0]:
@@ -149,7 +150,9 @@ def wrong_data_prefix(node: NodeId, peer: NodeId) -> str:
 
 def _wrong_data(hello: Hello, known: KnownPeer, before: KnownPeer) -> str:
     """Returns why the sender may lack votes or entries of the member with its id, or "" if it doesn't."""
-    registered, heard, copy = known.registered, known.heard, known.copy
+    registered = known.registered
+    heard = known.heard
+    copy = known.copy
     runs = dict(hello.runs)
     if registered is not None and (reason := run_conflict(registered, hello.run, runs)):
         return reason

@@ -229,5 +229,6 @@ def split_keys(page: List, listed: Listed, keys: Sequence[bytes]) -> tuple[list[
         return list(keys[start:end]), []
     last = listed.items[-1][0]
     cut = min(max(start, (bisect_left if page.reverse else bisect_right)(keys, last)), end)
-    before, after = list(keys[start:cut]), list(keys[cut:end])
+    before = list(keys[start:cut])
+    after = list(keys[cut:end])
     return (after, before) if page.reverse else (before, after)

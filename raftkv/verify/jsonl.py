@@ -166,7 +166,8 @@ def _condition(fields: _Fields) -> Condition | None:
 
 
 def _document(operation: Operation) -> dict[str, Any]:
-    action, result = operation.action, operation.result
+    action = operation.action
+    result = operation.result
     document = {"client": operation.client, "op": type(action).__name__.lower()} | _parts(action)
     document |= {"call": operation.call, "outcome": operation.outcome.value}
     if math.isfinite(operation.end):

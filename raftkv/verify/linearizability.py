@@ -100,7 +100,8 @@ def _parts(operations: list[Operation]) -> dict[bytes, list[tuple[Operation, Ope
 
 def _reads(operation: Operation, keys: Sequence[bytes]) -> Iterator[tuple[bytes, Operation]]:
     """Yields a page as one read of each key that it covers, including keys that don't exist."""
-    page, listed = operation.action, operation.result
+    page = operation.action
+    listed = operation.result
     if isinstance(page, List) and isinstance(listed, Listed):
         items = dict(listed.items)
         for key in sorted({*items, *split_keys(page, listed, keys)[0]}):
@@ -275,7 +276,9 @@ class _Search:
         state: Hashable = self._model.initial
         cache: set[tuple[_Done, Hashable]] = set()
         stack: list[_Frame] = []
-        done, row, steps = _NOTHING, 0, 0
+        done = _NOTHING
+        row = 0
+        steps = 0
         options = self._options(state, done, row < in_a_row)
         while left:
             steps += 1
@@ -300,7 +303,9 @@ class _Search:
             if place < end:
                 self._unlink(place)
                 left -= 1
-            state, done, row = after, now_done, 0 if place < end else row + 1
+            state = after
+            done = now_done
+            row = 0 if place < end else row + 1
             options = self._options(state, done, row < in_a_row)
         return True
 
@@ -315,7 +320,8 @@ class _Search:
 
     def _options(self, state: Hashable, done: _Done, try_unknown: bool) -> Iterator[tuple[int, Hashable]]:
         """Yields the candidates for the next place and the state after each, ordered by their returns."""
-        step, end = self._model.step, len(self.known)
+        step = self._model.step
+        end = len(self.known)
         _, _, lost, chained = done
         changing = []
         for place in self._next_in_time():

@@ -123,7 +123,8 @@ class KeyValue:
         return self._free[place] if place < len(self._free) else max(floor, self._last) + 1
 
     def step(self, state: KeyState, operation: Operation) -> KeyState | None:
-        action, result = operation.action, operation.result
+        action = operation.action
+        result = operation.result
         revision = operation.revision
         if revision is not None and revision < state.floor:
             return None

@@ -92,7 +92,8 @@ def window(history: Iterable[Operation], verdict: Verdict) -> list[Operation]:
     if not culprits:
         return []
     keys = {o.key for o in culprits}
-    first, last = min(o.call for o in culprits), max(o.call if math.isinf(o.end) else o.end for o in culprits)
+    first = min(o.call for o in culprits)
+    last = max(o.call if math.isinf(o.end) else o.end for o in culprits)
     near = [
         o
         for o in history

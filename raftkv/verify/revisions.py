@@ -91,7 +91,8 @@ def _check_real_time(answered: list[Operation]) -> None:
             position += 1
         if highest is None or operation.stale:
             continue
-        revision, before = operation.revision or 0, highest.revision or 0
+        revision = operation.revision or 0
+        before = highest.revision or 0
         if operation.changed and revision <= before:
             reason = f"a write has revision {revision}, but {before} was returned before it was called"
             raise Contradiction(reason, highest, operation)
@@ -125,7 +126,8 @@ class _Replay:
             item = self._new_version(seen.key, seen.item, revision, seen.source)
             self._set(seen.key, item, revision, seen.source)
             return
-        action, result = operation.action, operation.result
+        action = operation.action
+        result = operation.result
         if not isinstance(action, Put | Delete):
             raise ValueError(f"not an operation of a key-value store: {action}")
         known = self._known(action.key)
@@ -145,7 +147,8 @@ class _Replay:
         """Returns ``item``, put at ``revision``, completed with what follows from the previous state."""
         known = self._known(key)
         old = known.item
-        version, create = item.version, item.create_revision
+        version = item.version
+        create = item.create_revision
         if not self._gaps.may_hide(key, known.since, revision - 1):
             expected = 1 if old is None else None if old.version is None else old.version + 1
             if None not in (version, expected) and version != expected:
@@ -159,7 +162,9 @@ class _Replay:
 
     def read(self, operation: Operation) -> None:
         """Check a response that changed nothing, at its revision."""
-        action, result, revision = operation.action, operation.result, operation.revision or 0
+        action = operation.action
+        result = operation.result
+        revision = operation.revision or 0
         match result:
             case Read(item):
                 self._see(operation.key or b"", item, revision, operation)

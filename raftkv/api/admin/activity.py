@@ -68,7 +68,8 @@ async def get_activity(request: Request) -> Response:
     if request.is_forwarded:
         return json_response(own)
     request.deadline = min(request.deadline, asyncio.get_running_loop().time() + _ANSWER_S)
-    reports, others = [own], list(_other_nodes(request))
+    reports = [own]
+    others = list(_other_nodes(request))
     answers = await asyncio.gather(*(_report_of(request, node) for node in others), return_exceptions=True)
     for node, found in zip(others, answers, strict=True):
         if isinstance(found, BaseException):
@@ -99,7 +100,8 @@ def _other_nodes(request: Request) -> Iterator[_Node]:
     for peer in request.database.node.peers():
         url = (peer.status or {}).get("internal_url") or peer.client_url
         yield _Node(_name(request, peer.node), None, url)
-    table, shards = request.database.sharding.table, request.database.sharding.shards
+    table = request.database.sharding.table
+    shards = request.database.sharding.shards
     if table is not None and shards is not None:
         for name, group in table.groups.items():
             if name != shards.group:

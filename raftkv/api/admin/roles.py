@@ -105,7 +105,8 @@ async def put_role(request: Request) -> Response:
     A permission has `actions`, and the keys that they are allowed on: `key`, `prefix`, or `start` and `end`.
     `admin` allows everything.
     """
-    accounts, name = request.database.accounts, request[_ROLE_NAME]
+    accounts = request.database.accounts
+    name = request[_ROLE_NAME]
     given = (await request.document(NewRole, _MAX_DOCUMENT_BYTES)).permissions
     if len(given) > MAX_ROLE_PERMISSIONS:
         raise BadRequest(
@@ -144,7 +145,8 @@ async def _change_one(
         [Iterable[permissions.Permission], permissions.Permission], list[permissions.Permission]
     ],
 ) -> Response:
-    accounts, name = request.database.accounts, request[_ROLE_NAME]
+    accounts = request.database.accounts
+    name = request[_ROLE_NAME]
     given = _parse_permission(await request.document(NewPermission, _MAX_DOCUMENT_BYTES))
     after = account_rows.Role(name, ())
 
@@ -194,7 +196,9 @@ def _role(role: account_rows.Role) -> Role:
 
 
 def _permission(permission: permissions.Permission) -> Permission:
-    actions, start, end = sorted(permission.actions), permission.start, permission.end
+    actions = sorted(permission.actions)
+    start = permission.start
+    end = permission.end
     if Action.ADMIN in actions:
         return Permission(actions)
     return Permission(actions, **permissions.selection_of(start, end))

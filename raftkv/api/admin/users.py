@@ -153,9 +153,11 @@ async def put_user(request: Request) -> Response:
     What isn't given stays as it is. `"password": null` removes the password: then the user can only use
     tokens. Each node applies the `limits` separately, and 0 means unlimited.
     """
-    accounts, name = request.database.accounts, request[_USER_NAME]
+    accounts = request.database.accounts
+    name = request[_USER_NAME]
     body = await request.document(NewUser)
-    roles, password = None if body.roles is UNSET else body.roles, body.password
+    roles = None if body.roles is UNSET else body.roles
+    password = body.password
     stored: str | None = None
     if password is None:
         stored = ""
@@ -204,7 +206,8 @@ async def require_credentials(request: Request) -> Response:
 
     Nodes with a root token always require them.
     """
-    accounts, required = request.database.accounts, (await request.document(CredentialsRule)).required
+    accounts = request.database.accounts
+    required = (await request.document(CredentialsRule)).required
     await request.database.service.barrier(request.deadline)
     if required and not any(accounts.access(user.name).is_admin for user in accounts.users()):
         raise BadRequest(

@@ -36,10 +36,12 @@ MAX_SLOW = 200
 _SLOW_PER_S = 5
 
 # The last minute consists of slots.
-_SLOT_S, _SLOTS = 5, 12
+_SLOT_S = 5
+_SLOTS = 12
 
 # The mean gap between samples grows by one after so many requests of a slot, up to the limit.
-_REQUESTS_PER_STEP, _MAX_MEAN_GAP = 50, 100
+_REQUESTS_PER_STEP = 50
+_MAX_MEAN_GAP = 100
 _MAX_GAP_S = 1.0
 
 # A slot keeps up to twice this many names of each kind.
@@ -47,11 +49,13 @@ _NAMES = 100
 _NAME_BYTES = 128
 
 # Only the first keys of a transaction or batch are looked at, and only the first levels of a key.
-_KEYS, _LEVELS = 16, 3
+_KEYS = 16
+_LEVELS = 3
 _LEVEL = re.compile(r"[/:]*+[^/:]++[/:]")
 
 _MAX_PROXIES = 8
-_NONE, _NO_PREFIX = "(none)", "(no prefix)"
+_NONE = "(none)"
+_NO_PREFIX = "(no prefix)"
 
 Kind = Literal["users", "clients", "prefixes"]
 KINDS: tuple[Kind, ...] = ("users", "clients", "prefixes")
@@ -133,7 +137,8 @@ class Activity:
 
     def _plan_gap(self, weight: int) -> None:
         """Choose the next sample, by the load of this slot or the one before it."""
-        slot, number = self._slots[-1], _slot_number()
+        slot = self._slots[-1]
+        number = _slot_number()
         if slot.number != number:
             self._seen_before = slot.seen if slot.number == number - 1 else 0
             self._slots.append(slot := _Slot(number))
@@ -174,7 +179,8 @@ class Activity:
         if is_kept:
             ended = datetime.fromtimestamp(time(), UTC).isoformat(timespec="milliseconds")
             phases_ms = self._phases_ms(record, ended_s, "read" if is_read else "commit")
-            first, duration_ms = next(iter(keys), None), round(duration_s * 1000)
+            first = next(iter(keys), None)
+            duration_ms = round(duration_s * 1000)
             self.slow.append(
                 SlowRequest(ended, self._node, user, client, request, first, status, duration_ms, phases_ms)
             )
@@ -214,7 +220,8 @@ class Activity:
         """Whether to keep a slow request. On an overloaded node all are slow, and must not cost more."""
         second = int(asyncio.get_running_loop().time())
         if second != self._second:
-            self._second, self._kept_s = second, []
+            self._second = second
+            self._kept_s = []
         if len(self._kept_s) >= _SLOW_PER_S and duration_s < 2 * max(self._kept_s):
             return False
         self._kept_s.append(duration_s)

@@ -129,7 +129,8 @@ class Allowance:
         """
         if self.maybe_reserve(size_bytes):
             return
-        pool, loop = self._pool, asyncio.get_running_loop()
+        pool = self._pool
+        loop = asyncio.get_running_loop()
         pool.waiting[self] = size_bytes, (turn := loop.create_future())
         try:
             async with asyncio.timeout(

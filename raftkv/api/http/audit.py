@@ -133,7 +133,8 @@ class AuditLog:
     def _admits_anonymous(self) -> bool:
         now_s = time.monotonic()
         if now_s - self._since_s >= 1:
-            self._anonymous_records, self._since_s = 0, now_s
+            self._anonymous_records = 0
+            self._since_s = now_s
         self._anonymous_records += 1
         return self._anonymous_records <= _MAX_ANONYMOUS_RECORDS_PER_S
 

@@ -46,8 +46,10 @@ class ByteBudget:
 
         # This is an attribute instead of a property, because every request reads it.
         self.is_used_up = False
-        self.for_clients, self.for_groups = Pool(limit_bytes // 2), Pool(limit_bytes // 4)
-        self.paused_bytes, self.max_paused_bytes = 0, limit_bytes // 4
+        self.for_clients = Pool(limit_bytes // 2)
+        self.for_groups = Pool(limit_bytes // 4)
+        self.paused_bytes = 0
+        self.max_paused_bytes = limit_bytes // 4
 
     @property
     def is_awaited(self) -> bool:

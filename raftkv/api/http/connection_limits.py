@@ -147,7 +147,8 @@ class Clients:
         self._cleanups.append(cleanup)
 
     def _clean_up_some(self) -> None:
-        loop, waiting = asyncio.get_running_loop(), len(self._cleanups)
+        loop = asyncio.get_running_loop()
+        waiting = len(self._cleanups)
         for _ in range(min(waiting, max(_CLEANED_AT_ONCE, waiting // _CLEANED_SHARE))):
             # Each cleanup is a callback of its own, so that an error in one doesn't stop the others.
             loop.call_soon(self._cleanups.popleft())
@@ -237,7 +238,8 @@ class Clients:
     def _disconnect_stalled(self, now_s: float) -> None:
         """Disconnect clients that read nothing for too long, watching ones first."""
         stalls = sorted(self._stalls.items(), key=lambda item: (not item[0].is_watcher, item[1].since_s))
-        limits, paused = self._limits, self._paused()
+        limits = self._limits
+        paused = self._paused()
         for connection, stall in stalls:
             if connection in paused:
                 continue
@@ -256,7 +258,8 @@ class Clients:
     def _paused(self) -> set[ClientConnection]:
         """Return the stalled connections that may stay open indefinitely."""
         sizes = {each: stall.left_bytes for each, stall in self._stalls.items() if each.may_pause}
-        paused, room_bytes = set(), self.budget.max_paused_bytes
+        paused = set()
+        room_bytes = self.budget.max_paused_bytes
         for connection in sorted(sizes, key=sizes.__getitem__):
             room_bytes -= sizes[connection]
             if room_bytes >= 0:

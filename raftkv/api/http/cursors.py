@@ -43,7 +43,9 @@ class Cursor(NamedTuple):
             data, *ahead = map(_from_base64, encoded.split(b"~", 1))
             moments = tuple(Moment.parse(decoded(each)) for each in named)
         except (binascii.Error, ValueError, BadRequest):
-            data, ahead, moments = b"", [], ()
+            data = b""
+            ahead = []
+            moments = ()
         if data[:1] not in (b"F", b"R") or len(data) < 9:
             raise BadRequest("the cursor is invalid; start again without it")
         return Cursor(data[9:], data[:1] == b"R", int.from_bytes(data[1:9], "big"), moments, *ahead)

@@ -106,7 +106,8 @@ class Exchange:
         Raises ``ConnectionError`` if the client is gone, and ``ValueError`` if a header has a control
         character.
         """
-        headers, http = response.headers, self.http
+        headers = response.headers
+        http = self.http
         headers.extend(self.extra_headers)
 
         # Without this header, a cache may serve a response again without asking, even a 404 (RFC 9111).
@@ -136,7 +137,8 @@ class Exchange:
 
     async def _write_pieces(self, response: web.StreamResponse, pieces: deque[bytes]) -> None:
         """Write a large body. Pieces that wait count towards the byte budget, like any unread response."""
-        connection, pace = self.connection, TimeSlice()
+        connection = self.connection
+        pace = TimeSlice()
         connection.queued_bytes = response.content_length or 0
         try:
             while pieces:

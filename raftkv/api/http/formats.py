@@ -22,7 +22,8 @@ JSON = "application/json"
 MSGPACK = "application/msgpack"
 
 # A piece ends at this size or this number of parts. Either takes about a millisecond to encode.
-_PIECE_BYTES, _PIECE_PARTS = 32 << 10, 500
+_PIECE_BYTES = 32 << 10
+_PIECE_PARTS = 500
 _MAX_REASON_CHARS = 300
 _SCALARS = frozenset({int, str, bool, type(None)})
 

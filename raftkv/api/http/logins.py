@@ -165,7 +165,8 @@ class Logins:
         """Return the database for a token from ``log_in``, or any raftkv token. Raises
         ``Unauthenticated``.
         """
-        logins, is_login = self.database.etcd_logins, token.startswith(LOGIN_PREFIX)
+        logins = self.database.etcd_logins
+        is_login = token.startswith(LOGIN_PREFIX)
         if is_login and not logins.use(token):
             # Another node may have just created the token.
             await self.database.accounts.catch_up(deadline)

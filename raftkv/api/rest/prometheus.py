@@ -71,7 +71,8 @@ async def list_targets(request: Request) -> AnyResponse:
     """List the instances of one service for Prometheus' `http_sd_configs`."""
     await request.refresh()
     entries = request.database.locks.entries(LockId(SERVICE, request[SERVICE_NAME]))
-    rows, revision = [(entry.key, entry.value) for entry in entries], request.database.revision
+    rows = [(entry.key, entry.value) for entry in entries]
+    revision = request.database.revision
     return await _respond(request, await _target_groups(request, rows, entries.size_bytes), revision)
 
 

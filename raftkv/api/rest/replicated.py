@@ -38,7 +38,8 @@ async def confirm(request: Request, revision: int) -> None:
     """
     if request[REPLICATED] != "all":
         return
-    service, shards = request.database.service, request.database.sharding.shards
+    service = request.database.service
+    shards = request.database.sharding.shards
     if missing := await service.unconfirmed_members(request.deadline):
         names = f"member{'s' if len(missing) > 1 else ''} {', '.join(missing)}"
         group = "" if shards is None else f" of group {shards.group}"
@@ -61,7 +62,9 @@ async def confirm_in_groups(request: Request, groups: Collection[str], revision:
         else request.context.forwarding.ask(request, name, {"ops": []}, route=_CONFIRMATION)
         for name in names
     )
-    reasons, members, failed = list[str](), list[str](), list[str]()
+    reasons = list[str]()
+    members = list[str]()
+    failed = list[str]()
     for name, found in zip(names, await asyncio.gather(*asked, return_exceptions=True), strict=True):
         if isinstance(found, NotReplicated):
             reasons.append(found.detail.removeprefix(_APPLIED))

@@ -122,7 +122,8 @@ async def list_services(request: Request) -> Response:
         return [each[len(SERVICE) : -1] for each in folders], view.revision
 
     parts = await read_parts(request, read, lambda part: ([each["name"] for each in part["services"]], 0))
-    found, revision = merge(*(names for names, _ in parts)), parts[0][1]
+    found = merge(*(names for names, _ in parts))
+    revision = parts[0][1]
     names = await TimeSlice().collect(map(Service, found))
     return request.respond(Services(names, revision), revision)
 

@@ -75,7 +75,8 @@ async def _ask_others(request: Request, *, everyone: bool) -> tuple[list[Any], R
 
     With ``everyone``, groups without shards are asked, too, because the table may be out of date.
     """
-    table, shards = request.database.sharding.table, request.database.sharding.shards
+    table = request.database.sharding.table
+    shards = request.database.sharding.shards
 
     # The table is missing if this group has joined a moment ago.
     if table is None or shards is None:

@@ -22,7 +22,8 @@ from raftkv.backup.continuous.directory import Directory, check_mounted
 from raftkv.backup.errors import BackupError, Full
 from raftkv.backup.store_errors import explained, is_missing_object
 
-_MAGIC, _VERSION = b"raftkvCB", b"\x01"
+_MAGIC = b"raftkvCB"
+_VERSION = b"\x01"
 _BODY_AT = len(_MAGIC) + 4
 _OWNER = "owner.raftkv"
 

@@ -67,12 +67,15 @@ class Copier:
 
         ``every_s`` is the interval between two snapshots. Raises ``BackupError``.
         """
-        self._bucket, self._source, self._every_s = bucket, source, every_s
+        self._bucket = bucket
+        self._source = source
+        self._every_s = every_s
 
         # This chain only makes names. It keeps no objects, because a listing may be large.
         self._chain = Chain(chain.home_id, chain.cluster_id)
 
-        self._warn, self._clock = warn, clock
+        self._warn = warn
+        self._clock = clock
         chain = without(chain, set())
 
         # The last entry that was copied, or None if the copy must begin with a snapshot.
@@ -103,7 +106,8 @@ class Copier:
             snapshot, segments = route
             self._due_s = clock() + min(every_s, every_s + snapshot.taken_ms / 1000 - time.time())
             self._log_bytes = sum(each.size_bytes for each in segments)
-            self._snapshot_bytes, self._snapshot_index = snapshot.pieces * PIECE_BYTES, snapshot.last
+            self._snapshot_bytes = snapshot.pieces * PIECE_BYTES
+            self._snapshot_index = snapshot.last
 
     @property
     def is_taking_snapshot(self) -> bool:

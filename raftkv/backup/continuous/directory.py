@@ -15,7 +15,8 @@ from pathlib import Path
 from raftkv.backup.errors import BackupError
 from raftkv.backup.file_systems import file_locks_required, lacks_hard_links, sync_open_directory
 
-_CONFIGURED_MOUNTS, _MOUNTS = Path("/etc/fstab"), Path("/proc/self/mounts")
+_CONFIGURED_MOUNTS = Path("/etc/fstab")
+_MOUNTS = Path("/proc/self/mounts")
 
 
 class Directory:
@@ -26,7 +27,8 @@ class Directory:
 
     def __init__(self, path: Path, marker: str) -> None:
         """``marker`` names a file by which the directory is recognized after it was mounted again."""
-        self._path, self._marker = path, marker
+        self._path = path
+        self._marker = marker
         self._known = path.stat()
 
     def check(self) -> None:

@@ -44,7 +44,8 @@ class _Remote:
 
     def __init__(self, client: Client, cluster_id: str, urls: Sequence[str]) -> None:
         self.urls = urls
-        self._client, self._cluster_id = client, cluster_id
+        self._client = client
+        self._cluster_id = cluster_id
         self._reader: GroupReader | None = None
 
     def table(self) -> ShardTable:
@@ -87,7 +88,8 @@ class _GroupBackup:
     """The state of the backup of one group."""
 
     def __init__(self, name: str, remote: _Remote, started_s: float) -> None:
-        self.name, self.remote = name, remote
+        self.name = name
+        self.remote = remote
 
         # This is None until the end of the existing backup has been read.
         self.copier: Copier | None = None
@@ -134,8 +136,11 @@ class Follower:
         """
         self._started_s = time.monotonic()
         self.metrics = Metrics(self._lags_s, self._is_ready)
-        self._inform, self._notices = inform, Notices(warn)
-        self._client, self._bucket, self._every_s = client, bucket, every_s
+        self._inform = inform
+        self._notices = Notices(warn)
+        self._client = client
+        self._bucket = bucket
+        self._every_s = every_s
         self._retain_s = retain_s
         self._retention = RetentionPolicy(bucket, inform, lambda text: self._notices.warn("", text))
         self._keeper = Keeper(bucket, self._copiers, self.metrics, retention=self._retention, warn=self._warn)
@@ -150,7 +155,8 @@ class Follower:
         self._problem: str | None = None
 
         self._stopped_s = inf
-        self._is_stopping, self._is_complete = threading.Event(), threading.Event()
+        self._is_stopping = threading.Event()
+        self._is_complete = threading.Event()
 
     def run(self, signals: Callable[[], int], stop_timeout_s: float) -> None:
         """Copy until the first signal, and return when all writes from before it can be restored.
@@ -229,7 +235,8 @@ class Follower:
                     continue
                 listed_s = time.monotonic()
                 if newer.version >= table.version:
-                    table, remote.urls = newer, newer.group(newer.home).urls
+                    table = newer
+                    remote.urls = newer.group(newer.home).urls
                     self._follow_groups(table, chains)
                 if was_copied:
                     with self._warning_on_failure("the backup can't be checked"):
@@ -272,7 +279,8 @@ class Follower:
 
     def _follow_groups(self, table: ShardTable, chains: dict[str, Chain]) -> None:
         """Start and stop copying groups to match ``table``. New groups take their chains from ``chains``."""
-        former, groups = self._groups, {}
+        former = self._groups
+        groups = {}
         started_s = time.monotonic() if former else self._started_s
         for each in table.groups:
             group = former.get(each.cluster_id)
@@ -284,7 +292,8 @@ class Follower:
         for cluster_id in former.keys() - groups.keys():
             former[cluster_id].is_removed = True
         for cluster_id in groups.keys() - former.keys():
-            group, chain = groups[cluster_id], chains.pop(cluster_id, Chain(self._home_id, cluster_id))
+            group = groups[cluster_id]
+            chain = chains.pop(cluster_id, Chain(self._home_id, cluster_id))
             self._threads.append(in_background(self._copy, group, chain))
 
     def _copiers(self) -> dict[str, Copier | None]:
@@ -299,7 +308,9 @@ class Follower:
         is_announced = is_last = False
         with closing(group.remote):
             while not is_last and not self._is_complete.is_set():
-                is_last, began_s, is_busy = group.is_removed, time.monotonic(), False
+                is_last = group.is_removed
+                began_s = time.monotonic()
+                is_busy = False
                 name = f"the backup of group {group.name}" if len(self._groups) > 1 else "the backup"
                 with self._warning_on_failure(f"{name} failed", group):
                     copier = group.copier = group.copier or Copier(
@@ -311,7 +322,8 @@ class Follower:
                     if is_well and (group.problem or not is_announced):
                         self._inform(f"T{name[1:]} is up to date in {self._bucket.url}")
                         self._notices.resolve(group.name)
-                        is_announced, group.problem = True, None
+                        is_announced = True
+                        group.problem = None
                 if not is_busy:
                     self._sleep(began_s + POLL_S - time.monotonic())
 

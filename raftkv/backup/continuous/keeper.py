@@ -25,7 +25,8 @@ _MAX_LISTING_AGE_S = 60.0
 # The interval between listings is a second for each 50 objects, so a small backup is listed more often.
 _LISTED_PER_S = 50
 
-_READ_BYTES_PER_S, _READS_PER_ROUND = 1 << 20, 25
+_READ_BYTES_PER_S = 1 << 20
+_READS_PER_ROUND = 25
 _REREAD_BYTES_PER_S = 100 << 10
 
 
@@ -48,7 +49,9 @@ class Keeper:
         """``copiers`` returns the copier of each of the store's clusters by id: None until it has started."""
         self.is_full = False
         """Set this when the bucket has refused a write for lack of space."""
-        self._bucket, self._copiers, self._metrics = bucket, copiers, metrics
+        self._bucket = bucket
+        self._copiers = copiers
+        self._metrics = metrics
         self._retention = retention
         self._warn = warn
         self._clock = clock
@@ -198,7 +201,8 @@ class Keeper:
         gone = self._sizes.keys() - sizes.keys()
         if not gone:
             return []
-        chains, found = chains_of(sizes), []
+        chains = chains_of(sizes)
+        found = []
         for cluster_id, former in chains_of(self._sizes | sizes).items():
             chain = chains.get(cluster_id, Chain(former.home_id, cluster_id))
             needed = [name for each in former.snapshots for name in former.piece_names(each)]

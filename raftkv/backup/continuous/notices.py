@@ -14,13 +14,15 @@ class Notices:
     """Shows warnings, but suppresses those whose cause was shown in the last minute. It is thread-safe."""
 
     def __init__(self, show: Callable[[str], None], clock: Callable[[], float] = time.monotonic) -> None:
-        self._show, self._clock = show, clock
+        self._show = show
+        self._clock = clock
         self._shown_s: dict[tuple[str, str], float] = {}
         self._lock = threading.Lock()
 
     def warn(self, topic: str, text: str) -> None:
         # Names of objects, durations and ids of requests differ each time, though the cause is the same.
-        key, now_s = (topic, re.sub(r"[\w.-]*\d[\w.-]*", "", text)), self._clock()
+        key = (topic, re.sub(r"[\w.-]*\d[\w.-]*", "", text))
+        now_s = self._clock()
         with self._lock:
             self._shown_s = {each: at_s for each, at_s in self._shown_s.items() if now_s - at_s < _REPEAT_S}
             if key in self._shown_s:

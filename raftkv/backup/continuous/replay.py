@@ -113,7 +113,9 @@ class _Replay:
 
     def __init__(self, bucket: Bucket, files: ExitStack, progress: Progress | None) -> None:
         """Temporary files are added to ``files``, which closes them."""
-        self._bucket, self._files, self._progress = bucket, files, progress
+        self._bucket = bucket
+        self._files = files
+        self._progress = progress
         self._unusable: dict[str, Unusable] = {}
         self._list()
 
@@ -147,8 +149,10 @@ class _Replay:
         if not found or len(self._chains) == 1:
             return found
         # Only the home cluster's table tells whether a group was added or removed, or its backup is short.
-        begin_ms, end_ms = found[0].first_ms, found[-1].last_ms
-        at_begin, at_end = self._members(begin_ms), self._members(None)
+        begin_ms = found[0].first_ms
+        end_ms = found[-1].last_ms
+        at_begin = self._members(begin_ms)
+        at_end = self._members(None)
         for cluster_id in self._chains.keys() | at_begin | at_end:
             chain = self._chain(cluster_id)
             own = chain.periods()
@@ -180,7 +184,8 @@ class _Replay:
         except _Unrestorable as error:
             wanted = "the end of the backup" if moment_ms is None else moment_text(moment_ms)
             why = "; ".join(map(str, [error, *self._unusable.values()]))
-            problem, earlier_ms = f"{self._bucket.url}: {wanted} can't be restored: {why}", error.earlier_ms
+            problem = f"{self._bucket.url}: {wanted} can't be restored: {why}"
+            earlier_ms = error.earlier_ms
         advice = _NO_EARLIER
         for _ in range(_ATTEMPTS):
             if earlier_ms is None:
@@ -288,7 +293,8 @@ class _Replay:
     def _apply(self, chain: Chain, snapshot: Snapshot, segments: Sequence[Segment], last: int) -> _Part:
         """Apply the entries up to ``last`` to ``snapshot``, and save the result. Raises ``Unusable``."""
         machine, source = self._load(chain, snapshot)
-        meta, revisions = source.meta, (-1, -1)
+        meta = source.meta
+        revisions = (-1, -1)
         file = self._files.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         part = _Part(chain, file, "", [Holding()] * SHARDS, None, [meta.index] * SHARDS, {})
 
@@ -320,7 +326,8 @@ class _Replay:
                 for piece in read_snapshot(self._bucket, chain, snapshot):
                     file.write(piece)
                     advance(1)
-            size_bytes, restore = file.tell(), KvMachine().restorer()
+            size_bytes = file.tell()
+            restore = KvMachine().restorer()
             file.seek(0)
             reader = SnapshotReader(file, Path(chain.piece_names(snapshot)[-1]))
             with step(self._progress, "bytes loaded", size_bytes) as advance:

@@ -39,10 +39,13 @@ def expired(
     is always kept. With ``is_full``, the spare snapshot is given up too, and so are the expired segments that
     follow a loss.
     """
-    kept, segments, periods = chain.snapshots, [], chain.periods()
+    kept = chain.snapshots
+    segments = []
+    periods = chain.periods()
     abandoned_ms = max(oldest_ms, now_ms - _ABANDONED_IF_FULL_MS) if is_full else now_ms - _ABANDONED_MS
     if not is_followed and chain.segments and all(each.until_ms < oldest_ms for each in chain.segments):
-        kept, segments = [], list(chain.segments)
+        kept = []
+        segments = list(chain.segments)
     elif periods and (first := chain.before(min(oldest_ms, periods[-1].last_ms))) is not None:
         usable = [at for at, each in enumerate(kept) if each.last <= first.after]
         if usable:
@@ -113,7 +116,8 @@ def _merge(bucket: Bucket, chain: Chain, lot: Sequence[Segment]) -> None:
     entries: list[Entry] = []
     for excerpt in excerpts:
         entries += excerpt.entries[previous.index + len(entries) - excerpt.previous.index :]
-    level, until_ms = max(each.level for each in excerpts), max(each.until_ms for each in lot)
+    level = max(each.level for each in excerpts)
+    until_ms = max(each.until_ms for each in lot)
     since_ms = min(each.since_ms for each in lot)
     whole = Segment(previous.index, previous.index + len(entries), since_ms, until_ms)
     write_segment(bucket, chain, Excerpt(previous, tuple(entries), level, until_ms), since_ms)

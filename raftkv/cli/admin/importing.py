@@ -84,7 +84,8 @@ def from_cluster(
     if user and not has_password:
         password = click.prompt(f"Password of {user} in etcd", hide_input=True, err=True)
     tls = TlsSettings(*(str(etcd[name] or "") for name in ("etcd_ca", "etcd_cert", "etcd_key")))
-    source, switch = Source(urls, tls, user, password), threading.Event()
+    source = Source(urls, tls, user, password)
+    switch = threading.Event()
     with _copying(client, output) as copy:
         with copy.downloaded(source) as snapshot:
             if only_users:

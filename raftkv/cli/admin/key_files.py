@@ -18,7 +18,8 @@ from raftkv.cli.output import Failure, printable, reported, show
 from raftkv.cli.progress import bar
 from raftkv.client.requests import json_bytes
 
-_BATCH_KEYS, _BATCH_BYTES = 1_000, 512 << 10
+_BATCH_KEYS = 1_000
+_BATCH_BYTES = 512 << 10
 
 _FIELDS = frozenset({"key", "key_base64", "value", "value_base64", "content_type"})
 
@@ -176,7 +177,8 @@ def _batches(entries: Sequence[Entry]) -> Iterator[list[Put]]:
         more_bytes = len(json_bytes((put := Put(key, value, content_type)).document()))
         if puts and (len(puts) == _BATCH_KEYS or size_bytes + more_bytes > _BATCH_BYTES):
             yield puts
-            puts, size_bytes = [], 0
+            puts = []
+            size_bytes = 0
         puts.append(put)
         size_bytes += more_bytes
     if puts:

@@ -100,7 +100,8 @@ def lag(view: NodeView, leader: NodeView | None) -> int | None:
     """Return the number of committed entries that a node hasn't applied yet, or None if unknown."""
     if leader is None:
         return None
-    commit, applied = leader.number("commit_index"), view.number("last_applied")
+    commit = leader.number("commit_index")
+    applied = view.number("last_applied")
     return None if commit is None or applied is None else max(0, commit - applied)
 
 
@@ -136,7 +137,8 @@ class ClusterObserver:
         return len(self._asked) == len(self._views)
 
     def answered(self, endpoint: str, report: Mapping[str, Any], now_s: float) -> list[ClusterEvent]:
-        before, first = self._views[endpoint], endpoint not in self._asked
+        before = self._views[endpoint]
+        first = endpoint not in self._asked
         node = str(report.get("node") or endpoint)
         since = now_s if before.report is None else before.since_s
         after = NodeView(endpoint, node, report, None, since)
@@ -153,7 +155,8 @@ class ClusterObserver:
         return self._remembered(events + self._leadership(now_s))
 
     def lost(self, endpoint: str, reason: str, now_s: float) -> list[ClusterEvent]:
-        before, first = self._views[endpoint], endpoint not in self._asked
+        before = self._views[endpoint]
+        first = endpoint not in self._asked
         since = before.since_s if before.report is None else now_s
         self._views[endpoint] = NodeView(endpoint, before.node, None, reason, since)
         self._asked.add(endpoint)
@@ -182,7 +185,8 @@ class ClusterObserver:
                 return []
             self._leaderless = True
             return [ClusterEvent(now_s, "leaderless", "no leader responds")]
-        old, new = self._leader, (leader.name, leader.number("term") or 0)
+        old = self._leader
+        new = (leader.name, leader.number("term") or 0)
         gap_s = now_s - self._leader_seen_s
         self._leader, self._leader_seen_s = new, now_s
         was_leaderless, self._leaderless = self._leaderless, False

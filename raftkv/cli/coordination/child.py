@@ -223,7 +223,8 @@ class Child:
         self, group: ProcessGroup, grace_s: float, time_limit_s: float, on_stop: Callable[[], object] | None
     ) -> None:
         self._group = group
-        self._grace_s, self._time_limit_s = grace_s, time_limit_s
+        self._grace_s = grace_s
+        self._time_limit_s = time_limit_s
         self._on_stop = on_stop
         self._limit_at_s = time.monotonic() + time_limit_s
         self._interrupt_at_s = self._kill_at_s = inf
@@ -262,7 +263,8 @@ class Child:
 
     def wait(self, timeout_s: float) -> int | None:
         """Wait for the command, and return ``code``, or None if its group still runs after ``timeout_s``."""
-        end_s, pause_s = time.monotonic() + timeout_s, 0.0005 if self.code is None else POLL_S
+        end_s = time.monotonic() + timeout_s
+        pause_s = 0.0005 if self.code is None else POLL_S
         while not self._has_ended():
             left_s = end_s - time.monotonic()
             if left_s <= 0:
@@ -334,7 +336,8 @@ class Child:
                 # Between two jobs, these signals end this process, so they also end it after this job.
                 self._on_stop()
             return
-        is_first, self.must_end = not self.must_end, True
+        is_first = not self.must_end
+        self.must_end = True
         if is_first and self._on_stop is not None:
             self._on_stop()
             if number == signal.SIGTERM:
@@ -404,7 +407,8 @@ def started(
 ) -> Iterator[ProcessGroup]:
     """Start the processes of a command, which a watchdog watches within the block."""
     if lease is None:
-        watchdog, until_s = Watchdog(grace_s, 0), inf
+        watchdog = Watchdog(grace_s, 0)
+        until_s = inf
     else:
         ttl_s, until_s = lease
         watchdog = Watchdog(ttl_s * GRACE_SHARE, ttl_s * MARGIN_SHARE)

@@ -82,7 +82,8 @@ def run_with_keys(
         stack.enter_context(warnings_shown())
         wanted = _Variables(folders, settle_s)
         while True:
-            given, restarts = wanted.settled, False
+            given = wanted.settled
+            restarts = False
             with child(
                 command, given, grace_s=supervision.grace_s, time_limit_s=supervision.time_limit_s
             ) as running:
@@ -100,7 +101,8 @@ class _Folder:
     """The keys below one prefix, as they were last seen."""
 
     def __init__(self, prefix: str, view: View) -> None:
-        self.prefix, self._view = prefix, view
+        self.prefix = prefix
+        self._view = view
         self.items = view.copy()
         if not self.items:
             warn(f"Warning: there are no keys below {prefix!r}")
@@ -117,7 +119,8 @@ class _Variables:
     """
 
     def __init__(self, folders: Sequence[_Folder], settle_s: float) -> None:
-        self._folders, self._settle_s = folders, settle_s
+        self._folders = folders
+        self._settle_s = settle_s
         self._settles_at_s = self._overdue_at_s = inf
         self.settled = self._current()
 

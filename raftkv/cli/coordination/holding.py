@@ -179,7 +179,9 @@ class _Waiter:
     """Waits for a lock with one lease after the other, for as long as ``wait_s`` allows."""
 
     def __init__(self, target: LockTarget, value: bytes, wait_s: float) -> None:
-        self._target, self._value, self._wait_s = target, value, wait_s
+        self._target = target
+        self._value = value
+        self._wait_s = wait_s
         self._setbacks = Setbacks(str(target), time.monotonic, {})
         self._setbacks.deadline = time.monotonic() + wait_s
 

@@ -70,7 +70,8 @@ def partitions(
 
 
 def _show_owner(table: PartitionTable, key: bytes, output: str) -> None:
-    number, owner = table.partition_of(key), table.owner_of(key)
+    number = table.partition_of(key)
+    owner = table.owner_of(key)
     if output == "json":
         print_json(_entry(number, owner))
     elif owner is not None:

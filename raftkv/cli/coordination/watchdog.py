@@ -28,7 +28,8 @@ import time
 POLL_S = 0.02
 
 # A shell uses the same exit codes.
-NOT_FOUND, NOT_EXECUTABLE = 127, 126
+NOT_FOUND = 127
+NOT_EXECUTABLE = 126
 
 # How long to wait for the group to end after a SIGKILL.
 KILLED_S = 1.0
@@ -45,7 +46,11 @@ def since_boot_s() -> float:
 
 
 def watch(grace_s: float, margin_s: float) -> None:
-    group, until_s, warned, follows, data = 0, float("inf"), False, True, b""
+    group = 0
+    until_s = float("inf")
+    warned = False
+    follows = True
+    data = b""
     all_warned = False
     while True:
         now_s = since_boot_s()
@@ -75,9 +80,11 @@ def watch(grace_s: float, margin_s: float) -> None:
         if more:
             *lines, data = (data + more).split(b"\n")
             told = dict(map(bytes.split, lines))
-            group, until_s = int(told.get(b"group", group)), float(told.get(b"until", until_s))
+            group = int(told.get(b"group", group))
+            until_s = float(told.get(b"until", until_s))
         elif group:
-            follows, until_s = False, min(until_s, since_boot_s() + grace_s)
+            follows = False
+            until_s = min(until_s, since_boot_s() + grace_s)
         else:
             return
 

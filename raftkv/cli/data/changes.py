@@ -94,7 +94,8 @@ class Changes:
 
     def behind(self, difference: Difference, limit: int, *, until_now: bool) -> list[Change]:
         """Return the last ``limit`` changes that have led to a difference, which must have its items."""
-        before, after = difference.before, difference.after
+        before = difference.before
+        after = difference.after
         if difference.change == "unknown":
             return []
         first = before.mod_revision + 1 if before else after.create_revision if after else 0

@@ -269,7 +269,8 @@ _Representer.add_representer(ScalarNode, lambda _, node: node)
 
 
 def _dump(document: dict[str, Any]) -> str:
-    yaml, out = YAML(typ="safe", pure=True), StringIO()
+    yaml = YAML(typ="safe", pure=True)
+    out = StringIO()
     yaml.Representer, yaml.default_flow_style, yaml.width = _Representer, False, 1 << 30
     yaml.representer.sort_base_mapping_type_on_output = False
     yaml.dump(document, out)

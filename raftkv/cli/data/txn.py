@@ -80,7 +80,8 @@ def _print_results(done: Mapping[str, Any], indent: str = "") -> None:
         for name, result in each.items():
             click.echo(indent + _line(name, result))
             for item in _items(result):
-                key, value = read_field(item, "key"), read_field(item, "value")
+                key = read_field(item, "key")
+                value = read_field(item, "value")
                 click.echo(f"{indent}  {printable(key)}\t{printable(value)}")
             if name == "txn":
                 _print_results(result, indent + "  ")

@@ -43,7 +43,8 @@ def usage(
     """
     if not delimiter:
         raise click.UsageError("--delimiter must not be empty.")
-    keys, sizes = Counter[bytes](), Counter[bytes]()
+    keys = Counter[bytes]()
+    sizes = Counter[bytes]()
     with bar("keys", None, output) as advance:
         for item in client.scan(prefix, at=at):
             key = key_bytes(item.key)

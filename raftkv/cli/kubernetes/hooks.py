@@ -97,7 +97,8 @@ def wait_for_restore(
     restore_from: str, restore_at: str, restore_name: str, endpoints: tuple[str, ...]
 ) -> None:
     """Wait until the restored cluster serves requests."""
-    mark, said = restore_mark(restore_from, restore_at, restore_name), ""
+    mark = restore_mark(restore_from, restore_at, restore_name)
+    said = ""
     while reason := _why_not_restored(endpoints, mark):
         if reason != said:
             click.echo(f"Waiting for the restore: {reason}. The members' logs show its progress", err=True)

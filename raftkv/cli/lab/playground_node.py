@@ -26,8 +26,11 @@ _PR_SET_PDEATHSIG = 1
 
 
 def install_faults(data_dir: Path) -> None:
-    is_slow, is_full = data_dir.with_suffix(".slow").exists, data_dir.with_suffix(".full").exists
-    sync, append, space = OsAppendFile.sync, OsAppendFile.append, OsFiles.space
+    is_slow = data_dir.with_suffix(".slow").exists
+    is_full = data_dir.with_suffix(".full").exists
+    sync = OsAppendFile.sync
+    append = OsAppendFile.append
+    space = OsFiles.space
 
     def faulty_sync(self: OsAppendFile) -> None:
         if is_slow():

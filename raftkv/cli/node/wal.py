@@ -37,7 +37,8 @@ def dump(directory: Path, output: str) -> None:
     from raftkv.cli.node.log_commands import record_as_json, record_in_words  # noqa: PLC0415
     from raftkv.storage import inspect  # noqa: PLC0415 - no other command needs the storage
 
-    empty, file = True, ""
+    empty = True
+    file = ""
     with start_errors_reported():
         for line in inspect.dump(directory):
             empty = False

@@ -43,7 +43,8 @@ class AsyncSnapshotDownload:
         Raises:
             Unreachable: The connection broke, or was silent for 30 seconds. The snapshot is incomplete.
         """
-        pieces, left_bytes = [self._data], size_bytes - len(self._data)
+        pieces = [self._data]
+        left_bytes = size_bytes - len(self._data)
         while left_bytes > 0 and (piece := await anext(self._response.pieces, None)) is not None:
             pieces.append(piece)
             left_bytes -= len(piece)

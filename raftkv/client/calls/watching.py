@@ -21,7 +21,8 @@ T = TypeVar("T")
 # Such a function repeats a step for the user's loop, until the client's ``stop``.
 Iterate = Callable[[Callable[[], Awaitable[Any]]], AsyncIterator[Any]]
 
-PUT, DELETE = "put", "delete"
+PUT = "put"
+DELETE = "delete"
 
 # A large revision is handled in steps of this size, so that the client keeps renewing its leases.
 _EVENTS_AT_ONCE = 500
@@ -47,7 +48,8 @@ class AsyncWatch:
         **options: Unpack[StreamOptions],
     ) -> None:
         self.revision = 0 if from_revision is None else from_revision - 1
-        self._runtime, self._iterate = caller.runtime, iterate
+        self._runtime = caller.runtime
+        self._iterate = iterate
         begin = query_of(**{"from": from_revision})
         self._has_start = from_revision is not None
         what = f"the watch of {key_text(key_bytes(query[0][1]))!r}"

@@ -66,7 +66,8 @@ class Credentials:
         """Returns the headers for a request. Raises ``BadRequest`` if the token file can't be read."""
         if self._source is None:
             return self._headers
-        tokens, known = self._source(), self._tokens
+        tokens = self._source()
+        known = self._tokens
         if tokens != known:
             self._former, self._tokens = known, tokens
         return _bearer(tokens[0]) if tokens else {}

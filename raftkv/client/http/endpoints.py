@@ -26,7 +26,8 @@ def parse_endpoint(text: str) -> str:
     try:
         parts = urlsplit(url)
         # The port is read only because an invalid one raises an error.
-        host, _ = parts.hostname, parts.port
+        host = parts.hostname
+        _ = parts.port
     except ValueError as error:
         raise ValueError(f"{text!r} is not an endpoint: {error}") from None
     extra = "?" in url or "#" in url or parts.username

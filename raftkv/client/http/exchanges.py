@@ -43,7 +43,8 @@ T = TypeVar("T")
 _REJECTED_S = 1.0
 
 # The responses of a node have one of these headers.
-_CLUSTER, _PACKED = CLUSTER.lower(), PACKED.lower()
+_CLUSTER = CLUSTER.lower()
+_PACKED = PACKED.lower()
 
 # They are missing while a node waits for its cluster, and when it says that its port expects TLS. Then the
 # body is an error, the node's status, or the answer to a probe.
@@ -144,7 +145,9 @@ class Exchanges:
         if prefix:
             request = request._replace(path=prefix + request.path)
         self._check_open()
-        runtime, progress, timer = self._runtime, SendProgress(), None
+        runtime = self._runtime
+        progress = SendProgress()
+        timer = None
 
         def check_connection() -> None:
             if not progress.is_connected:
@@ -193,7 +196,8 @@ class Exchanges:
         The node may lack the new CA yet, or its clock may be behind. But the former context isn't used if it
         trusts a CA that was removed since.
         """
-        tls, former = self._current_context(), self._accepted
+        tls = self._current_context()
+        former = self._accepted
         if former is tls or (former is not None and not _cas_of(former) <= _cas_of(tls)):
             former = None
         if former is None or self._runtime.time() >= self._rejected_until.get(endpoint, -inf):

@@ -121,7 +121,8 @@ class Failures:
 
     def final_error(self) -> RaftkvError:
         """Returns the error of a call whose attempts have all failed."""
-        unknown, answered = self._unknown, self._answered
+        unknown = self._unknown
+        answered = self._answered
         if isinstance(unknown, BadAnswer) and answered is not None and not isinstance(answered, BadAnswer):
             unknown.detail += f". A node has answered: {answered.detail}"
         return unknown or answered or Unreachable(self._reasons)

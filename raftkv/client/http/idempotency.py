@@ -101,7 +101,8 @@ class WriteKeys:
                 self._client = self._draw_id()
                 self._next = 1
                 self._open = {}
-            client, number = self._client, self._next
+            client = self._client
+            number = self._next
             self._next += 1
             self._open[number] = None
             return _OpenKey(numbered_key(client, number, next(iter(self._open))), self, client, number)
@@ -121,7 +122,10 @@ class _OpenKey:
     __slots__ = ("_client", "_key", "_keys", "_number")
 
     def __init__(self, key: str, keys: WriteKeys, client: str, number: int) -> None:
-        self._key, self._keys, self._client, self._number = key, keys, client, number
+        self._key = key
+        self._keys = keys
+        self._client = client
+        self._number = number
 
     def __enter__(self) -> str:
         return self._key

@@ -31,7 +31,8 @@ def proxy_for(endpoint: str) -> Proxy | None:
     Raises ``NotSent`` if the proxy's setting is invalid.
     """
     target = urlsplit(endpoint)
-    host, name = (target.hostname or "").removesuffix("."), f"{target.scheme}_proxy"
+    host = (target.hostname or "").removesuffix(".")
+    name = f"{target.scheme}_proxy"
     setting = _setting(name)
     if not setting or _is_local(host):
         return None

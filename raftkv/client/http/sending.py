@@ -41,7 +41,9 @@ from raftkv.client.requests import Reply, Request, read_error
 from raftkv.client.runtime.interface import Runtime
 from raftkv.errors import NoQuorum, Outcome, RaftkvError, TimedOut, WrongCluster
 
-_HEADER, _FORWARDED, _MEMBERS = HEADER.lower(), FORWARDED.lower(), MEMBERS.lower()
+_HEADER = HEADER.lower()
+_FORWARDED = FORWARDED.lower()
+_MEMBERS = MEMBERS.lower()
 
 # A node answers this without a quorum. A proxy that only passes on the API might turn away ``/livez``.
 _CHECK = Request("GET", "/v1/cluster")
@@ -93,7 +95,9 @@ class Sender:
 
     async def attempt(self, attempt: Attempt) -> Reply | RaftkvError:
         """Makes an attempt over REST. One that had to wait for other requests may use a WebSocket instead."""
-        request, endpoint, asked_for = attempt.request, attempt.endpoint, self.cluster.id
+        request = attempt.request
+        endpoint = attempt.endpoint
+        asked_for = self.cluster.id
         if not request.repeatable and (error := await self._check_for_node(attempt)):
             return error
         began_at = self.runtime.time()
@@ -125,7 +129,8 @@ class Sender:
 
     async def finish(self, sent: SentCall, sent_at: float, attempt: Attempt) -> Reply | RaftkvError:
         """Finishes an attempt that was ``sent`` on a WebSocket. Its time limit counts from ``sent_at``."""
-        request, endpoint = attempt.request, attempt.endpoint
+        request = attempt.request
+        endpoint = attempt.endpoint
         deadline = sent_at + attempt.limit_s
         if sent.result is None:
             with suppress(TimeoutError):
@@ -165,7 +170,8 @@ class Sender:
 
         A request that can't be repeated would end at another server or a hung node, with an unknown outcome.
         """
-        endpoint, began_s = attempt.endpoint, self.runtime.time()
+        endpoint = attempt.endpoint
+        began_s = self.runtime.time()
         if len(self.endpoints) == 1 or self.endpoints.is_node(endpoint):
             return None
         try:

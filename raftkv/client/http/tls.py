@@ -45,7 +45,8 @@ class TlsSettings(NamedTuple):
         get = os.environ.get
         ca = get(CA_VARIABLE, "") if ca is None else ca
         if cert is None:
-            cert, key = get(CERT_VARIABLE, ""), get(KEY_VARIABLE, "")
+            cert = get(CERT_VARIABLE, "")
+            key = get(KEY_VARIABLE, "")
         return cls(*(os.fspath(each) for each in (ca, cert, key or "")))
 
 

@@ -151,7 +151,8 @@ def not_connected(error: BaseException) -> NotSent:
     if isinstance(cause, socket.gaierror) and cause.errno == socket.EAI_NONAME:
         return Absent("unknown host name")
     # NB: if a name has several addresses, their errors may be joined into one text.
-    refusals, errors = str(cause).count(f"[Errno {errno.ECONNREFUSED}]"), str(cause).count("[Errno")
+    refusals = str(cause).count(f"[Errno {errno.ECONNREFUSED}]")
+    errors = str(cause).count("[Errno")
     if isinstance(cause, ConnectionRefusedError) or 0 < refusals == errors:
         return Absent("connection refused")
     return NotSent((getattr(cause, "strerror", None) or str(cause) or type(cause).__name__).lower())

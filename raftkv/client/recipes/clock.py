@@ -29,7 +29,8 @@ class ClusterClock:
     """
 
     def __init__(self, runtime: Runtime, status: Callable[..., Awaitable[NodeStatus]]) -> None:
-        self._runtime, self._status = runtime, status
+        self._runtime = runtime
+        self._status = status
         # This is the cluster's time minus the monotonic clock, with suspends.
         self._offset_s: float | None = None
         self._created = Instant()

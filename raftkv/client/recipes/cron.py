@@ -40,7 +40,8 @@ class Cron:
     """A cron expression in a time zone. Raises ``ValueError`` if either is invalid."""
 
     def __init__(self, expression: str, timezone: str) -> None:
-        self.expression, self.timezone = _NAMED.get(expression, expression), timezone
+        self.expression = _NAMED.get(expression, expression)
+        self.timezone = timezone
         try:
             self._zone = UTC if timezone == "UTC" else ZoneInfo(timezone)
         except (ZoneInfoNotFoundError, ValueError, OSError):

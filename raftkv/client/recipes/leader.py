@@ -87,7 +87,8 @@ async def run_as_leader(
 
     The function also gets an event, which is set when it should return.
     """
-    runtime, time_limit_s = life.runtime, seconds_of_limit(time_limit)
+    runtime = life.runtime
+    time_limit_s = seconds_of_limit(time_limit)
 
     async def work(leadership: AsyncLeadership, setbacks: Setbacks) -> BaseException | None:
         setbacks.succeeded()

@@ -217,7 +217,8 @@ class Activity:
         # These tasks are running the user's function.
         self.workers: set[object] = set()
         self._owner = runtime.current()
-        self._runtime, self._releases = runtime, releases
+        self._runtime = runtime
+        self._releases = releases
         self._grace_ends = inf
         self._begin_grace = runtime.threadsafe(self._note_stop)
         self._has_ended = False

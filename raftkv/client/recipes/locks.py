@@ -260,7 +260,8 @@ class Held:
     ) -> None:
         """Raises ``LockLost`` if it was lost in the block, unless the block raised another error."""
         block, self._block = self._block, None
-        was_lost, has_failed = self.lost, error is not None
+        was_lost = self.lost
+        has_failed = error is not None
         if block is not None:
             try:
                 await block.__aexit__(kind, error, trace)
@@ -289,7 +290,8 @@ class AsyncLock(Held):
     Use it in an ``async with`` block. If it is lost, the block is cancelled, and raises ``LockLost``.
     """
 
-    _path, _what = "/v1/locks", "lock"
+    _path = "/v1/locks"
+    _what = "lock"
 
 
 class AsyncReadWriteLock:
@@ -314,7 +316,8 @@ class AsyncLeadership(Held):
     raises ``LockLost``.
     """
 
-    _path, _what = "/v1/elections", "leadership of"
+    _path = "/v1/elections"
+    _what = "leadership of"
 
     async def proclaim(self, value: Data, *, timeout: Duration | None = None) -> None:
         """Change the value that other clients see, and remain the leader.

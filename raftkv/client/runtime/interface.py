@@ -150,7 +150,9 @@ class Signal:
 
     async def until(self, condition: Callable[[], object], timeout_s: float | None = None) -> bool:
         """Wait until ``condition`` holds. Returns False if it doesn't within ``timeout_s``."""
-        runtime, is_over, timer = self._runtime, False, None
+        runtime = self._runtime
+        is_over = False
+        timer = None
 
         def expire() -> None:
             nonlocal is_over

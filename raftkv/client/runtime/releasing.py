@@ -43,7 +43,9 @@ class Releases:
         The block then raises ``Unreachable`` after ``RELEASE_S``, or at ``not_before()`` if that is later.
         Blocks that fail one after the other share that time.
         """
-        now, since, is_running = self._runtime.time, inf, True
+        now = self._runtime.time
+        since = inf
+        is_running = True
 
         def begin_limit() -> None:
             nonlocal since

@@ -143,8 +143,10 @@ class SnapshotDownload(Wrapper[AsyncSnapshotDownload]):
 
     def __init__(self, runner: Runner, inner: AsyncSnapshotDownload) -> None:
         super().__init__(runner, inner)
-        self.endpoint, self.cluster_id = inner.endpoint, inner.cluster_id
-        self.group, self.keys = inner.group, inner.keys
+        self.endpoint = inner.endpoint
+        self.cluster_id = inner.cluster_id
+        self.group = inner.group
+        self.keys = inner.keys
 
     read = blocking(AsyncSnapshotDownload.read)
     close = blocking(AsyncSnapshotDownload.close)

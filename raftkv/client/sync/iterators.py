@@ -82,7 +82,8 @@ class Steps(Wrapper[AsyncIterator[T]], Iterator[T]):
         return step
 
     def _take(self) -> T:
-        step, self._step = self._wait(None), None
+        step = self._wait(None)
+        self._step = None
         if step.cancelled():
             raise RuntimeError(CLOSED_MEANWHILE if self._runner.runtime.is_closed else "this was closed")
         return self._deliver(step)

@@ -107,7 +107,8 @@ def blocking(
             result = method(self._inner, *args, **kwargs)
         except TypeError as error:
             # Python's message about wrong arguments names the asynchronous class, which the caller never saw.
-            inner, outer = f"{method.__qualname__}()", f"{type(self).__name__}.{method.__name__}()"
+            inner = f"{method.__qualname__}()"
+            outer = f"{type(self).__name__}.{method.__name__}()"
             if str(error).startswith(inner):
                 error.args = (outer + str(error).removeprefix(inner),)
             raise

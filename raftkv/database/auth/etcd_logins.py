@@ -47,7 +47,9 @@ class EtcdLogins:
         """Returns a token for a user whose password was just checked."""
         # Reading ``access`` raises an error if the password changed while it was being checked.
         _ = session.access
-        user, password, now_s = session.user, self._password(session.user), asyncio.get_running_loop().time()
+        user = session.user
+        password = self._password(session.user)
+        now_s = asyncio.get_running_loop().time()
         issued = self._latest.get(user)
         if issued is None or issued.password != password or now_s - issued.at_s >= _SAME_TOKEN_S:
             issued = self._latest[user] = _Issued(PREFIX + token_urlsafe(24), password, now_s)
@@ -58,7 +60,8 @@ class EtcdLogins:
 
     def use(self, token: str) -> bool:
         """Returns whether this node knows the token. If so, restarts the token's idle time."""
-        logins, digest = self._machine.etcd.logins, _digest(token)
+        logins = self._machine.etcd.logins
+        digest = _digest(token)
         login, (now_ms, _) = logins.get(digest), self._executor.service.cluster_time()
         if login is None or now_ms - login.used_ms > MAX_IDLE_MS:
             return False

@@ -24,7 +24,9 @@ from raftkv.errors import RaftkvError, TooManyLogins, install_advice
 MAX_CHARS = 1024
 
 # OWASP recommends these costs for 16 MiB.
-_N, _R, _P = 1 << 14, 8, 5
+_N = 1 << 14
+_R = 8
+_P = 5
 _MAX_MEMORY_BYTES = 64 << 20
 _MAX_WAITING = 100
 
@@ -186,7 +188,8 @@ class PasswordChecks:
         now_s = asyncio.get_running_loop().time()
         failures, until_s = self._failures.pop(source, (0, 0.0))
         if now_s >= until_s:
-            failures, until_s = 0, now_s + _WINDOW_S
+            failures = 0
+            until_s = now_s + _WINDOW_S
         while len(self._failures) >= _MAX_COUNTED:
             del self._failures[next(iter(self._failures))]
         self._failures[source] = failures + 1, until_s

@@ -6,7 +6,8 @@ from collections.abc import Sequence
 
 from raftkv.state_machine.engine.machine import KvMachine
 
-NO_SPACE, CORRUPT = 1, 2
+NO_SPACE = 1
+CORRUPT = 2
 ALARMS = {NO_SPACE: "NOSPACE", CORRUPT: "CORRUPT"}
 
 _ADVICE = {

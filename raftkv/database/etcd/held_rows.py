@@ -38,7 +38,9 @@ class HeldRows:
         self, reserve: Callable[[int], None], hold: Hold, abort: Callable[[RaftkvError], None]
     ) -> None:
         """``reserve`` is called with the number of bytes that the result is about to need. It may raise."""
-        self.reserve, self._hold, self._abort = reserve, hold, abort
+        self.reserve = reserve
+        self._hold = hold
+        self._abort = abort
         self._copied_bytes = 0
         # This is the size of the rows in ``_pages`` that the store doesn't have.
         self._own_bytes = 0

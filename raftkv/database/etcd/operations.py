@@ -130,7 +130,8 @@ class EtcdOperations:
 
     def read_key(self, query: EtcdRange) -> EtcdResult | None:
         """Answers a query for one whole key from this node's memory. Returns None if it needs ``read``."""
-        key, revision = query.start, query.revision
+        key = query.start
+        revision = query.revision
         if query.end != key + b"\0" or query.keys_only or query.count_only or query.has_filters:
             return None
         try:
@@ -146,11 +147,13 @@ class EtcdOperations:
             for _, item in found.items:
                 held.add_copies(1, len(item.value))
             return found
-        now, pace = self._machine.store.revision, TimeSlice()
+        now = self._machine.store.revision
+        pace = TimeSlice()
         view = self._keys.view(query.start, query.end, max(0, query.revision))
         if held is not None and not view.is_in_memory:
             held.reserve(ARCHIVE_READ_BYTES)
-        count, bound = await view.count(), None
+        count = await view.count()
+        bound = None
         selection = Selection(query)
         while wanted := min(selection.wanted, PAGE_ROWS):
             is_first = bound is None
@@ -171,7 +174,8 @@ class EtcdOperations:
         # As in etcd, a transaction without keys needs no permission.
         if any(txn.spans()):
             self._keys.authorize(Etcd(txn))
-        now, pace = self._machine.store.revision, TimeSlice()
+        now = self._machine.store.revision
+        pace = TimeSlice()
 
         async def run(operation: EtcdOperation) -> EtcdResult | TxnResult:
             if isinstance(operation, EtcdTxn):
@@ -190,7 +194,9 @@ class EtcdOperations:
     async def _holds(self, compare: Compare, revision: int, pace: TimeSlice) -> bool:
         """Evaluates a comparison like ``state_machine.commands.compare.range_holds``, while the store may change."""
         end = compare.key + b"\0" if compare.end is None else compare.end or None
-        view, bound, is_empty = self._keys.view(compare.key, end, revision), None, True
+        view = self._keys.view(compare.key, end, revision)
+        bound = None
+        is_empty = True
         while True:
             await pace.step()
             rows, bound = await view.rows(PAGE_ROWS, bound, reverse=False)

@@ -23,7 +23,8 @@ class Versions:
 
     def __init__(self, machine: KvMachine) -> None:
         history = machine.store.history
-        self.revision, self.compacted = machine.store.revision, history.compacted
+        self.revision = machine.store.revision
+        self.compacted = history.compacted
         self.leases = machine.leases.rows()
         self._blocks = [some for _, changes in history.blocks() for some in batched(changes, SLICE_ROWS)]
         # These are the rows as of the compaction, in sorted runs.
@@ -34,7 +35,8 @@ class Versions:
     @classmethod
     async def of(cls, machine: KvMachine) -> Versions:
         """Collects the versions of ``machine``. Raises ``TooManyRequests``."""
-        found, pace = cls(machine), TimeSlice()
+        found = cls(machine)
+        pace = TimeSlice()
         if not found.compacted:
             return found
         try:
@@ -77,7 +79,8 @@ class Versions:
         return True
 
     async def has_keys_at(self, revision: int) -> bool:
-        keys, pace = sum(map(len, self._runs)), TimeSlice()
+        keys = sum(map(len, self._runs))
+        pace = TimeSlice()
         if keys > len(self._replaced):
             return True
         for changes in self._blocks:

@@ -56,7 +56,8 @@ class Version(NamedTuple):
 
 def pinned(pages: Sequence[HistoryPage]) -> tuple[Moment, ...]:
     """The moments of a question, with the pin of each group. Raises ``RevisionCompacted``."""
-    first, groups = pages[0], {each.cluster_id for each in pages}
+    first = pages[0]
+    groups = {each.cluster_id for each in pages}
     if not all(groups.issuperset(moment.pins) for moment in first.moments):
         raise of_another_history()
     return tuple(

@@ -97,7 +97,8 @@ class HistoryReader:
     """
 
     def __init__(self, machine: KvMachine, sharding: Sharding, archive: Archive | None) -> None:
-        self._machine, self._store = machine, machine.store
+        self._machine = machine
+        self._store = machine.store
         self._sharding = sharding
         self._kept = archive
         if archive is not None:
@@ -136,8 +137,12 @@ class HistoryReader:
 
         Also raises ``BadRequest``, ``FutureRevision`` and ``CrossShard`` for a moment that isn't valid.
         """
-        archive, store, now_ms = self._archive, self._store, self._machine.wall_clock()
-        start, end, reverse = question.start, question.end, question.reverse and bool(question.moments)
+        archive = self._archive
+        store = self._store
+        now_ms = self._machine.wall_clock()
+        start = question.start
+        end = question.end
+        reverse = question.reverse and bool(question.moments)
         moments = [each.with_time(now_ms) for each in question.moments]
         pins = [self._pin(each, start, end, now_ms) for each in moments]
         try:
@@ -152,7 +157,8 @@ class HistoryReader:
             revision if pin.revision is not None or await archive.is_exact(revision) else 0
             for pin, revision in zip(pins, revisions, strict=True)
         ]
-        cluster_id, serving = self._sharding.identity.incarnation, self._sharding.layout.serving
+        cluster_id = self._sharding.identity.incarnation
+        serving = self._sharding.layout.serving
         page = HistoryPage(serving, self._epochs, cluster_id, now_ms, moments, pins, exact, [], [], None)
 
         # With shards, all rows are needed: other groups may have changed any of them.
@@ -188,7 +194,8 @@ class HistoryReader:
     ) -> tuple[list[tuple[bytes, bytes]], bytes | None]:
         """The first rows of a range, and where it continues."""
         rows: list[tuple[bytes, bytes]] = []
-        hides, size_bytes = self._sharding.hides(), 0
+        hides = self._sharding.hides()
+        size_bytes = 0
         for count, (key, row) in enumerate(self._store.rows(start, end, reverse=reverse)):
             if count == limit or size_bytes >= _PAGE_BYTES:
                 return rows, key + b"\0" * reverse
@@ -279,7 +286,9 @@ class HistoryReader:
         )
 
     async def key_changes(self, question: KeyQuestion, deadline: float) -> KeyChanges:
-        archive, key, hides = self._archive, question.key, self._sharding.hides()
+        archive = self._archive
+        key = question.key
+        hides = self._sharding.hides()
         row = None if hides is not None and hides(key) else self._store.row(key)
         serving = self._sharding.layout.serving
         found = KeyChanges(serving, self._epochs, row, [], has_more=True, gap=None, since_ms=0)
@@ -311,7 +320,8 @@ def _check_doubt(pin: Pin, former: Former) -> None:
         return
     for record in former.records:
         if record.wall_ms <= pin.latest_ms:
-            doubt, key = format_duration(pin.latest_ms - pin.earliest_ms), key_text(record.key[:200])
+            doubt = format_duration(pin.latest_ms - pin.earliest_ms)
+            key = key_text(record.key[:200])
             raise RevisionCompacted(
                 f"the cluster's clocks were set back, so that moment is only known to within {doubt}, "
                 f"in which the key {key!r} has changed. Give a revision, which raftkv history shows"

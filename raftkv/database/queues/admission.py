@@ -26,7 +26,8 @@ class JobAdmission:
     """The room for the new jobs of one node. It can't count the puts in progress at other nodes."""
 
     def __init__(self, store: Store, quota: Quota) -> None:
-        self._store, self._quota = store, quota
+        self._store = store
+        self._quota = quota
         self._pending_bytes = 0
 
     @property

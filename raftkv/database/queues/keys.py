@@ -36,7 +36,8 @@ QUEUES = b"queues/{"
 # A job without a delay is dated back by this much, so that it is also due by a clock that is a little behind.
 HEAD_START_US = 1_000_000
 _BAND = 8 * 10**12
-_LOW_BANDS, _AFTER_BANDS = MAX_PRIORITY * _BAND, 2 * MAX_PRIORITY * _BAND
+_LOW_BANDS = MAX_PRIORITY * _BAND
+_AFTER_BANDS = 2 * MAX_PRIORITY * _BAND
 _JOB = re.compile(rb"([0-9]{17})-(.*)-([0-9]{1,7})(?:\.([0-9]{1,7}))?", re.DOTALL)
 
 Range = tuple[bytes, bytes]

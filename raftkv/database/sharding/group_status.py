@@ -177,7 +177,8 @@ async def report(table: Table, name: str, groups: Groups, successors: Groups) ->
     own = (await look({name: groups[name]}, call_deadline())).get(name)
     if own is None or not own.shards.is_member:
         return
-    affiliation, status = own.shards.affiliation, None
+    affiliation = own.shards.affiliation
+    status = None
 
     def report_to(group: GroupClient) -> Awaitable[GroupStatus]:
         return group.report(own.state.cluster_id, affiliation.home, own.state.urls, deadline=call_deadline())

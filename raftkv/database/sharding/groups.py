@@ -43,7 +43,8 @@ T = TypeVar("T")
 NO_COPY = -1
 
 # One command changes at most this much of the users, roles and tokens, to stay within the work budget.
-_CHANGED_AT_ONCE, _BYTES_AT_ONCE = 100, 256 << 10
+_CHANGED_AT_ONCE = 100
+_BYTES_AT_ONCE = 256 << 10
 
 
 # This is cached because the mover asks every second, and the shards seldom change.
@@ -116,7 +117,9 @@ class OwnGroup:
 
     async def state(self, *, deadline: float) -> GroupState:
         """Returns the group's addresses and shards, and the versions of its copies."""
-        service, shards, copy = self._host.service, self._machine.shards, self._copy()
+        service = self._host.service
+        shards = self._machine.shards
+        copy = self._copy()
         members = service.status()["members"]
         return GroupState(
             service.cluster_id,
@@ -236,13 +239,16 @@ class OwnGroup:
 
         ``accounts`` are at the version ``table.accounts_version``.
         """
-        store, shards, known = self._machine.store, self._machine.shards, self._copy()
+        store = self._machine.store
+        shards = self._machine.shards
+        known = self._copy()
         if shards is None or shards.affiliation.home != table.author:
             raise WrongStep("this cluster obeys another home cluster")
         version = NO_COPY if known is None else known.accounts_version
         changes: list[Put | Delete] = []
         if accounts is not None and table.accounts_version > version:
-            changes, version = _differences(store, accounts), table.accounts_version
+            changes = _differences(store, accounts)
+            version = table.accounts_version
         newest = table if known is None or table.version > known.version else known
         newest = newest._replace(accounts_version=version)
         if newest == known:
@@ -265,7 +271,8 @@ class OwnGroup:
 
     def _copy(self) -> Table | None:
         """The table, if it is from the home cluster that this group obeys."""
-        table, shards = self._host.sharding.table, self._machine.shards
+        table = self._host.sharding.table
+        shards = self._machine.shards
         is_current = table is not None and shards is not None and table.author == shards.affiliation.home
         return table if is_current else None
 
@@ -282,7 +289,8 @@ class OwnGroup:
 
         Only the home cluster can tell that the group was removed, and records its addresses.
         """
-        sharding, table = self._host.sharding, self._copy()
+        sharding = self._host.sharding
+        table = self._copy()
 
         # A group that is newer than all backups is in neither list. Other groups have its shards now.
         if table is not None and not table.name_of(incarnation) and {incarnation, home} & set(table.fenced):
@@ -372,7 +380,8 @@ def _pages(changes: Iterable[Put | Delete]) -> Iterator[list[Put | Delete]]:
         size_bytes += len(encode(change))
         if len(page) == _CHANGED_AT_ONCE or size_bytes >= _BYTES_AT_ONCE:
             yield page
-            page, size_bytes = [], 0
+            page = []
+            size_bytes = 0
     if page:
         yield page
 

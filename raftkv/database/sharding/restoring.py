@@ -75,7 +75,8 @@ async def inspect(connect: Connect, urls: Sequence[str], deadline: float) -> Fou
 
 
 async def _found(client: GroupClient, urls: Sequence[str], state: GroupState, deadline: float) -> Found:
-    shards, urls = state.shards(), tuple(state.urls or urls)
+    shards = state.shards()
+    urls = tuple(state.urls or urls)
     if shards is None:
         return Found(client, urls, state, None, None, await client.is_empty(deadline=deadline))
     table = await client.table(deadline=deadline)
@@ -148,7 +149,8 @@ class Confirmation:
 
         After a restore of the home cluster, the other groups know better which groups there are.
         """
-        table, is_current = home.table, home.table is not None and home.table.author == home.state.cluster_id
+        table = home.table
+        is_current = home.table is not None and home.table.author == home.state.cluster_id
         answers: dict[_Urls, Found] = {}
         errors: dict[_Urls, RaftkvError] = {}
         while True:
@@ -167,7 +169,8 @@ class Confirmation:
                 break
             until = _share_of(deadline)
             results, failed = await ask_each({urls: inspect(self._connect, urls, until) for urls in left})
-            answers, errors = answers | results, errors | failed
+            answers = answers | results
+            errors = errors | failed
             if not is_current:
                 table = self._latest(home, list(answers.values()))
         for name, urls in places.items():
@@ -222,7 +225,9 @@ class Confirmation:
         """Returns why a cluster can't be the group ``name``, or "" if it can. ``home`` is this
         cluster's id.
         """
-        joined, group, cluster_id = found.affiliation, old.groups.get(name), found.state.cluster_id
+        joined = found.affiliation
+        group = old.groups.get(name)
+        cluster_id = found.state.cluster_id
         if cluster_id in old.fenced or (joined is not None and joined.status is GroupStatus.REPLACED):
             return "was replaced for good. Restore it again"
         if joined is None:
@@ -251,7 +256,8 @@ class Confirmation:
 
         The states no longer change then, unless this home cluster wasn't restored.
         """
-        home, store_id = found[old.home].state.cluster_id, self._store_id(old, found)
+        home = found[old.home].state.cluster_id
+        store_id = self._store_id(old, found)
         revision = max(each.state.restored_revision for each in found.values())
         if any(each.affiliation is None for name, each in found.items() if name != old.home):
             # An empty cluster starts at an unused revision, as it would after a restore.
@@ -328,7 +334,8 @@ def _share_of(deadline: float) -> float:
 
 def _check_home(home: Found, addresses: Mapping[str, Sequence[str]]) -> None:
     """Raises an error unless this cluster can be a home cluster."""
-    joined, table = home.affiliation, home.table
+    joined = home.affiliation
+    table = home.table
     if joined is None:
         if not addresses:
             raise NotFound(

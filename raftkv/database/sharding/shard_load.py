@@ -60,7 +60,8 @@ class ShardLoad:
         return [Load(requests, *size) for requests, size in zip(self.requests, self._sizes, strict=True)]
 
     async def _count(self) -> None:
-        keys, sizes = [0] * SHARDS, [0] * SHARDS
+        keys = [0] * SHARDS
+        sizes = [0] * SHARDS
         after: bytes | None = FIRST_KEY
         while after is not None:
             start, after = after, None

@@ -149,7 +149,8 @@ class Sharding:
         """This node's copy of the table, with its version."""
         row = self._store.row(TABLE_KEY)
         if row is not self._row:
-            self._row, self._table = row, None
+            self._row = row
+            self._table = None
             if (item := self._store.get(TABLE_KEY)) is not None:
                 table = Table.decode(item.value)
                 self._table = table._replace(version=table.version or item.mod_revision)
@@ -158,7 +159,8 @@ class Sharding:
     @property
     def is_home(self) -> bool:
         """Whether this group keeps the table."""
-        table, shards = self.table, self.shards
+        table = self.table
+        shards = self.shards
         return table is not None and shards is not None and table.home == shards.group
 
     @property

@@ -23,7 +23,8 @@ from raftkv.etcd.formats.messages import Fields, Message
 from raftkv.state_machine.store.row import client_key
 
 _AUTH = "etcdserverpb.Auth"
-_READ, _WRITE = frozenset({Action.READ, Action.WATCH}), frozenset({Action.WRITE})
+_READ = frozenset({Action.READ, Action.WATCH})
+_WRITE = frozenset({Action.WRITE})
 _ACTIONS = dict(enumerate([_READ, _WRITE, _READ | _WRITE]))
 _ADMIN = Permission(frozenset({Action.ADMIN}))
 

@@ -15,9 +15,14 @@ import hpack
 MAX_HEADERS_BYTES = 16 << 10
 
 # See RFC 9113, sections 3.4 and 4.1.
-_PREFACE_BYTES, _HEAD_BYTES = 24, 9
-_HEADERS, _CONTINUATION = 1, 9
-_END_STREAM, _END_HEADERS, _PADDED, _PRIORITY = 1, 4, 8, 32
+_PREFACE_BYTES = 24
+_HEAD_BYTES = 9
+_HEADERS = 1
+_CONTINUATION = 9
+_END_STREAM = 1
+_END_HEADERS = 4
+_PADDED = 8
+_PRIORITY = 32
 _VALID = re.compile(rb"[\w.~%:\[\]-]+")
 
 
@@ -30,11 +35,13 @@ class AuthorityRepair:
         self._buffer = bytearray()
         # This many of the next bytes are passed on unchanged.
         self._passing_bytes = _PREFACE_BYTES
-        self._decoder, self._encoder = hpack.Decoder(MAX_HEADERS_BYTES), hpack.Encoder()
+        self._decoder = hpack.Decoder(MAX_HEADERS_BYTES)
+        self._encoder = hpack.Encoder()
 
     def feed(self, data: bytes) -> bytes:
         """Returns the bytes that can be passed on by now. Raises ValueError if they aren't HTTP/2."""
-        buffer, passed = self._buffer, bytearray()
+        buffer = self._buffer
+        passed = bytearray()
         buffer += data
         while True:
             taken = buffer[: self._passing_bytes]
@@ -52,10 +59,13 @@ class AuthorityRepair:
 
     def _block(self) -> tuple[bytes, int] | None:
         """The compressed headers at the start of the buffer, and where their last frame ends."""
-        buffer, block, end = self._buffer, b"", 0
+        buffer = self._buffer
+        block = b""
+        end = 0
         while len(buffer) >= (start := end + _HEAD_BYTES):
             kind, flags = buffer[end + 3 : end + 5]
-            is_first, end = not end, start + int.from_bytes(buffer[end : end + 3])
+            is_first = not end
+            end = start + int.from_bytes(buffer[end : end + 3])
             if end > MAX_HEADERS_BYTES or not (is_first or kind == _CONTINUATION):
                 raise ValueError("the headers are too long, or incomplete")
             if end > len(buffer):

@@ -125,8 +125,12 @@ class CallContext:
     """What the calls of one node share. Its ``database`` checks no user's permissions."""
 
     def __init__(self, port: ClientPort) -> None:
-        self.database, self.service, self.limits = port.database, port.database.service, port.limits
-        self.logins, self.traffic, self.audit = port.logins, port.traffic, port.audit
+        self.database = port.database
+        self.service = port.database.service
+        self.limits = port.limits
+        self.logins = port.logins
+        self.traffic = port.traffic
+        self.audit = port.audit
         self.budget = port.clients.budget
         self.cluster_id = number_of(self.service.cluster_id)
         self.member_id = number_of(self.service.cluster_id, self.service.node_id)
@@ -231,15 +235,19 @@ class EtcdCall:
     @property
     def is_outdated(self) -> bool:
         """Whether the cluster has begun to require credentials, or to shard its keys, during the call."""
-        database, is_anonymous = self.context.database, self.database.session is None
+        database = self.context.database
+        is_anonymous = self.database.session is None
         return (is_anonymous and database.accounts.required) or database.sharding.shards is not None
 
     def record(self, error: Status | None = None) -> None:
         """Write the call, with its ``operation``, to the audit log if there is one, and tell ``Activity``."""
-        audit, activity, called = self.context.audit, self.context.traffic.activity, self.method
+        audit = self.context.audit
+        activity = self.context.traffic.activity
+        called = self.method
         weight = activity.weigh(self.began_s)
         if (audit is not None or weight is not None) and not called.is_probe:
-            record, status = self._as_record(error), 200 if error is None else error.status
+            record = self._as_record(error)
+            status = 200 if error is None else error.status
             if audit is not None:
                 audit.write(record, status, error)
             if weight is not None:
@@ -254,7 +262,8 @@ class EtcdCall:
                     is_read=called.is_read,
                     waits=called.waits or called.returns_stream,
                 )
-        self.operation, self.query = None, ""
+        self.operation = None
+        self.query = ""
 
     def _as_record(self, error: Status | None) -> AuditRecord:
         database = None if self.method.is_open and error else getattr(self, "database", None)
@@ -356,7 +365,8 @@ class EtcdCall:
 
     def take(self) -> Message:
         """Removes the first of the ``requests``, and returns it decoded."""
-        data, is_stream = self.requests.popleft(), self.method.takes_stream
+        data = self.requests.popleft()
+        is_stream = self.method.takes_stream
         if is_stream:
             self.allowance.count_received(-len(data) - _MESSAGE_BYTES)
         if self.is_compressed:
@@ -499,14 +509,16 @@ class EtcdCall:
 
     async def write(self, pieces: Sequence[Piece]) -> None:
         """Writes one encoded message, as fast as the client reads. Raises ConnectionError if it is gone."""
-        left_bytes, pace = sum(map(len, pieces)), TimeSlice()
+        left_bytes = sum(map(len, pieces))
+        pace = TimeSlice()
         part: list[bytes] = []
         size_bytes = 0
         for piece in pieces:
             if size_bytes >= PART_BYTES and piece:
                 left_bytes -= size_bytes
                 await self._write_with_pause(part, left_bytes)
-                part, size_bytes = [], 0
+                part = []
+                size_bytes = 0
             if pace.is_due:
                 await pace.step()
             part.append(bytes(piece))

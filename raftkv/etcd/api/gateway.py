@@ -45,7 +45,8 @@ class Gateway:
         self._origin_check = port.origin_check
 
     async def handle(self, exchange: Exchange) -> web.StreamResponse:
-        http, path = exchange.http, exchange.http.rel_url.raw_path
+        http = exchange.http
+        path = exchange.http.rel_url.raw_path
         try:
             self._origin_check.check(http)
             if http.method == "POST":
@@ -77,7 +78,8 @@ class Gateway:
         if http.path == "/version":
             versions = {"etcdserver": VERSION, "etcdcluster": MINOR_VERSION, "storage": MINOR_VERSION}
             return web.Response(headers=_JSON, body=msgspec.json.encode(versions))
-        reason, context = "", self.server.context
+        reason = ""
+        context = self.server.context
         try:
             if http.query.get("serializable") != "true":
                 await context.service.barrier(context.time() + _HEALTH_TIMEOUT_S)
@@ -141,7 +143,8 @@ class _HttpCall(EtcdCall):
         return web.Response(headers=_JSON, body=b"".join(self._response))
 
     async def _run(self) -> None:
-        reading, connection = asyncio.create_task(self._read_all()), self.connection
+        reading = asyncio.create_task(self._read_all())
+        connection = self.connection
         task = asyncio.current_task()
         connection.may_pause = self.method.waits
         if self.method.waits or self.method.returns_stream:
@@ -174,7 +177,9 @@ class _HttpCall(EtcdCall):
             self.abort(RaftkvError("internal error; the node's log has the details", outcome=Outcome.UNKNOWN))
 
     async def _read(self) -> None:
-        http, body, is_stream = self._http, Splitter(), self.method.takes_stream
+        http = self._http
+        body = Splitter()
+        is_stream = self.method.takes_stream
         self._exchange.ask_for_body()
         most_bytes = _READ_BYTES
         while piece := await (http.content.read(_READ_BYTES) if is_stream else http.content.readany()):
@@ -220,7 +225,8 @@ class _HttpCall(EtcdCall):
             await self._stream.write(b"".join(pieces))
 
     def finish(self, response: list[bytes], error: Status | None) -> None:
-        self._response, self._error = response, error
+        self._response = response
+        self._error = error
 
 
 class _SocketCall(_HttpCall):

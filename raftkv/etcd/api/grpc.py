@@ -141,7 +141,8 @@ class GrpcConnection(asyncio.Protocol):
                 call.cancel()
 
     def _begin(self, stream: int, headers: dict[Any, Any], *, has_ended: bool) -> None:
-        server, method = self.server, GRPC_METHODS.get(headers.get(b":path", b""))
+        server = self.server
+        method = GRPC_METHODS.get(headers.get(b":path", b""))
         if not headers.get(b"content-type", b"").startswith(b"application/grpc"):
             with suppress(ngh2.NGH2Error):
                 self.http2.reset_stream(stream, ngh2.ErrorCode.HTTP_1_1_REQUIRED)
@@ -152,7 +153,8 @@ class GrpcConnection(asyncio.Protocol):
             self._reject(stream, Status(Code.UNAVAILABLE, TRY_ANOTHER))
         else:
             call = self.calls[stream] = _GrpcCall(server.context, method, self)
-            call.stream, call.has_ended = stream, has_ended
+            call.stream = stream
+            call.has_ended = has_ended
             call.token = (headers.get(b"token") or headers.get(b"authorization", b"")).decode("latin-1")
             call.forwarded_for = headers.get(b"x-forwarded-for", b"")
             call.needs_leader = headers.get(b"hasleader") == b"true"
@@ -282,7 +284,8 @@ class _GrpcCall(EtcdCall):
             if (end := at + _PREFIX.size + size_bytes) > len(data):
                 break
             self.feed((_Gzipped if is_compressed else bytes)(data[at + _PREFIX.size : end]))
-            at, self.has_ended = end, not self.method.takes_stream
+            at = end
+            self.has_ended = not self.method.takes_stream
         if at or self._partial is None:
             self._partial = bytearray(data[at:]) if at < len(data) else None
         if len(data) > _CALL_BYTES:
@@ -297,7 +300,8 @@ class _GrpcCall(EtcdCall):
     def decompress(self, request: bytes) -> bytes:
         if type(request) is not _Gzipped:
             return request
-        decompressor, most_bytes = zlib.decompressobj(_GZIP), self.max_message_bytes
+        decompressor = zlib.decompressobj(_GZIP)
+        most_bytes = self.max_message_bytes
         with suppress(zlib.error):
             message = decompressor.decompress(request, most_bytes + 1)
             if len(message) > most_bytes:
@@ -319,7 +323,8 @@ class _GrpcCall(EtcdCall):
             self.task.cancel()
 
     def _queue(self, pieces: list[bytes], left_bytes: int = 0) -> None:
-        http2, size_bytes = self.connection.http2, sum(map(len, pieces))
+        http2 = self.connection.http2
+        size_bytes = sum(map(len, pieces))
         if size_bytes + left_bytes > _MAX_RESPONSE_BYTES:
             text = "raftkv: a message of gRPC is limited to 4 GiB: use limit, RangeStream or fragment"
             raise Status(Code.RESOURCE_EXHAUSTED, text)
@@ -353,7 +358,9 @@ class _GrpcCall(EtcdCall):
 
         A stream that is neither read nor paused is reset. The other streams of its connection continue.
         """
-        http2, limits, budget = self.connection.http2, self.context.limits, self.context.budget
+        http2 = self.connection.http2
+        limits = self.context.limits
+        budget = self.context.budget
         stall_s = (limits.max_watch_stall_ms if self.method.waits else limits.max_stall_ms) / 1000
         end_s = self.context.time() + stall_s
         while True:
@@ -370,7 +377,8 @@ class _GrpcCall(EtcdCall):
                 raise ConnectionResetError("the client doesn't read")
 
     def finish(self, response: list[bytes], error: Status | None) -> None:
-        connection, http2 = self.connection, self.connection.http2
+        connection = self.connection
+        http2 = self.connection.http2
         del connection.calls[self.stream]
         trailers = _OK if error is None else _trailers(self._for_retry(error))
         try:

@@ -74,7 +74,8 @@ async def get_in_chunks(call: EtcdCall, request: Message) -> None:
 
     query = call.operation = _query(request)
     await _refresh(call, is_serializable=request.serializable)
-    found, pace = await call.database.etcd.read(query, call.held_rows()), TimeSlice()
+    found = await call.database.etcd.read(query, call.held_rows())
+    pace = TimeSlice()
     pages = _pages(found.items)
     last = next(pages, ())
     for page in pages:
@@ -136,7 +137,8 @@ async def compact(call: EtcdCall, request: Message) -> Fields:
 
 async def write(call: EtcdCall, operation: EtcdOperation, adds_bytes: int) -> Any:
     """Apply a put or transaction, unless there is an alarm."""
-    database, call.operation = call.database, operation
+    database = call.database
+    call.operation = operation
     if database.etcd.alarms:
         await check_alarms(call, adds=adds_bytes > 0)
     try:
@@ -218,7 +220,9 @@ def _query(request: Message) -> EtcdRange:
 
 
 def _put(request: Message, call: EtcdCall) -> EtcdPut:
-    key, value, lease = check_key(call, request.key), request.value, request.lease
+    key = check_key(call, request.key)
+    value = request.value
+    lease = request.lease
     if request.ignore_value:
         if value:
             raise invalid("value is provided")
@@ -236,7 +240,8 @@ def _delete(request: Message) -> EtcdDelete:
 
 def _compare(compare: Message) -> Compare:
     start, end = span_of(compare.key, compare.range_end)
-    target, relation = _TARGETS.get(compare.target), _RELATIONS.get(compare.result)
+    target = _TARGETS.get(compare.target)
+    relation = _RELATIONS.get(compare.result)
     if target is None or relation is None:
         # For etcd, an unknown target is equal, and an unknown result holds. No version is below -1.
         relation = Relation.LESS if compare.result in (1, 2, 3) else Relation.GREATER
@@ -249,13 +254,16 @@ class _TxnParser:
     """Reads a transaction, and notes what all of its branches do."""
 
     def __init__(self, call: EtcdCall) -> None:
-        self._call, self._pace = call, TimeSlice()
+        self._call = call
+        self._pace = TimeSlice()
         self.writes = self.adds_bytes = self._operations = 0
         # This has the ``serializable`` flags of the transaction's ranges.
         self.serializable: set[bool] = set()
 
     async def txn(self, request: Message, depth: int = 0) -> EtcdTxn:
-        compares, then, otherwise = request.compare, request.success, request.failure
+        compares = request.compare
+        then = request.success
+        otherwise = request.failure
         self._operations += len(compares) + len(then) + len(otherwise)
         if self._operations > MAX_OPERATIONS or depth == MAX_DEPTH:
             raise invalid("too many operations in txn request")

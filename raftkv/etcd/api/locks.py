@@ -58,7 +58,8 @@ async def unlock(call: EtcdCall, request: Message) -> Fields:
 
 @method("v3electionpb.Election.Campaign", "election/campaign", waits=True, has_value=True)
 async def campaign(call: EtcdCall, request: Message) -> Fields:
-    name, acquiring = request.name, _acquire(call, request.name, request.lease, request.value)
+    name = request.name
+    acquiring = _acquire(call, request.name, request.lease, request.value)
     del request
     key, item = await acquiring
     leader = {"name": name, "key": client_key(key), "rev": item.create_revision, "lease": item.lease}

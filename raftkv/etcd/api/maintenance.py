@@ -22,15 +22,18 @@ VERSION = "3.6.14"
 
 # etcd's API reports ``MINOR_VERSION`` as the version of the cluster and of its storage.
 MINOR_VERSION = "3.6.0"
-_ACTIVATE, _DEACTIVATE = 1, 2
+_ACTIVATE = 1
+_DEACTIVATE = 2
 _BLOB_BYTES = 32 << 10
 _NO_QUOTA_BYTES = (1 << 63) - 1
 
 
 @method("etcdserverpb.Maintenance.Status", "maintenance/status", is_read=True, shows_state=True)
 async def status(call: EtcdCall, request: Message) -> Fields:
-    database, service = call.database, call.database.service
-    own, size_bytes = database.node.status(), max(bolt.PAGE_BYTES, database.statistics().size_bytes)
+    database = call.database
+    service = call.database.service
+    own = database.node.status()
+    size_bytes = max(bolt.PAGE_BYTES, database.statistics().size_bytes)
     errors = [] if service.leader else ["etcdserver: no leader"]
     errors += [
         f"{f'memberID:{member} ' if member else ''}alarm:{ALARMS[kind]} "
@@ -65,7 +68,8 @@ async def defragment(call: EtcdCall, request: Message) -> Fields:
 
 @method("etcdserverpb.Maintenance.Alarm", "maintenance/alarm")
 async def alarm(call: EtcdCall, request: Message) -> Fields:
-    etcd, named = call.database.etcd, (request.memberID, request.alarm)
+    etcd = call.database.etcd
+    named = (request.memberID, request.alarm)
     await call.database.service.barrier(call.deadline)
     if request.action in (_ACTIVATE, _DEACTIVATE):
         etcd.require_admin()
@@ -137,7 +141,8 @@ async def _hashed(call: EtcdCall, revision: int) -> Fields:
         revision = revision or versions.revision
         # NB: etcd leaves out old versions of keys that have changed since, unless no key is left at all.
         is_pruned = versions.compacted > 0 and await versions.has_keys_at(revision)
-        checksum, extend = google_crc32c.value(snapshot_file.KEYS), google_crc32c.extend
+        checksum = google_crc32c.value(snapshot_file.KEYS)
+        extend = google_crc32c.extend
         for at, value in snapshot_file.entries(versions.until(revision, is_pruned=is_pruned)):
             checksum = extend(checksum, at + value)
             if pace.is_due:
@@ -159,7 +164,9 @@ async def snapshot(call: EtcdCall, request: Message) -> None:
         writer = snapshot_file.writer(lambda: versions.until(versions.revision), versions.compacted, leases)
         for _ in writer.plan():
             await pace.step()
-        left_bytes, digest, pending = writer.size_bytes, sha256(), bytearray()
+        left_bytes = writer.size_bytes
+        digest = sha256()
+        pending = bytearray()
         for piece in writer.pieces():
             digest.update(piece)
             pending += piece

@@ -27,7 +27,8 @@ async def list_members(call: EtcdCall, request: Message) -> Fields:
 async def add(call: EtcdCall, request: Message) -> Fields:
     """Adds a member. etcd's request has no name, so the new node must start with the name chosen here."""
     call.database.etcd.require_admin()
-    name, address = NodeId(f"n{token_hex(4)}"), _address(request)
+    name = NodeId(f"n{token_hex(4)}")
+    address = _address(request)
     if any(each["address"] == address for each in call.database.node.members()["members"]):
         raise impossible("Peer URLs already exists")
     listed = await _change(call, AddLearner(name, address, not request.isLearner, None))

@@ -88,7 +88,8 @@ class ReadGroups:
 
     def _room(self) -> int:
         """How many more calls may wait in a group now."""
-        database, staleness_ms = self._context.database, self._context.service.staleness_ms()
+        database = self._context.database
+        staleness_ms = self._context.service.staleness_ms()
         if staleness_ms is None or staleness_ms > _MAX_STALENESS_MS or not database.accounts.is_open:
             return 0
         if database.sharding.shards is not None or not database.etcd.is_ready():

@@ -37,7 +37,8 @@ class Status(RaftkvError):
     def __init__(self, number: Code, text: str, outcome: Outcome = Outcome.NOT_APPLIED) -> None:
         super().__init__(text.encode("utf-8", "backslashreplace").decode(), outcome=outcome)
         self.number = number
-        self.status, self.code = _HTTP_STATUS_BY_CODE.get(number, 500), f"etcd_{number.name.lower()}"
+        self.status = _HTTP_STATUS_BY_CODE.get(number, 500)
+        self.code = f"etcd_{number.name.lower()}"
 
     @property
     def code_name(self) -> str:

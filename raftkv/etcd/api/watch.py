@@ -32,7 +32,8 @@ from raftkv.state_machine.store.row import MAX_REVISION, client_key, item_of
 _NO_WATCH = -1
 
 # These are the types of events, and also the filters that leave them out.
-_PUT, _DELETE = 0, 1
+_PUT = 0
+_DELETE = 1
 _MAX_REVISIONS = 1_000  # per message
 
 # Once a message has this size, the next revision begins another message.
@@ -169,7 +170,8 @@ class _WatchStream:
 
         As in etcd, there is no answer if it would be wrong for any watch. Waiting would hold up the others.
         """
-        revision, watches = self._call.database.revision, list(self._watches.values())
+        revision = self._call.database.revision
+        watches = list(self._watches.values())
 
         # A watch that was resumed here may be ahead of this node. Its client must not go back.
         is_behind = any(each.watch.position > revision for each in watches)
@@ -182,14 +184,17 @@ class _WatchStream:
             await self._call.send({"header": self._call.header(revision), "watch_id": _NO_WATCH})
 
     async def _create(self, request: Message) -> None:
-        call, database, key = self._call, self._call.database, request.key or b"\0"
+        call = self._call
+        database = self._call.database
+        key = request.key or b"\0"
         if request.range_end not in (b"", b"\0") and request.range_end <= key:
             return await call.send(_rejection(call, "mvcc: watcher range is empty"))
         if request.watch_id and self._is_taken(request.watch_id):
             return await call.send(_rejection(call, "mvcc: duplicate watch ID provided on the WatchStream"))
         if max(len(key), len(request.range_end) - 1) > call.context.limits.max_key_bytes:
             return await call.send(_rejection(call, "raftkv: the key is longer than --max-key-bytes"))
-        span, first = span_of(key, request.range_end), request.start_revision
+        span = span_of(key, request.range_end)
+        first = request.start_revision
         call.operation = EtcdRange(*span)
         compacted = database.etcd.compacted_by_clients
         try:
@@ -201,7 +206,8 @@ class _WatchStream:
             call.record(status_of(error))
             return await call.send(_rejection(call, status_of(error).as_reason))
         call.record()
-        watch_id, filters = request.watch_id or self._free_id(), {_PUT, _DELETE}.intersection(request.filters)
+        watch_id = request.watch_id or self._free_id()
+        filters = {_PUT, _DELETE}.intersection(request.filters)
         watched = _Watched(
             watch_id,
             opened,
@@ -239,7 +245,8 @@ class _WatchStream:
             self._call.unsent_bytes = 0
 
     async def _pull_with_memory(self, watched: _Watched, until: int) -> None:
-        call, opened = self._call, watched.watch
+        call = self._call
+        opened = watched.watch
         await self._pace.step()
         while call.is_outdated:  # noqa: ASYNC110 - the server ends it in a moment
             await asyncio.sleep(_PAUSE_S)
@@ -271,7 +278,8 @@ class _WatchStream:
             return await self._cancel(watched, call.header(), cancel_reason=status_of(error).as_reason)
         if more:
             self._wake(watched.id)
-        changes, watched.earliest = [*watched.earliest, *changes], ()
+        changes = [*watched.earliest, *changes]
+        watched.earliest = ()
         await self._send(watched, changes, min(until, opened.position))
         if opened.has_beaten():
             was_quiet, watched.is_quiet = watched.is_quiet, True
@@ -295,7 +303,9 @@ class _WatchStream:
 
         Messages have whole revisions, unless the client accepts fragments.
         """
-        call, filters, with_previous = self._call, watched.filters, watched.with_previous
+        call = self._call
+        filters = watched.filters
+        with_previous = watched.with_previous
         context = call.context
 
         # A sample is enough, because more changes than this are large anyway.
@@ -324,7 +334,9 @@ class _WatchStream:
                 await self._send_events(
                     watched, events, last * (revisions < _MAX_REVISIONS), is_fragment=revision == last
                 )
-                events, revisions, size_bytes = [], 0, 0
+                events = []
+                revisions = 0
+                size_bytes = 0
             events.append(change if revision > watched.compacted else (revision, key, None, new))
             last, revisions, size_bytes = revision, revisions + (revision != last), size_bytes + more_bytes
         if events:

@@ -26,13 +26,18 @@ _BRANCH = Struct("<IIQ")
 
 # The fields are: root page, sequence. If the root is 0, the bucket's page follows inline.
 _BUCKET = Struct("<QQ")
-_IS_BRANCH, _IS_LEAF, _IS_META, _IS_FREE_LIST = 1, 2, 4, 16
-_MAGIC, _VERSION = 0xED0CDAED, 2
+_IS_BRANCH = 1
+_IS_LEAF = 2
+_IS_META = 4
+_IS_FREE_LIST = 16
+_MAGIC = 0xED0CDAED
+_VERSION = 2
 _MAX_DEPTH = 64
 
 # This is the page size of the files that ``Writer`` writes.
 PAGE_BYTES = 4096
-_FREE_LIST, _FIRST_PAGE = 2, 3
+_FREE_LIST = 2
+_FIRST_PAGE = 3
 
 
 class Reader:
@@ -116,7 +121,8 @@ class Writer:
 
     def plan(self) -> Iterator[bytes]:
         """Yields the pages of all trees, and records the file's size and root."""
-        self._pages, roots = _FIRST_PAGE, []
+        self._pages = _FIRST_PAGE
+        roots = []
         for name, pairs in sorted(self._buckets.items()):
             root = yield from self._tree(pairs(), has_buckets=False)
             roots.append((name, _BUCKET.pack(root, 0)))
@@ -141,7 +147,8 @@ class Writer:
                 yield page
             if len(children) == 1:
                 return root
-            pairs, kind = children, _IS_BRANCH
+            pairs = children
+            kind = _IS_BRANCH
 
 
 def _groups(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
@@ -159,7 +166,9 @@ def _groups(pairs: Iterable[Pair]) -> Iterator[list[Pair]]:
 
 
 def _content(pairs: list[Pair], kind: int, *, has_buckets: bool) -> bytes:
-    elements, data, offset = [], [], len(pairs) * _LEAF.size
+    elements = []
+    data = []
+    offset = len(pairs) * _LEAF.size
     for key, value in pairs:
         if kind == _IS_LEAF:
             elements.append(_LEAF.pack(has_buckets, offset, len(key), len(value)))

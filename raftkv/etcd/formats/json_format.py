@@ -91,7 +91,8 @@ class Json:
         yield b"{"
         present: list[Any] = [(name, value) for name, value in fields.items() if value or type(value) is dict]
         for at, (name, value) in enumerate(present):
-            field, write = kind.fields_by_name[name], _writers(kind)[name]
+            field = kind.fields_by_name[name]
+            write = _writers(kind)[name]
             yield b'%b"%b":%b' % (b"," * bool(at), name.encode(), b"[" * field.is_repeated)
             if is_nested(field, value):
                 for index, each in enumerate(value if field.is_repeated else [value]):
@@ -210,7 +211,8 @@ def _first_value(text: str) -> Any:
 def _read_message(kind: Descriptor, given: Any) -> Fields:
     if given is None:
         return {}
-    readers, fields = _readers(kind), {}
+    readers = _readers(kind)
+    fields = {}
     for name, value in _expect(dict, "map[string]json.RawMessage", given).items():
         if value is not None and (reader := readers.get(name)):
             fields[reader[0]] = reader[1](value)

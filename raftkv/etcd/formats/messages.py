@@ -147,7 +147,8 @@ class Protobuf:
 
     def encode(self, kind: Descriptor, fields: Fields) -> bytes:
         """Encodes a message. All responses at one revision have the same header, which is encoded once."""
-        message_of, header = class_of(kind), fields.get("header")
+        message_of = class_of(kind)
+        header = fields.get("header")
         if header is None:
             encoded: bytes = message_of(**fields).SerializeToString()
             return encoded
@@ -209,7 +210,8 @@ def slices(values: Iterable[Any], size_of: Callable[[Any], int]) -> Iterator[lis
         size_bytes += size_of(value)
         if len(part) == _SLICE_ITEMS or size_bytes >= _SLICE_BYTES:
             yield part
-            part, size_bytes = [], 0
+            part = []
+            size_bytes = 0
     if part:
         yield part
 

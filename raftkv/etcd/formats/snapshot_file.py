@@ -25,7 +25,8 @@ _REVISION = Struct(">QcQ")
 _DIGEST_BYTES = 32
 _COMPACTED = (b"finishedCompactRev", b"scheduledCompactRev")
 _OTHER_BUCKETS = (b"alarm", b"auth", b"authRoles", b"authUsers", b"cluster", b"members", b"members_removed")
-_KeyValue, _Lease = named("mvccpb.KeyValue"), named("mvccpb.StoredLease")
+_KeyValue = named("mvccpb.KeyValue")
+_Lease = named("mvccpb.StoredLease")
 
 
 class EtcdSnapshot:

@@ -95,8 +95,11 @@ class Copy:
         self.missing: list[str] = []
         # These say where the copy is less protected than etcd.
         self.warnings: list[str] = []
-        self._client, self._progress, self._say = client, progress, say
-        self._id, self._number = 1 + secrets.randbits(62), 0
+        self._client = client
+        self._progress = progress
+        self._say = say
+        self._id = 1 + secrets.randbits(62)
+        self._number = 0
         self._compacted = 0
 
     @contextmanager
@@ -130,7 +133,8 @@ class Copy:
         the import.
         """
         of_connections = () if source is None else (source.requires_certificates(), source.encrypts)
-        etcd, own = Protection(snapshot.requires_credentials, *of_connections), protection_of(self._client)
+        etcd = Protection(snapshot.requires_credentials, *of_connections)
+        own = protection_of(self._client)
         self.warnings = lost_protection(etcd, own)
         for warning in self.warnings:
             self._say(f"Warning: {warning}.")
@@ -178,7 +182,8 @@ class Copy:
 
     def follow(self, source: Source, switch: threading.Event) -> None:
         """Copy changes until ``switch`` is set, and then those that etcd has made by then."""
-        changes, failure = Changes(_QUEUED_REVISIONS), ""
+        changes = Changes(_QUEUED_REVISIONS)
+        failure = ""
         threading.Thread(target=_watch, args=(source, self.revision, changes), daemon=True).start()
         while not switch.is_set():
             until_s = time.monotonic() + _CHECK_S
@@ -204,7 +209,8 @@ class Copy:
             # The users and roles may have changed since the first snapshot.
             with self.downloaded(source) as snapshot:
                 self._accounts = snapshot
-        last, progress_s = source.revision(), time.monotonic()
+        last = source.revision()
+        progress_s = time.monotonic()
         while self.revision < last:
             if self._take(changes):
                 progress_s = time.monotonic()
@@ -247,7 +253,8 @@ class Copy:
                         f"a permission of {name}", "role/grant", "GrantedPermission", name=name, perm=given
                     )
         for user in snapshot.users:
-            name, stored = user.name.decode("utf-8", "replace"), b64encode(user.password).decode()
+            name = user.name.decode("utf-8", "replace")
+            stored = b64encode(user.password).decode()
             password: dict[str, Any] = {"options": {"no_password": not stored}, "hashedPassword": stored}
             if self._change(f"user {name}", "user/add", "NewUser", name=name, **password):
                 self.users += 1
@@ -277,7 +284,8 @@ def _parts(versions: Iterable[Version]) -> Iterator[list[tuple[int, bytes, bytes
         if not key:
             raise ImportFailed(f"etcd's data is damaged: revision {revision} has an empty key")
         if part and part[-1][0] != revision:
-            whole, whole_bytes = len(part), size_bytes
+            whole = len(part)
+            whole_bytes = size_bytes
         more_bytes = len(key) + len(row or b"") + _CHANGE_BYTES
         while part and (
             len(part) >= (_PART_CHANGES if whole else _REVISION_CHANGES)

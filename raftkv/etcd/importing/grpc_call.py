@@ -32,7 +32,8 @@ def call(url: str, tls: Tls, path: str, request: bytes, token: str) -> Iterator[
     Raises ``SourceError`` if the server rejects the call, ``OSError`` if the connection fails, and
     ``ValueError`` if the server doesn't speak gRPC.
     """
-    target, http2 = urlsplit(url), ngh2.Connection(ngh2.Role.CLIENT)
+    target = urlsplit(url)
+    http2 = ngh2.Connection(ngh2.Role.CLIENT)
     headers = {":method": "POST", ":scheme": target.scheme, ":authority": target.netloc, ":path": path}
     headers |= {"content-type": "application/grpc", "te": "trailers"} | ({"token": token} if token else {})
     http2.initiate_connection({ngh2.Setting.INITIAL_WINDOW_SIZE: _WINDOW_BYTES})

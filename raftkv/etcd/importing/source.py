@@ -14,7 +14,8 @@ from raftkv.etcd.importing.errors import ImportFailed, SourceError
 from raftkv.etcd.importing.grpc_call import call
 
 _FORMAT = Protobuf()
-_OUT_OF_RANGE, _UNAUTHENTICATED = 11, 16
+_OUT_OF_RANGE = 11
+_UNAUTHENTICATED = 16
 _DELETE = 1
 
 
@@ -23,7 +24,8 @@ class Source:
 
     def __init__(self, urls: Sequence[str], tls: TlsSettings, user: str, password: str) -> None:
         self._urls = list(urls)
-        self._settings, self._tls = tls, Tls(tls)
+        self._settings = tls
+        self._tls = Tls(tls)
         self._login = {"name": user, "password": password} if user else None
         self._token = ""
         self._cluster_id = 0
@@ -112,8 +114,10 @@ class Source:
         raise AssertionError("the last try raises")
 
     def _stream(self, name: str, request: Fields) -> Iterator[Message]:
-        method, url = POOL.FindMethodByName(f"etcdserverpb.{name}"), self._urls[0]
-        path, encoded = f"/etcdserverpb.{name.replace('.', '/')}", _FORMAT.encode(method.input_type, request)
+        method = POOL.FindMethodByName(f"etcdserverpb.{name}")
+        url = self._urls[0]
+        path = f"/etcdserverpb.{name.replace('.', '/')}"
+        encoded = _FORMAT.encode(method.input_type, request)
         try:
             for response in call(url, self._tls, path, encoded, self._token):
                 message = _FORMAT.decode(method.output_type, response)

@@ -75,7 +75,8 @@ def _read(files: Files, directory: Path, allow_shortened_log: bool) -> Survivor:
             EXIT_DAMAGED,
         )
     choice = choose_snapshot(snapshots, recovery)
-    machine, applied = KeysOnlyMachine(), NO_SNAPSHOT
+    machine = KeysOnlyMachine()
+    applied = NO_SNAPSHOT
     cluster_ids: tuple[str, ...] = (owner.cluster_id,)
     if choice.snapshot is not None:
         applied = choice.snapshot

@@ -40,7 +40,8 @@ Ask = Callable[[str, bytes], Awaitable[bytes]]
 TimeoutError) or ValueError if there is none within seconds.
 """
 
-MIN_PAUSE_S, MAX_PAUSE_S = 0.05, 1.0
+MIN_PAUSE_S = 0.05
+MAX_PAUSE_S = 1.0
 
 
 class Waiting(Protocol):
@@ -97,7 +98,8 @@ class Bootstrap:
         creator's list is used, because nodes of 0.3.0 reject new fields in bootstrap messages.
         """
         self._own = own_initial_member(config, identity, moment)
-        self._moment, self._restores_latest = moment, config.restores_latest
+        self._moment = moment
+        self._restores_latest = config.restores_latest
         self._addresses = {node: str(at) for node, at in config.cluster.items() if node != config.node_id}
         data = identity.starting_data
 
@@ -154,7 +156,8 @@ class Bootstrap:
         NB: once this node was told how the cluster begins, it must not call itself empty. A creator that has
         lost its disk meanwhile would create a second cluster.
         """
-        asked, heard = decode_answer(question), self._heard
+        asked = decode_answer(question)
+        heard = self._heard
         if self._told is not None:
             return None
         if isinstance(asked, NewCluster) and self._may_take(asked):

@@ -172,7 +172,8 @@ def read_cluster(raw: bytes) -> tuple[str, dict[NodeId, str]]:
     """Decode a response to ``GET /v1/cluster``. Raises ValueError."""
     try:
         document = msgspec.json.decode(raw)
-        cluster_id, members = document["cluster_id"], document["members"]
+        cluster_id = document["cluster_id"]
+        members = document["members"]
         found: Mapping[NodeId, str] = {NodeId(each["node"]): each["peer_address"] for each in members}
         FileOwner(cluster_id, NodeId("any"))
         for node, address in found.items():

@@ -153,7 +153,8 @@ def _receipt_name(config: Config) -> str:
 
 async def _run(module: str, *arguments: str) -> bytes:
     """Return the output of a Python module. Raises ``_ChildFailed`` with its message if it fails."""
-    command, pipe = [sys.executable, "-P", "-m", module, *arguments], asyncio.subprocess.PIPE
+    command = [sys.executable, "-P", "-m", module, *arguments]
+    pipe = asyncio.subprocess.PIPE
     child = await asyncio.create_subprocess_exec(*command, stdout=pipe, stderr=pipe)
     try:
         output, errors = await child.communicate()
@@ -178,12 +179,16 @@ class _Restore:
     def __init__(
         self, config: Config, files: Files, others: Discovery, on_waiting: Callable[[Waiting], None]
     ) -> None:
-        self._config, self._files, self._others, self._on_waiting = config, files, others, on_waiting
+        self._config = config
+        self._files = files
+        self._others = others
+        self._on_waiting = on_waiting
         self._staging = config.data_dir / STAGING_NAME
 
     async def run(self) -> NodeIdentity:
         """Return the identity of the staged directory, once it belongs to the restored cluster."""
-        config, files = self._config, self._files
+        config = self._config
+        files = self._files
         replaces = recent_cluster_ids(files, config.data_dir, MAX_REPLACED_IDS)
         try:
             moment = self._staged_moment() or await self._stage(await self._first_moment())
@@ -225,7 +230,8 @@ class _Restore:
         """Return the moment to restore, or "" for the end. Raises ``Rejected`` if the restored cluster
         exists.
         """
-        config, mark = self._config, self._config.restore_mark
+        config = self._config
+        mark = self._config.restore_mark
         own = own_initial_member(config, NodeIdentity(config.node_id, random_id(self._files)))
 
         async def ask(address: str) -> Answer | None:
@@ -244,7 +250,8 @@ class _Restore:
         return "" if config.restores_latest else min(moments, default=config.restore_at)
 
     async def _stage(self, wanted: str) -> RestoredMoment:
-        config, reading = self._config, RestoreInProgress()
+        config = self._config
+        reading = RestoreInProgress()
         replaced = replaced_cluster_ids(self._files, config.data_dir)
         if any(each.startswith(config.restore_mark) for each in replaced):
             raise _refusal(

@@ -237,7 +237,8 @@ def _obstacle(
     """Return why an initial member can't join, and whether its id is a member's. Returns None if
     it can join.
     """
-    node, known = initial_member.node, membership.run(initial_member.node)
+    node = initial_member.node
+    known = membership.run(initial_member.node)
     if node not in membership.members:
         return f"{node} is not a member of it", False
 
@@ -255,7 +256,9 @@ def advice(rejected: BootstrapRejected, initial_member: InitialMember, former_id
     """Return what the operator of a rejected initial member must do. ``former_ids`` are the ids of the
     clusters that its data comes from.
     """
-    node, url, address = initial_member.node, rejected.client_url, initial_member.address
+    node = initial_member.node
+    url = rejected.client_url
+    address = initial_member.address
     if rejected.cluster_id in former_ids:
         return (
             f"This node was restored from a backup of cluster {rejected.cluster_id}, which is still running "

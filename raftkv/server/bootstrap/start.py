@@ -85,7 +85,8 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
     takes seconds for a million keys, so don't block an event loop. Raises ``StartError`` or
     ``CustomMachineError``.
     """
-    directory, owner = config.data_dir, identity.owner
+    directory = config.data_dir
+    owner = identity.owner
     if not numbered_segments(files.names(directory)) and find_manifest(files, directory, owner)[0] is None:
         raise StartError(
             f"{directory}: the log is missing, and with it what {owner.node_id} has promised. "
@@ -113,7 +114,8 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
         del durable.entries[: begin - durable.boundary.index]
 
     # Without a snapshot, the members come from the log's first entry.
-    membership, size_bytes = NO_MEMBERS, 0
+    membership = NO_MEMBERS
+    size_bytes = 0
     if opened.snapshot is not None:
         try:
             membership, size_bytes = restore_machine(machine, opened.snapshots, opened.snapshot)
@@ -149,7 +151,8 @@ def read(config: Config, files: Files, identity: NodeIdentity, machine: KvMachin
 
 def _open(config: Config, files: Files, identity: NodeIdentity) -> tuple[OpenedStorage, str]:
     """Open the log and the snapshots, after a repair if needed. Also returns the damage, or ""."""
-    directory, owner = config.data_dir, identity.owner
+    directory = config.data_dir
+    owner = identity.owner
     open_files = partial(
         open_storage,
         files,

@@ -38,7 +38,9 @@ class DamageMonitor:
         """``worker`` makes the calls that read files."""
         self._core = core
         self._node = core.replica.node
-        self._files, self._wal, self._directory = begin.files, begin.wal, core.config.data_dir
+        self._files = begin.files
+        self._wal = begin.wal
+        self._directory = core.config.data_dir
         self._snapshots = snapshots
         self._worker = worker
 
@@ -104,7 +106,8 @@ class DamageMonitor:
 
     async def _scrub(self) -> None:
         steps = scrub(self._files, self._snapshots.files, self._wal.durable)
-        bucket, damaged = TokenBucket(BYTES_PER_S), set()
+        bucket = TokenBucket(BYTES_PER_S)
+        damaged = set()
         while (step := await self._worker.do(lambda: next(steps, None))) is not None:
             if isinstance(step, Finding):
                 damaged.add(step.path)
@@ -123,7 +126,9 @@ class DamageMonitor:
 
     async def _replace(self) -> None:
         """Replace the damaged files. Raises ``StartError`` or ``SnapshotFailed``."""
-        files, directory, paths = self._files, self._directory, sorted(self._damaged)
+        files = self._files
+        directory = self._directory
+        paths = sorted(self._damaged)
         segments = [path for path in paths if path.suffix == ".log"]
         for path in paths:
             if path.name == IDENTITY_NAME:
@@ -145,7 +150,8 @@ class DamageMonitor:
 
     async def _discard(self, segment: Path) -> None:
         """Remove the log up to the end of ``segment``."""
-        replica, log = self._core.replica, self._node.log
+        replica = self._core.replica
+        log = self._node.log
         self._wal.retire(segment)
 
         # After this wait, a new segment has the term and the vote.

@@ -115,7 +115,8 @@ class RejectionMonitor:
                 self._acknowledged[directory] = max(self._acknowledged.get(directory, 0), index)
 
     def _is_rejected(self) -> bool:
-        me, voters = self._node.node_id, self._node.membership.voters
+        me = self._node.node_id
+        voters = self._node.membership.voters
         reasons = {
             node: reason
             for node, (code, reason) in sorted(self._network.rejections().items())
@@ -166,7 +167,8 @@ def _omits(status: Mapping[str, Any], node: ConsensusNode) -> bool:
     NB: the end of this node's log doesn't matter. It may have the removal without knowing that it is
     committed, or have changes that will never be committed.
     """
-    members, added_at = status.get("members"), node.added_at
+    members = status.get("members")
+    added_at = node.added_at
     return (
         added_at is not None
         and _members_index(status) > added_at

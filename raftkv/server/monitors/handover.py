@@ -70,7 +70,9 @@ class Handover:
     """Compares this node's archive and the reports of the others. ``archive`` is None if it is turned off."""
 
     def __init__(self, core: NodeCore, archive: Archive | None) -> None:
-        self._core, self._node, self._archive = core, core.replica.node, archive
+        self._core = core
+        self._node = core.replica.node
+        self._archive = archive
         self._node.check_removals(self.obstacle_to)
 
     def report(self) -> dict[str, Any]:

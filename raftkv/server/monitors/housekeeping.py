@@ -63,13 +63,15 @@ class Housekeeping:
             self._short_since_s = None
         elif self._short_since_s is None:
             self._short_since_s = now_s
-        since_s, voters = self._short_since_s, self._node.membership.voters
+        since_s = self._short_since_s
+        voters = self._node.membership.voters
         is_away = any(not view.connected for view in self._core.network.views() if view.node in voters)
         self._drops_history = since_s is not None and (not is_away or now_s - since_s >= _RESTART_S)
 
     async def run(self, interval_s: float) -> None:
         """Propose the commands that are due every ``interval_s``, until cancelled."""
-        machine, loop = self._machine, asyncio.get_running_loop()
+        machine = self._machine
+        loop = asyncio.get_running_loop()
         while True:
             await asyncio.sleep(interval_s)
 
@@ -87,7 +89,8 @@ class Housekeeping:
 
     def _next_command(self) -> Level | Tick | Trim | None:
         """Return the next command to propose, if this node is the leader and there is one."""
-        node, machine = self._node, self._machine
+        node = self._node
+        machine = self._machine
         now_ms = node.cluster_time_ms
         if now_ms is None:
             return None
@@ -102,10 +105,12 @@ class Housekeeping:
         return self._trim(now_ms) or (Tick() if needs_stamp else None)
 
     def _trim(self, now_ms: int) -> Trim | None:
-        machine, history = self._machine, self._machine.store.history
+        machine = self._machine
+        history = self._machine.store.history
         if self._drops_history:
             return Trim(machine.store.revision) if len(history) else None
-        config, imported = self._core.config, machine.etcd.last_import
+        config = self._core.config
+        imported = machine.etcd.last_import
         if imported.is_running or (imported.id and now_ms < imported.time_ms + config.history_ms):
             # The whole history is needed to compare the imported copy with etcd.
             return None

@@ -59,7 +59,8 @@ class LogMonitor:
         """Check for progress. Call this every ``interval_s``. It reads no clock, so that a pause of this
         process doesn't count.
         """
-        node, applied = self._node, self._replica.last_applied
+        node = self._node
+        applied = self._replica.last_applied
         was_stuck = self._waited_s >= self._limit_s
         waits = node.leader == node.node_id and self._applied == applied < node.log.last_index
 

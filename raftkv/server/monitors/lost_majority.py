@@ -28,7 +28,8 @@ class LostMajorityMonitor:
         if self._node.leader is not None:
             self._has_logged = False
             return
-        me, membership = self._node.node_id, self._node.membership
+        me = self._node.node_id
+        membership = self._node.membership
         voters = membership.voters
         lost = [
             peer.node

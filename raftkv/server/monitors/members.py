@@ -138,7 +138,8 @@ class MemberTracker:
         self._network.set_peers(listed, own_address, runs)
 
     def _maybe_end(self) -> None:
-        node, applied = self._node, self._core.replica.last_applied
+        node = self._node
+        applied = self._core.replica.last_applied
         is_removed = self._was_member and not self.is_member and applied >= node.membership_since
 
         # A damaged log may end between this node's removal and its return, so a repairing node doesn't stop.
@@ -164,7 +165,8 @@ class MemberTracker:
 
     def _maybe_register(self) -> None:
         """Register this node's address, start and memory, unless the log has them already."""
-        node, run = self._node, replace(self._core.identity.run, memory_bytes=self._core.memory_bytes)
+        node = self._node
+        run = replace(self._core.identity.run, memory_bytes=self._core.memory_bytes)
         membership = node.membership
         listed = membership.address(node.node_id)
         address = self._peer_address or listed
@@ -180,7 +182,8 @@ class MemberTracker:
         if self._has_warned or self.knows_members or self._core.config.add_self:
             return
         if any(code is CloseCode.WRONG_DATA for code, _ in self._network.rejections().values()):
-            me, self._has_warned = self._node.node_id, True
+            me = self._node.node_id
+            self._has_warned = True
             logger.error(
                 "The members reject this node: its id belongs to a member with another data directory",
                 run=f"raftkv member remove {me}; raftkv member add {me} {self._peer_address}",

@@ -81,7 +81,8 @@ class MemoryMonitor:
 
     def after_turn(self) -> None:
         """Update the quota's overhead, and whether a log is full. Called when entries were applied."""
-        quota, machine = self.quota, self._core.machine
+        quota = self.quota
+        machine = self._core.machine
         if quota.member is not None:
             quota.overhead_bytes = KEY_BYTES * len(machine.store) + LEASE_BYTES * len(machine.leases)
         if self._is_full or self._snapshots.is_log_full:
@@ -89,7 +90,8 @@ class MemoryMonitor:
 
     def _judge_logs(self) -> None:
         """Decide which member the writes wait for, and whether this node takes entries and should lead."""
-        node, snapshots = self._core.replica.node, self._snapshots
+        node = self._core.replica.node
+        snapshots = self._snapshots
         me = node.node_id
         self._is_full = snapshots.is_log_full
         reports = {**_recent_reports(self._core.network.views()), me: {_AT_LIMIT: self._is_full}}

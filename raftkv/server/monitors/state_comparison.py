@@ -95,7 +95,8 @@ class StateComparison:
 
     def compare(self, peers: Sequence[PeerView]) -> None:
         """Compare the latest reports with each other and with earlier ones."""
-        me, members = self._node.node_id, frozenset(self._node.membership.members)
+        me = self._node.node_id
+        members = frozenset(self._node.membership.members)
         self._note(me, self.report())
         for peer in peers:
             self._note(peer.node, peer.status or {})
@@ -108,7 +109,8 @@ class StateComparison:
             self._differ(found, majority(len(members)))
 
     def _differ(self, found: Difference, needed: int) -> None:
-        me, who = self._node.node_id, ", ".join(found.members)
+        me = self._node.node_id
+        who = ", ".join(found.members)
         what = f"the data of {me} and {who} differs at revision {found.revision}"
         if found.against >= needed:
             if self._is_proven:

@@ -204,7 +204,8 @@ class HttpGroups:
         """Send ``request`` to ``node``, and return its answer. Raises ``NotSent``, ``NoReply`` and
         ``Overloaded``.
         """
-        left_s, wait_s = deadline - _now(), request.wait_s(_now())
+        left_s = deadline - _now()
+        wait_s = request.wait_s(_now())
         times = f"timeout={_duration(left_s - wait_s)}"
         if request.wait_until is not None:
             times += f"&wait={_duration(wait_s)}"
@@ -222,7 +223,8 @@ class HttpGroups:
         finally:
             if watching is not None:
                 watching.cancel()
-        status, headers = response.status, response.headers
+        status = response.status
+        headers = response.headers
         if status < HTTPStatus.BAD_REQUEST or not headers.get("content-type", "").endswith("problem+json"):
             return Answer(status, headers, _pieces(node, request, response), response.close)
         with closing(response):
@@ -320,7 +322,8 @@ class _HttpGroup:
     identity: GroupIdentity | None
 
     async def call(self, method: str, *arguments: Any, deadline: float) -> Any:
-        body, deadline = bytes(msgpack.packb((method, *arguments))), min(deadline, _now() + _MAX_CALL_S)
+        body = bytes(msgpack.packb((method, *arguments)))
+        deadline = min(deadline, _now() + _MAX_CALL_S)
         for credentials in chain([self.credentials.headers()], self.credentials.alternatives()):
             # The call is repeatable, because the steps of a move tolerate being made twice.
             request = Forwarded("POST", CALLS_PATH, {**_MSGPACK, **credentials}, body, is_repeatable=True)

@@ -18,7 +18,8 @@ from raftkv.storage.segment import FileOwner
 from raftkv.storage.snapshot import SnapshotEncoder
 
 # These limits keep an excerpt to a few milliseconds of work.
-EXCERPT_BYTES, EXCERPT_ENTRIES = 4 << 20, 10_000
+EXCERPT_BYTES = 4 << 20
+EXCERPT_ENTRIES = 10_000
 
 _RETRY_AFTER_MS = 1000
 
@@ -87,7 +88,8 @@ def excerpt_of(replica: Replica, machine: KvMachine, after: Index, confirmed_ms:
     """
     if isinstance(machine, HostMachine) or machine.has_skipped_custom_command:
         raise BadRequest(CUSTOM_STATE_UNSUPPORTED)
-    log, applied = replica.node.log, replica.last_applied
+    log = replica.node.log
+    applied = replica.last_applied
     if after > applied:
         raise BadRequest(f"entry {after} doesn't exist: the log of this cluster ends at {applied}")
     if after < log.boundary.index:

@@ -14,7 +14,8 @@ from raftkv.server.snapshots.snapshots import Snapshots
 
 class SnapshotJobs:
     def __init__(self, core: NodeCore, begin: Start, environment: Environment) -> None:
-        writer, reader = environment.worker("raftkv-snapshots"), environment.worker("raftkv-snapshot-reader")
+        writer = environment.worker("raftkv-snapshots")
+        reader = environment.worker("raftkv-snapshot-reader")
         self._workers = writer, reader
         self.own = Snapshots(core, begin, writer)
         self._sender = SnapshotSender(core, self.own, reader)

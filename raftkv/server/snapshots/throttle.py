@@ -38,7 +38,8 @@ class Throttle:
         """Pause in proportion to the work since the last pause. With ``is_urgent``, only let
         other tasks run.
         """
-        rest_s, self._worked_s = self._worked_s * self._rest_per_work, 0.0
+        rest_s = self._worked_s * self._rest_per_work
+        self._worked_s = 0.0
         await asyncio.sleep(0 if is_urgent else rest_s)
 
 

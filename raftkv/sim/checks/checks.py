@@ -124,7 +124,9 @@ class Checks:
 
     def restarted(self, name: NodeId, begin: Start, snapshot: SnapshotMeta | None) -> None:
         """Checks that a node has recovered what was durable, and at most the batch that was being written."""
-        durable, log, incarnation = self._disks[name], begin.log, begin.incarnation
+        durable = self._disks[name]
+        log = begin.log
+        incarnation = begin.incarnation
         for boundary in (begin.log_begins, log.boundary):
             self._check_boundary(name, boundary)
         first = log.boundary.index
@@ -144,7 +146,8 @@ class Checks:
                 )
             self._world.probes["unsynced batch survived"] += 1
         durable.hard_state, durable.entries = found
-        durable.incarnation, durable.unconfirmed = incarnation, []
+        durable.incarnation = incarnation
+        durable.unconfirmed = []
         durable.covered = snapshot.index if snapshot else Index(0)
 
         # Snapshots before the beginning of the log on disk can't be used for later starts. ``floor`` may only
@@ -160,7 +163,8 @@ class Checks:
 
         Either the node has lost nothing, or it is in a later term and knows how far its log went.
         """
-        durable, log = self._disks[name], begin.log
+        durable = self._disks[name]
+        log = begin.log
         first = log.boundary.index
         entries = [*self.committed[:first], *log.slice(Index(first + 1), 1 << 62)]
         snapshot = begin.applied if begin.applied.index else None
@@ -197,7 +201,9 @@ class Checks:
             check_durability(last, [self._disks[voter].log_up_to(last) for voter in half])
 
     def turn_ended(self, node: ConsensusNode, ready: Ready) -> None:
-        name, role, boundary = node.node_id, node.role, node.log.boundary
+        name = node.node_id
+        role = node.role
+        boundary = node.log.boundary
         if isinstance(role, Leader):
             if ready.membership is not None:
                 self._check_new_learners(node, role)
@@ -232,7 +238,8 @@ class Checks:
                 raise InvariantBroken(f"identity: {node.node_id} counts entries that the new {name} lacks")
 
     def _elected(self, node: ConsensusNode, leader: Leader) -> None:
-        name, term = node.node_id, node.current_term
+        name = node.node_id
+        term = node.current_term
         self._world.probes["leader replaced"] += bool(self._leaders)
         self._leaders[term] = name
         self._world.tell(name, f"is elected leader of term {term}")
@@ -253,7 +260,8 @@ class Checks:
 
         The leader appends nothing during the transfer, and the target must have the whole log on disk.
         """
-        name, last_index = node.node_id, node.log.last_index
+        name = node.node_id
+        last_index = node.log.last_index
         if transfer is None:
             self._transfers.pop(name, None)
         else:
@@ -292,7 +300,8 @@ class Checks:
             raise InvariantBroken(f"{what} {entry}, but {known} was committed")
 
     def _commit_moved(self, node: ConsensusNode) -> None:
-        name, after = node.node_id, node.commit_index
+        name = node.node_id
+        after = node.commit_index
         before = self._commits.get(name, Index(0))
         if after == before:
             return
@@ -331,7 +340,9 @@ class Checks:
 
     def _check_promise(self, sender: NodeId, promise: messages.Envelope) -> None:
         durable = self._disks[sender]
-        message, term, on_disk = promise.message, promise.term, durable.hard_state
+        message = promise.message
+        term = promise.term
+        on_disk = durable.hard_state
         if on_disk.current_term < term:
             raise InvariantBroken(f"{sender} promises in term {term}, but its disk has {on_disk}")
         # A batch has the writes of several turns, so the disk may be ahead of the promise, even by terms.
@@ -395,7 +406,8 @@ def check_changes(
     if isinstance(role, Leader) and new[-1].term == node.current_term and node.commit_index < role.term_start:
         raise InvariantBroken(f"{node.node_id} changes members before it has committed anything of its term")
     for entry in new:
-        before, after = node.membership_at(Index(entry.index - 1)), decode_membership(entry.data)
+        before = node.membership_at(Index(entry.index - 1))
+        after = decode_membership(entry.data)
         check_step(before, after)
         for voter in after.voters:
             if voter not in before.voters and after.run(voter) is None and voter not in forced:

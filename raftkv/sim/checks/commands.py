@@ -255,11 +255,13 @@ class CommandGenerator:
 
     def _compare(self, known: dict[bytes, int]) -> Compare:
         random = self._random
-        key, target = self.draw_key(), random.choice(list(Target))
+        key = self.draw_key()
+        target = random.choice(list(Target))
         relation = random.choice((Relation.EQUAL, *Relation))
         operand: int | bytes = known.get(key, 0) if random.random() < 0.7 else random.randrange(4)
         if target is Target.VALUE:
-            key, operand = b"n%d" % random.randrange(2), b"%d" % (3 * random.randrange(9))
+            key = b"n%d" % random.randrange(2)
+            operand = b"%d" % (3 * random.randrange(9))
         elif target is Target.EXISTS:
             operand = random.randrange(2)
         return Compare(key, target, relation, operand, random.choice((None, None, None, b"", b"k3")))
@@ -273,12 +275,14 @@ class CommandGenerator:
 
     def _costly(self) -> Operation:
         """Returns an operation that costs about as much as the work limit allows."""
-        random, lease = self._random, self._random.choice(self.leases)
+        random = self._random
+        lease = self._random.choice(self.leases)
         match random.randrange(5):
             case 0 | 1:
                 return Txn([], self._costly_puts(lease), [])
             case 2:
-                start, limit = random.choice(_COSTLY_KEYS), random.choice((0, 3, 10))
+                start = random.choice(_COSTLY_KEYS)
+                limit = random.choice((0, 3, 10))
                 return DeleteRange(start, _COSTLY_END, limit)
             case 3:
                 compares = [self._costly_compare() for _ in range(random.randint(1, 4))]
@@ -304,5 +308,6 @@ class CommandGenerator:
         targets = (Target.VERSION, 0), (Target.CREATE_REVISION, 0), (Target.VALUE, b"")
         target, operand = random.choice(targets)
         relation = Relation.NOT_EQUAL if target is Target.VALUE else Relation.GREATER
-        key, end = random.choice(_COSTLY_KEYS), random.choice((_COSTLY_END, b""))
+        key = random.choice(_COSTLY_KEYS)
+        end = random.choice((_COSTLY_END, b""))
         return Compare(key, target, relation, operand, end)

@@ -140,7 +140,10 @@ class StoreModel:
 
         # ``on_lease_end`` is called with the id of each lease that has expired.
         self.on_lease_end: Callable[[int], None] = lambda lease: None
-        self._level, self._time_ms, self._log_ms, self._compacted = 1, 0, 0, 0
+        self._level = 1
+        self._time_ms = 0
+        self._log_ms = 0
+        self._compacted = 0
         self._next_lease = 1
 
         # NB: Summaries share this dict, so it is copied before each change.
@@ -181,7 +184,8 @@ class StoreModel:
         if time_ms < self._log_ms:
             raise InvariantBroken(f"cluster time goes back from {self._log_ms} to {time_ms}")
         self._log_ms = time_ms
-        self._limit, self._worked = work_limit, 0
+        self._limit = work_limit
+        self._worked = 0
         self._time_ms = time_ms
         due = [(each.expires_ms, lease) for lease, each in self._leases.items() if each.expires_ms <= time_ms]
         for _, lease in sorted(due):
@@ -276,12 +280,16 @@ class StoreModel:
         return result
 
     def _all_or_nothing(self, command: Operation | Grant, budget: Budget) -> Result:
-        leases, next_lease = self._leases, self._next_lease
+        leases = self._leases
+        next_lease = self._next_lease
         self._budget = budget
         try:
             result: Result = self._operate(command)
         except (_Undone, OverBudget) as undone:
-            self._leases, self._next_lease, self._pending, self._written = leases, next_lease, {}, []
+            self._leases = leases
+            self._next_lease = next_lease
+            self._pending = {}
+            self._written = []
             return undone.result if isinstance(undone, _Undone) else self._rejected(Reason.TOO_COSTLY)
         self._commit()
         return result
@@ -407,9 +415,9 @@ class StoreModel:
         rows = dict(self._range(start, end))
         for key in rows:
             self._budget.spend(ROW)
-            claim, is_job = (
-                key + b"/claim",
-                not (key.endswith(b"/claim") or key.startswith((start + b"waiting/", start + b"handed/"))),
+            claim = key + b"/claim"
+            is_job = not (
+                key.endswith(b"/claim") or key.startswith((start + b"waiting/", start + b"handed/"))
             )
             if is_job and claim not in rows and not (end and claim >= end):
                 return key
@@ -428,7 +436,8 @@ class StoreModel:
 
         Versions count revisions, so they rise once per command.
         """
-        current, revision = self._current(key), self.keys.revision + 1
+        current = self._current(key)
+        revision = self.keys.revision + 1
         version = current.version + (current.modified != revision)
         self._pending[key] = KeyVersion(revision, value, current.created or revision, version, lease)
         return version
@@ -473,15 +482,19 @@ class StoreModel:
             raise _Undone(ConditionNotMet(self.keys.now.get(key, ABSENT).modified, self.keys.revision))
 
     def _compare(self, compare: Compare) -> bool:
-        key, end = compare.key, compare.end
-        target, relation, operand = compare.target, compare.relation, compare.operand
+        key = compare.key
+        end = compare.end
+        target = compare.target
+        relation = compare.relation
+        operand = compare.operand
         if end is None:
             current = self._current(key)
             if target == Target.VALUE:
                 self._budget.spend(steps_to_read([current]))
             return _matches(current, target, relation, operand)
         self._budget.spend(RANGE)
-        rows, visited = self._range(key, end or None), []
+        rows = self._range(key, end or None)
+        visited = []
         holds = bool(rows) or _matches(ABSENT, target, relation, operand)
         for _, version in rows:
             visited.append(version)

@@ -16,7 +16,9 @@ from raftkv.state_machine.commands.operations import Delete, Put
 
 # This is the cost of a row that is returned or removed.
 ROW = VISITED + TAKEN
-_HEADER_BYTES, _LEASE_BYTES, _STEP_BYTES = 28, 8, 1024
+_HEADER_BYTES = 28
+_LEASE_BYTES = 8
+_STEP_BYTES = 1024
 
 # This bit is set in an encoded row that has a lease.
 LEASED = 1 << 31
@@ -115,9 +117,11 @@ class KnownResults:
         Users don't share names with each other, but a name without a user matches that of any user.
         """
         if isinstance(command, Once):
-            names, key = [each[0] for each in self.idempotency_keys], command.idempotency_key
+            names = [each[0] for each in self.idempotency_keys]
+            key = command.idempotency_key
         else:
-            names, key = list(self.clients), command.client
+            names = list(self.clients)
+            key = command.client
         own = f"{user}\n{key}" if user else key
         same = sorted(name for name in names if name == key or (not user and name.endswith(f"\n{key}")))
         return same[0] if same and own not in names else own
@@ -126,7 +130,8 @@ class KnownResults:
         """Returns (fingerprint, result) of the earlier command with the same key, None, or ``RELEASED``."""
         if isinstance(command, Once):
             return next((known[2:] for known in self.idempotency_keys if known[0] == name), None)
-        seq, low = command.seq, command.low
+        seq = command.seq
+        low = command.low
         if name not in self.clients:
             return None
         low = max(low, self.clients[name].low)
@@ -138,7 +143,9 @@ class KnownResults:
         if isinstance(command, Once):
             self.idempotency_keys.append((name, time_ms, command.fingerprint, result))
             return
-        seq, low, fingerprint = command.seq, command.low, command.fingerprint
+        seq = command.seq
+        low = command.low
+        fingerprint = command.fingerprint
         client = self.clients.get(name, ClientResults(time_ms, low, {}))
         results = {**client.results, seq: (time_ms, fingerprint, result)}
         self.clients = {**self.clients, name: client._replace(results=results)}

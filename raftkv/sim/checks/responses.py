@@ -118,7 +118,8 @@ class Responses:
         self._check_lease(lease)
 
     def _check_lease(self, lease: int) -> None:
-        ended_ms, until_ms = self._lease_ended_ms.get(lease), self._lease_until_ms.get(lease)
+        ended_ms = self._lease_ended_ms.get(lease)
+        until_ms = self._lease_until_ms.get(lease)
         if ended_ms is not None and until_ms is not None and ended_ms < until_ms:
             raise InvariantBroken(f"lease {lease} ended at {ended_ms:.0f} ms, before {until_ms:.0f} ms")
 
@@ -127,8 +128,10 @@ class Responses:
         now = machine.store.revision
         if not now:
             return
-        random, keys = self._world.random, self._reference.keys
-        revision, key = random.randint(max(0, now - 30), now), self._commands.draw_key()
+        random = self._world.random
+        keys = self._reference.keys
+        revision = random.randint(max(0, now - 30), now)
+        key = self._commands.draw_key()
         try:
             item = machine.store.get_at(key, revision)
             reader = RangeReader(machine.store, revision, b"k", random.choice((None, b"l")))
@@ -173,5 +176,6 @@ def _agree(one: Any, other: Any) -> bool:
     """
     are_sequences = all(isinstance(each, TxnResult | BatchResult) for each in (one, other))
     if are_sequences and None in (one.results, other.results):
-        one, other = replace(one, results=None), replace(other, results=None)
+        one = replace(one, results=None)
+        other = replace(other, results=None)
     return bool(one == other)

@@ -100,7 +100,8 @@ class TimeChecks:
 
         Must be called whenever it may have learned that it can commit.
         """
-        time_ms, at_ms = node.cluster_time_ms, leader.clock_ms
+        time_ms = node.cluster_time_ms
+        at_ms = leader.clock_ms
         assert time_ms is not None
         now = _LeaderState(
             node.current_term, at_ms, time_ms, node.commit_index, node.log.last_index, role.confirmed_ms
@@ -121,7 +122,8 @@ class TimeChecks:
 
     def _check_term_start(self, node: ConsensusNode, role: Leader, time_ms: int) -> None:
         entry = node.log.meta_at(Index(role.term_start - 1))
-        name, term = node.node_id, node.current_term
+        name = node.node_id
+        term = node.current_term
         heartbeats = self._heartbeats.get(name, _NEVER), self._voters_heartbeats.get((name, term), _NEVER)
         _, latest_ms = max(*heartbeats, (entry.term, entry.time_ms))
         if time_ms < latest_ms:
@@ -143,11 +145,13 @@ class TimeChecks:
 
 def check_lease(leader: Clocked, node: ConsensusNode, role: Leader, checks: Checks) -> None:
     """Checks a leader lease, when ``leader`` may have received a lease grant or may confirm a read."""
-    servers, clock_ms = leader.servers, leader.clock_ms
+    servers = leader.servers
+    clock_ms = leader.clock_ms
     for peer, progress in role.progress.items():
         if progress.vote_lease_expires_ms > clock_ms:
             _check_grant(leader, servers[peer], progress.vote_lease_expires_ms)
-    term, left_ms = node.current_term, node.lease_until_ms - clock_ms
+    term = node.current_term
+    left_ms = node.lease_until_ms - clock_ms
     if left_ms <= 0:
         return
 

@@ -81,7 +81,8 @@ class LockstepCluster:
         )
 
     def run(self, ms: int, until: Callable[[], bool] = lambda: False) -> None:
-        end_ms, next_ms = self._now_ms + ms, self._now_ms + 1
+        end_ms = self._now_ms + ms
+        next_ms = self._now_ms + 1
         while self._now_ms < end_ms and not until():
             self._now_ms = min(next_ms, end_ms)
             self._step()

@@ -46,7 +46,8 @@ class Recorder:
             self.event(self._leader, f"is the leader of term {self._leader.current_term}.")
 
     def finish(self) -> Recording:
-        leader, self._recording.last_logs = leader_of(self._nodes), logs_of(self._nodes)
+        leader = leader_of(self._nodes)
+        self._recording.last_logs = logs_of(self._nodes)
         self._recording.leader = leader.node_id if leader else None
         self._recording.failure = "" if leader else "There is still no leader."
         self._recording.end_ms = self._now_ms - self._began_ms
@@ -56,13 +57,15 @@ class Recorder:
         """Adds a step for an event. ``what`` is a sentence without its subject, ``node``."""
         nodes = self._nodes
         self._leader = leader_of(nodes)
-        name, at_ms = node.node_id, self._now_ms - self._began_ms
+        name = node.node_id
+        at_ms = self._now_ms - self._began_ms
         state: State = "" if name in nodes else "down"
         self._add(StoryStep(at_ms, name, f"{name} {what}", logs_of(nodes), state=state))
 
     def passed(self, now_ms: int, sent: Sequence[Envelope]) -> None:
         """Advances to ``now_ms``, and records the messages that were ``sent`` since the last call."""
-        recording, nodes = self._recording, self._nodes
+        recording = self._recording
+        nodes = self._nodes
         recording.leaderless_ms += now_ms - self._now_ms if self._leader is None else 0
         self._now_ms = now_ms
         old_leader, self._leader = self._leader, leader_of(nodes)
@@ -175,5 +178,6 @@ def _describe(envelope: Envelope, nodes: Nodes) -> str:
 
 def _range(entries: Sequence[Entry]) -> str:
     """Returns a text such as ``entry 3`` or ``entries 3 to 5``."""
-    first, last = entries[0].index, entries[-1].index
+    first = entries[0].index
+    last = entries[-1].index
     return f"entry {first}" if first == last else f"entries {first} to {last}"

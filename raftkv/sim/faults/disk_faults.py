@@ -119,7 +119,8 @@ class DiskFaults:
 
     def _end_process(self, damage: Callable[[SimServer, Random], None], *, may_crash: bool) -> None:
         """Stops a node or lets it crash, and calls ``damage`` on its log before it starts again."""
-        server, random = self._injector.pick(), self._injector.random
+        server = self._injector.pick()
+        random = self._injector.random
         if server.node is None or server.is_stopping or not self._may_damage(server):
             raise NoEffect
         assert server.disk is not None

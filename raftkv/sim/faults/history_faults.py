@@ -45,7 +45,8 @@ class HistoryFaults:
 
     def jump_clock(self) -> None:
         """Makes the wall clock of one server or of all servers jump ahead or back, or corrects it."""
-        random, servers = self._injector.random, self._injector.servers
+        random = self._injector.random
+        servers = self._injector.servers
         error_ms = random.choice(_JUMPS_MS) * random.choice((-1, 1))
         if any(server.wall_error_ms for server in servers) and random.random() < 0.5:
             error_ms = 0.0
@@ -63,7 +64,8 @@ class HistoryFaults:
 
         Most of the file is unused, so bytes that aren't zero are preferred.
         """
-        random, server = self._injector.random, self._injector.choose(self._injector.servers)
+        random = self._injector.random
+        server = self._injector.choose(self._injector.servers)
         if not (data := bytearray(server.archive.read())):
             raise NoEffect
         share = random.choice((0.1, 0.3, 1.0))

@@ -123,8 +123,11 @@ class LeaderFaults:
 
     def _late_answers(self, leader: SimServer) -> None:
         """Delays the followers' replies until they have noticed that their connections are broken."""
-        timing, random, now_ms = self._plan.timing, self._injector.random, self._world.now_ms
-        outgoing, incoming = self._network.outgoing(leader.name), self._network.incoming(leader.name)
+        timing = self._plan.timing
+        random = self._injector.random
+        now_ms = self._world.now_ms
+        outgoing = self._network.outgoing(leader.name)
+        incoming = self._network.incoming(leader.name)
         # This is a little less than the time after which a leader without replies steps down.
         for_ms = random.uniform(0.6, 1) * (timing.election_timeout_min_ms - timing.heartbeat_ms)
         cut_at_ms = random.uniform(0, 0.5) * timing.heartbeat_ms
@@ -174,7 +177,8 @@ class LeaderFaults:
 
     def _late_transfer(self, leader: SimServer) -> None:
         """Makes the target learn of a transfer late, when the leader may have chosen another target."""
-        timing, random = self._plan.timing, self._injector.random
+        timing = self._plan.timing
+        random = self._injector.random
         target = random.choice(self._injector.others(leader)).name
         for_ms = random.uniform(0.1, 1.5) * timing.election_timeout_min_ms
         self._network.clog([(leader.name, target)], self._world.now_ms + for_ms)
@@ -247,7 +251,8 @@ class LeaderFaults:
 
     def _connect_only(self, fork: _Fork, links: Iterable[Link]) -> None:
         """Cuts all links except ``links``, and heals the links that the fork had cut before."""
-        before, kept = fork.cut, {*links}
+        before = fork.cut
+        kept = {*links}
         fork.cut = tuple(self._network.cut(link for link in self._network.links if link not in kept))
         self._network.heal(before)
         self._world.note(f"fork: left are {arrows(sorted(kept))}")

@@ -41,7 +41,8 @@ class NetworkFaults:
         self._partition(link for link in self._network.links if (link[0] in part) != (link[1] in part))
 
     def bridge(self) -> None:
-        part, bridge = self._part(), self._injector.random.choice(self._injector.names)
+        part = self._part()
+        bridge = self._injector.random.choice(self._injector.names)
         links = [link for link in self._network.links if bridge not in link]
         self._partition(link for link in links if (link[0] in part) != (link[1] in part))
 

@@ -47,7 +47,9 @@ class Operator:
 
     def replace(self, server: SimServer) -> None:
         assert self.replacing is None
-        self.replacing, self._requested, server.joins = server, None, False
+        self.replacing = server
+        self._requested = None
+        server.joins = False
         self._world.after(self._random.expovariate(1 / self._plan.outage_ms), self._continue)
 
     def _continue(self) -> None:

@@ -47,7 +47,8 @@ class ProcessFaults:
                 injector.fail_soon(server, "crash between slices", crash)
 
     def mass_power_cut(self) -> None:
-        share, tear = self._injector.random.choice((0.5, 1.0)), self._injector.random.choice(list(Tear))
+        share = self._injector.random.choice((0.5, 1.0))
+        tear = self._injector.random.choice(list(Tear))
         for server in self._injector.running():
             if self._injector.random.random() < share:
                 server.power_cut(tear)
@@ -121,10 +122,8 @@ class ProcessFaults:
 
     def change_members(self) -> None:
         asked = self._pick_open()
-        change, force = (
-            draw_change(self._injector.random, self._injector.names),
-            self._injector.random.random() < 0.2,
-        )
+        change = draw_change(self._injector.random, self._injector.names)
+        force = self._injector.random.random() < 0.2
         self._world.note(f"{asked.name} is asked for {change}{' by force' if force else ''}")
         asked.change_members(change, force=force, timeout_ms=self._plan.timeout_ms)
 

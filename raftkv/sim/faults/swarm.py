@@ -89,7 +89,8 @@ def with_snapshot_entries(plan: Plan, random: Random) -> Plan:
 
 
 def draw(random: Random) -> Plan:
-    pick, uniform = random.choice, random.uniform
+    pick = random.choice
+    uniform = random.uniform
     timing = _timing(random)
     # Some plans imitate figure 8 of the Raft paper: a small cluster with short leaderships and one entry per
     # message.

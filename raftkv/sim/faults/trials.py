@@ -89,7 +89,8 @@ def _hung_disk(sim: Cluster, core: Sequence[SimServer]) -> None:
     """The leader's disk hangs, and perhaps others. If the other nodes are a majority, one of them must become
     the leader. Otherwise the leader must stay: reads need no disk, and no other node could be elected.
     """
-    timing, random = sim.plan.timing, sim.world.random
+    timing = sim.plan.timing
+    random = sim.world.random
     leader = _leader(core)
     hung = [each for each in core if each is leader or random.random() < 0.2]
     working = [each for each in core if each not in hung]
@@ -123,8 +124,11 @@ def _limit_bandwidth(sim: Cluster, core: Sequence[SimServer]) -> None:
 
     A leader that is the only voter could commit more than its links carry, so the load is limited.
     """
-    world, random, timing = sim.world, sim.world.random, sim.plan.timing
-    leader, refusals = _leader(core), sim.network.refusals
+    world = sim.world
+    random = sim.world.random
+    timing = sim.plan.timing
+    leader = _leader(core)
+    refusals = sim.network.refusals
     elections = sim.checks.elections
     refused = sum(refusals[server.name] for server in core)
     bytes_per_ms = narrow_bytes_per_ms(sim.plan.limits, timing)
@@ -162,7 +166,8 @@ def _full_disk(sim: Cluster, core: Sequence[SimServer]) -> None:
     succeed, and nodes must be able to restart.
     """
     random = sim.world.random
-    leader, share = _leader(core), random.choice((0.0, 0.5, 1.0))
+    leader = _leader(core)
+    share = random.choice((0.0, 0.5, 1.0))
     full = [each for each in core if each is leader or random.random() < share]
     for server in full:
         server.files.fill(random.choice(FREE_BYTES))
@@ -198,7 +203,8 @@ def _slow_member(sim: Cluster, core: Sequence[SimServer]) -> None:
     others are a majority, they must accept all writes. The follower's log must stay bounded. When its disk is
     well again, it must catch up and serve.
     """
-    random, leader = sim.world.random, _leader(core)
+    random = sim.world.random
+    leader = _leader(core)
     slow = random.choice([each for each in core if each is not leader] or [leader])
     if slow is leader or not _are_majority(sim, [each for each in core if each is not slow]):
         return

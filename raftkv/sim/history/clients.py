@@ -77,7 +77,8 @@ class Preview(NamedTuple):
 class HistoryClients:
     def __init__(self, clusters: HistoryClusters) -> None:
         self._clusters = clusters
-        self._world, self._model = clusters.world, clusters.model
+        self._world = clusters.world
+        self._model = clusters.model
         self.outcomes = Counter[str]()
 
     async def call(self, server: SimServer, route: str, query: Document, body: Any = None) -> Document:
@@ -153,7 +154,9 @@ class HistoryClients:
 
     async def read(self, server: SimServer, keys: Keys, when: AskedMoment | Time) -> None:
         """Reads a key or a list as it was at ``when``, and checks the answer."""
-        asked_ms, found, revision = self._world.now_ms, {}, 0
+        asked_ms = self._world.now_ms
+        found = {}
+        revision = 0
         if keys.kind == "key":
             with suppress(NotFound):
                 route = f"GET /v1/kv/{quote(keys.name)}"
@@ -184,7 +187,8 @@ class HistoryClients:
     def _check_diff(
         self, server: SimServer, keys: Keys, pages: Sequence[Document], since: AskedMoment, asked_ms: float
     ) -> Preview:
-        model, name = self._model, server.name
+        model = self._model
+        name = server.name
         until = model.during(pages[0]["to_moment"], asked_ms, self._world.now_ms)
         changes = {each["key"].encode(): each for page in pages for each in page["changes"]}
         unknown = [key for key, each in changes.items() if each["change"] == "unknown"]
@@ -201,7 +205,8 @@ class HistoryClients:
 
     async def compare(self, servers: Sequence[SimServer], keys: Keys, time: Time) -> None:
         """Asks several members about a time. Unless the logs grow meanwhile, it must mean the same to all."""
-        asked_ms, query = self._world.now_ms, {**keys.query, "from": _text(time)}
+        asked_ms = self._world.now_ms
+        query = {**keys.query, "from": _text(time)}
         asked = (self._pages(server, "GET /v1/diff", query) for server in servers)
         answers = []
         for server, pages in zip(servers, await asyncio.gather(*asked, return_exceptions=True), strict=True):
@@ -264,15 +269,16 @@ class HistoryClients:
 
     async def roll_back(self, server: SimServer, keys: Keys, to: Preview | AskedMoment | Time) -> list[bytes]:
         """Rolls keys back, checks the result, and returns the keys that were skipped."""
-        asked_ms, model = self._world.now_ms, self._model
+        asked_ms = self._world.now_ms
+        model = self._model
         if isinstance(to, Preview):
-            target, previewed, query = to.since, to.until, {"unchanged_since": to.until.text}
+            target = to.since
+            previewed = to.until
+            query = {"unchanged_since": to.until.text}
         else:
-            target, previewed, query = (
-                self._moment(to, _text(to), asked_ms, inf),
-                model.during("", asked_ms),
-                {},
-            )
+            target = self._moment(to, _text(to), asked_ms, inf)
+            previewed = model.during("", asked_ms)
+            query = {}
         model.rollbacks.append(rollback := Rollback(keys.covers, target, previewed, asked_ms))
         pages = await self._pages(server, "POST /v1/rollback", {**keys.query, "to": target.text, **query})
         skipped = {each["key"].encode(): each["reason"] for page in pages for each in page["skipped"]}

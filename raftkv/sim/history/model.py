@@ -109,7 +109,8 @@ class HistoryModel:
         # The versions of each key are ordered from the oldest to the newest.
         self.keys: dict[bytes, list[Version]] = {}
         self.rollbacks: list[Rollback] = []
-        self._order, self._last = 0, ("", 0)
+        self._order = 0
+        self._last = ("", 0)
 
     # -- what happens ----------------------------------------------------------------------------------------
 

@@ -25,8 +25,12 @@ class Operators:
     """Runs the operators' tasks one after the other, and finishes them even if the faults have ended."""
 
     def __init__(self, clusters: HistoryClusters, clients: HistoryClients, workload: Workload) -> None:
-        self._clusters, self._clients, self._workload = clusters, clients, workload
-        self._world, self._plan, self._live = clusters.world, clusters.plan, clusters.live
+        self._clusters = clusters
+        self._clients = clients
+        self._workload = workload
+        self._world = clusters.world
+        self._plan = clusters.plan
+        self._live = clusters.live
         self._random = clusters.world.random
 
         # The history before this time was given up.
@@ -61,7 +65,8 @@ class Operators:
 
         Then deletes them, and adds the cluster.
         """
-        group, workload = self._live[SECOND], self._workload
+        group = self._live[SECOND]
+        workload = self._workload
         for key in SETTING_KEYS:
             workload.write_in(group, Put(key, workload.value()))
             await asyncio.sleep(0.2)

@@ -36,7 +36,8 @@ _SOCKET_FAULTS = SocketFaults(lost=0.01, late=0.01, delayed=0.02)
 _WITHIN_MS = 150_000.0
 
 # Requests are retried, because a member may only now notice damage, and fetch its archive again.
-_ATTEMPTS, _RETRY_S = 8, 1.0
+_ATTEMPTS = 8
+_RETRY_S = 1.0
 
 # Each member is asked about this many moments of each kind.
 _EXAMINED = 2
@@ -61,9 +62,12 @@ class HistoryRun:
         if plan is None:
             plan = draw_plan(Random(f"history of {seed}"))
             plan = with_passing_faults(plan, Random(f"passing faults of {seed}"))
-        self.seed, self.plan = seed, plan
+        self.seed = seed
+        self.plan = plan
         self.clusters = clusters = self.clusters_class(seed, only, consensus, self.plan)
-        self.world, self.groups, self.model = clusters.world, clusters.all, clusters.model
+        self.world = clusters.world
+        self.groups = clusters.all
+        self.model = clusters.model
         for name in (HOME, SECOND)[: 1 + self.plan.joins]:
             clusters.live[name] = clusters.create(name)
         self.clients = HistoryClients(clusters)
@@ -116,10 +120,12 @@ class HistoryRun:
     # -- the examination -------------------------------------------------------------------------------------
 
     async def examine(self) -> None:
-        random, workload = self.world.random, self.workload
+        random = self.world.random
+        workload = self.workload
         await check_recovery(self.clusters, workload)
         known_ms = self._known_since_ms()
-        has_jumps, is_alone = bool(self.clusters.jumps), len(self.groups) == 1
+        has_jumps = bool(self.clusters.jumps)
+        is_alone = len(self.groups) == 1
         for server in self.clusters.members():
             past: list[AskedMoment | Time] = [
                 each
@@ -174,7 +180,8 @@ class HistoryRun:
 
     async def _undo_a_mistake(self) -> None:
         """Checks that a new change can be undone after any faults, unless an archive is missing or tiny."""
-        members, key = self.clusters.members(), SETTING_KEYS[-1]
+        members = self.clusters.members()
+        key = SETTING_KEYS[-1]
         if min(self.plan.archives) < FOR_SETTINGS_BYTES:
             return
         first, second = (self.world.random.choice(members) for _ in range(2))

@@ -30,8 +30,11 @@ T = TypeVar("T")
 
 class Workload:
     def __init__(self, clusters: HistoryClusters, clients: HistoryClients) -> None:
-        self._clusters, self._clients = clusters, clients
-        self._world, self._model, self._plan = clusters.world, clusters.model, clusters.plan
+        self._clusters = clusters
+        self._clients = clients
+        self._world = clusters.world
+        self._model = clusters.model
+        self._plan = clusters.plan
         self._random = clusters.world.random
         self._written = self._jobs = 0
         # Members have pinned these moments.
@@ -84,7 +87,8 @@ class Workload:
         server = group.servers[self._random.choice(group.checks.membership.members)]
         if server.node is None or not server.takes_requests:
             return
-        database, deadline = server.node.database, server.loop.time() + _TIMEOUT_S
+        database = server.node.database
+        deadline = server.loop.time() + _TIMEOUT_S
 
         async def execute() -> None:
             with suppress(RaftkvError):
@@ -128,7 +132,8 @@ class Workload:
         return self._random.choice(self._random.choice((items, items[-10:])))
 
     def _when(self, keys: Keys) -> AskedMoment | Time:
-        draw, time = self._random.random(), self._time()
+        draw = self._random.random()
+        time = self._time()
         written = self._written_to(
             self._random.choice(list(filter(keys.covers, self._model.keys)) or [keys.name])
         )
@@ -143,7 +148,9 @@ class Workload:
         return Age(self._random.choice((200, 2_000, 8_000)))
 
     async def _read(self) -> None:
-        clients, draw, keys = self._clients, self._random.random(), self._keys()
+        clients = self._clients
+        draw = self._random.random()
+        keys = self._keys()
         if self._plan.has_jobs and self._random.random() < 0.1:
             keys = self._random.choice((JOBS, _SESSIONS))
         if draw < 0.05:
@@ -166,13 +173,15 @@ class Workload:
                 self.moments.append(preview.since)
 
     async def _watch(self) -> None:
-        key, server = self._random.choice(SETTING_KEYS), self._member()
+        key = self._random.choice(SETTING_KEYS)
+        server = self._member()
         if written := self._written_to(key):
             await self._clients.watch(server, key, self._recent(written))
 
     async def _roll_back(self) -> None:
         """Rolls keys back. Most rollbacks follow a preview, which may come from another member."""
-        keys, draw = self._keys(), self._random.random()
+        keys = self._keys()
+        draw = self._random.random()
         if draw < 0.3:
             await self._clients.roll_back(self._member(), keys, self._when(keys))
             return

@@ -125,4 +125,6 @@ class ArchiveDisk:
         self.release()
         if self._directory is not None:
             self._directory.cleanup()
-        self._directory, self._file, self.is_damaged = None, None, False
+        self._directory = None
+        self._file = None
+        self.is_damaged = False

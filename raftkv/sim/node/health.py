@@ -14,7 +14,8 @@ def ailments(server: SimServer, true_warnings: Collection[str] = ()) -> list[str
     """
     if server.node is None or not server.is_open:
         return ["it doesn't serve"]
-    service, node = server.node.service, server.node.replica.node
+    service = server.node.service
+    node = server.node.replica.node
     found = [text for name, text in service.summary()["warnings"].items() if name not in true_warnings]
 
     # An operator may have added a learner that is to stay one.

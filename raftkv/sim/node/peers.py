@@ -93,7 +93,9 @@ async def request(
     Raises ``TimeoutError`` if a message is lost, or if ``connection`` has broken. The default is the current
     connection.
     """
-    network, there, back = server.context.network, (server.name, peer), (peer, server.name)
+    network = server.context.network
+    there = (server.name, peer)
+    back = (peer, server.name)
     number = network.links[there].connection if connection is None else connection
     future = server.loop.create_future()
 
@@ -140,7 +142,8 @@ class SimPeers:
 
     def _disconnect(self, node: NodeId) -> None:
         """Closes the connections with ``node``, which notices it."""
-        me, other = self.server.name, self.server.servers[node].peers
+        me = self.server.name
+        other = self.server.servers[node].peers
         if node in self._links or (other is not None and me in other._links):
             self._context.network.disconnect(me, node, notified=(node,))
         self._links.pop(node, None)
@@ -155,7 +158,8 @@ class SimPeers:
             self._context.network.send(envelopes)
 
     def publish(self, status: Mapping[str, Any]) -> None:
-        name, network = self.server.name, self._context.network
+        name = self.server.name
+        network = self._context.network
         for peer in self._addresses:
             if peer in self.server.servers:
                 receive = partial(self.server.servers[peer].receive_status, name, status)
@@ -189,8 +193,10 @@ class SimPeers:
 
     def connect(self, listener: SimPeers) -> bool:
         """Exchanges hellos with ``listener``, and returns whether both accept each other."""
-        me, other = self.server.name, listener.server.name
-        register, others = self.register, listener.register
+        me = self.server.name
+        other = listener.server.name
+        register = self.register
+        others = listener.register
         hello = register.hello_to(other)
         rejection = others.check(hello, (me,) if others.has_room_for(hello) else (), others.all_known())
         if rejection is not None:
@@ -207,7 +213,9 @@ class SimPeers:
 
     def lost(self, peer: NodeId) -> None:
         """Handles a broken connection with ``peer``. There may already be a new connection."""
-        me, links, other = self.server.name, self._context.network.links, self.server.servers[peer].peers
+        me = self.server.name
+        links = self._context.network.links
+        other = self.server.servers[peer].peers
         if self._links.get(peer, (0, -1))[1] != links[peer, me].connection:
             self._links.pop(peer, None)
             self.register.link_down(peer, Direction.IN, "lost")
@@ -262,7 +270,8 @@ class SimPeers:
 
         Raises ``SnapshotNotAccepted`` for a refusal, or if no reply arrives.
         """
-        plan, receiver = self._context.plan.snapshots, self.server.servers[peer]
+        plan = self._context.plan.snapshots
+        receiver = self.server.servers[peer]
         slow_ms = self._context.world.random.expovariate(1 / plan.stream_ms)
 
         def arrive(reply: Reply) -> None:
@@ -328,7 +337,8 @@ class SimPeers:
                     incoming.abort()
 
     def _count_result(self, stream: _Stream, incoming: IncomingSnapshot | None, *, is_refused: bool) -> None:
-        node, probes = self.server.consensus, self._context.world.probes
+        node = self.server.consensus
+        probes = self._context.world.probes
         if is_refused:
             is_stale = node is not None and stream.offer.term < node.current_term
             probes["stale-term stream refused"] += is_stale

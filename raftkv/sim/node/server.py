@@ -155,9 +155,12 @@ class SimServer:
         """Starts a process, unless one is running."""
         if self.is_up:
             return
-        plan, world = self.context.plan, self.context.world
+        plan = self.context.plan
+        world = self.context.world
         self.process += 1
-        self.is_up, self.is_stopping, self.is_open = True, False, False
+        self.is_up = True
+        self.is_stopping = False
+        self.is_open = False
         # A third of the clocks run at the limits of the drift, where everything that depends on them is
         # hardest.
         drift = plan.clock_drift * max(-1.0, min(world.random.uniform(-1.5, 1.5), 1.0))
@@ -191,7 +194,8 @@ class SimServer:
             raise
         if self.durable.is_blank:
             self.context.checks.admitted(self.name, identity, joins=self.joins)
-            self.is_replaced, self.is_foreign = self.joins, False
+            self.is_replaced = self.joins
+            self.is_foreign = False
         begin = self._read_disk(config, identity)
         self.node = self.setup.node_class(
             config,
@@ -216,7 +220,8 @@ class SimServer:
             raise InvariantBroken(f"identity: {self.name} is rejected: {error}")
 
     def _read_disk(self, config: Config, identity: NodeIdentity) -> Start:
-        damage, names = self.files.damaged_names(), self.files.names(DIRECTORY)
+        damage = self.files.damaged_names()
+        names = self.files.names(DIRECTORY)
         can_start = self.durable.can_start(names, damage)
         self.machine = CheckedMachine(self._applied)
         self.setup.prepare(self.machine)
@@ -356,7 +361,8 @@ class SimServer:
         self.archive.delete()
         lost = self.durable.entries if is_foreign else ()
         self.durable.replace_by(disk.durable, lost=lost)
-        self.is_replaced, self.is_foreign = True, is_foreign
+        self.is_replaced = True
+        self.is_foreign = is_foreign
 
     def _directory_synced(self, names: set[str], new: set[str]) -> None:
         """Records that the files ``names`` are durable, and checks that ``new`` snapshots match the log."""
@@ -418,7 +424,8 @@ class SimServer:
         """
         if self.node is None:
             return
-        service, probes = self.node.service, self.context.world.probes
+        service = self.node.service
+        probes = self.context.world.probes
 
         async def request() -> None:
             try:

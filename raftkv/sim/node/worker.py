@@ -51,8 +51,10 @@ class SimWorker:
 
     def _next(self) -> None:
         call, future = self._queue.popleft()
-        host, syncs = self._host, self._host.files.sync_calls
-        result, error = None, None
+        host = self._host
+        syncs = self._host.files.sync_calls
+        result = None
+        error = None
         try:
             result = call()
         except Exception as raised:

@@ -87,7 +87,8 @@ def _wrapped(method: Method, observer: Method) -> Method:
 
 
 async def _request(loop: ProgramLoop, method: Method, client: Any, /, *args: Any, **options: Any) -> Any:
-    run, name = run_of(loop), method.__name__
+    run = run_of(loop)
+    name = method.__name__
 
     # The operations may be an iterator, and are needed twice.
     if name == "batch":
@@ -182,7 +183,9 @@ async def _release(loop: ProgramLoop, method: Method, held: Held, **options: Any
     if held._token is None:
         await method(held, **options)
         return
-    run, lease, is_lost = run_of(loop), held.lease, held.lost
+    run = run_of(loop)
+    lease = held.lease
+    is_lost = held.lost
     loop.held -= 1
     loop.tell(f"notices that it has lost {held}" if is_lost else f"releases {held}")
     if not is_lost and (holder := run.leases.pop(lease, None)):

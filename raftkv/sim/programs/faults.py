@@ -201,7 +201,8 @@ class ProgramFaults:
 
     def _outage_ms(self) -> float:
         """Draws the length of an outage, which is usually longer than a TTL, or than clients wait."""
-        random, ttls_ms = self._random, self._ttls_ms or [_TIMEOUT_MS]
+        random = self._random
+        ttls_ms = self._ttls_ms or [_TIMEOUT_MS]
         unit_ms = random.choice((random.choice(ttls_ms), random.choice(ttls_ms), _TIMEOUT_MS))
         return unit_ms * random.uniform(*random.choice(((0.0, 1.0), (1.0, 2.0), (1.0, 2.0), (2.0, 4.0))))
 
@@ -228,7 +229,8 @@ class ProgramFaults:
         process.deploy()
 
     def _pause(self, process: Process) -> None:
-        loop, for_ms = process.loop, self._outage_ms()
+        loop = process.loop
+        for_ms = self._outage_ms()
         if loop is None or loop.is_paused:
             return
 
@@ -260,7 +262,8 @@ class ProgramFaults:
         self._cut(process.name, "is cut off from the cluster", from_clients=True)
 
     def _cut(self, host: str, what: str, *, from_clients: bool) -> None:
-        sockets, network = self._run.sockets, self._run.cluster.network
+        sockets = self._run.sockets
+        network = self._run.cluster.network
         links = network.cut(network.links_of(NodeId(host)))
         sockets.cuts[host] += from_clients
 
@@ -290,7 +293,8 @@ class ProgramFaults:
         It is no outage, and stays to the end of the run.
         """
         random = self._random
-        idle_s, manner = random.choice(_IDLE_S), random.choice(tuple(_PROXIES))
+        idle_s = random.choice(_IDLE_S)
+        manner = random.choice(tuple(_PROXIES))
 
         # The proxy that answers is like nginx, which by default lets no WebSocket through.
         passes_upgrade = manner != "answers"
@@ -317,7 +321,9 @@ class ProgramFaults:
 
     def _foreign_server(self, process: Process) -> None:
         """Kills a node, and lets another server answer in its place, also to the requests in progress."""
-        sockets, server, for_ms = self._run.sockets, self._node(), self._outage_ms()
+        sockets = self._run.sockets
+        server = self._node()
+        for_ms = self._outage_ms()
         status = sockets.foreign[server.name] = self._random.choice(_FOREIGN_STATUSES)
 
         def leave() -> None:

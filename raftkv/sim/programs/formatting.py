@@ -13,7 +13,9 @@ from typing import Any
 from raftkv.client import results
 from raftkv.client.operations import Txn
 
-_MAX_ITEMS, _MAX_DEPTH, _MAX_CHARACTERS = 6, 3, 60
+_MAX_ITEMS = 6
+_MAX_DEPTH = 3
+_MAX_CHARACTERS = 60
 _ADDRESS = re.compile(r" at 0x[0-9a-fA-F]+")
 
 
@@ -34,9 +36,11 @@ def short(value: Any, depth: int = 0) -> str:
 def _collection(value: Any, depth: int) -> str:
     if isinstance(value, dict):
         last = list(value.items())[-_MAX_ITEMS:]
-        ends, parts = "{}", [f"{short(key, depth)}: {short(each, depth)}" for key, each in last]
+        ends = "{}"
+        parts = [f"{short(key, depth)}: {short(each, depth)}" for key, each in last]
     elif isinstance(value, set | frozenset):
-        ends, parts = "{}", sorted(short(each, depth) for each in value)[-_MAX_ITEMS:]
+        ends = "{}"
+        parts = sorted(short(each, depth) for each in value)[-_MAX_ITEMS:]
     else:
         ends = "()" if isinstance(value, tuple) else "[]"
         parts = [short(each, depth) for each in list(value)[-_MAX_ITEMS:]]

@@ -47,7 +47,8 @@ class CallHistory:
         return self._calls[-1]
 
     def end(self, call: ClientCall, result: object) -> None:
-        call.ended_s, call.result = self._world.now_ms / 1000, result
+        call.ended_s = self._world.now_ms / 1000
+        call.result = result
 
     def operations(self) -> list[history.Operation]:
         calls = [call for call in self._calls if not isinstance(call.result, TypeError | ValueError)]
@@ -94,7 +95,8 @@ def _ranges(parts: Iterable[object]) -> Iterator[Range]:
 
 
 def _action(call: ClientCall) -> history.Get | history.Put | history.Delete | None:
-    given, condition = call.arguments, None
+    given = call.arguments
+    condition = None
     if given.get("if_absent"):
         condition = history.Condition(history.ConditionKind.ABSENT)
     elif given.get("if_revision") is not None:

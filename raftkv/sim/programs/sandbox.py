@@ -134,7 +134,8 @@ class _Replaced:
 
     def __init__(self, real: Callable[..., Any], simulated: Callable[..., Any]) -> None:
         update_wrapper(self, real)
-        self._real, self._simulated = real, simulated
+        self._real = real
+        self._simulated = simulated
 
     def __call__(self, *args: Any, **options: Any) -> Any:
         loop = running_loop()
@@ -143,7 +144,9 @@ class _Replaced:
         return self._real(*args, **options)
 
 
-_real_sleep, _real_pid, _real_block = asyncio.sleep, os.getpid, time.sleep
+_real_sleep = asyncio.sleep
+_real_pid = os.getpid
+_real_block = time.sleep
 
 
 def _caller() -> str:

@@ -25,7 +25,8 @@ class ServiceError(RaftkvError, ConnectionError):
     crashes, and is restarted.
     """
 
-    code, title = "service_error", "A simulated service didn't respond"
+    code = "service_error"
+    title = "A simulated service didn't respond"
 
 
 class ServiceProxy:
@@ -44,7 +45,8 @@ class ServiceProxy:
         return ServiceProxy(self._service_loop, f"{self._service_path}.{name}", found) if is_remote else found
 
     def __call__(self, /, *args: Any, **options: Any) -> Any:
-        loop, path = self._service_loop, self._service_path
+        loop = self._service_loop
+        path = self._service_path
         if run_of(loop).conditions.is_checking:
             return _at_once(path, self.__wrapped__(*args, **options))
         call: Any = _call(loop, path, self.__wrapped__, _copied(args), _copied(options))
@@ -105,10 +107,12 @@ async def _call(
     options: dict[str, Any],
 ) -> Any:
     run = run_of(service)
-    caller, world = asyncio.get_running_loop(), run.world
+    caller = asyncio.get_running_loop()
+    world = run.world
     assert isinstance(caller, ProgramLoop)
     await run.faults.step(caller)
-    text, response = call_text(path, args, options), caller.create_future()
+    text = call_text(path, args, options)
+    response = caller.create_future()
     fault, late_ms = run.faults.of_request(caller)
     lost = ServiceError(f"no response to {text}: it may have been executed", outcome=Outcome.UNKNOWN)
 
@@ -117,7 +121,8 @@ async def _call(
         world.after(delay_ms, partial(caller.post, settle, response, result, error))
 
     async def execute() -> None:
-        result, error = None, None
+        result = None
+        error = None
         try:
             result = method(*args, **options)
             result = await result if inspect.isawaitable(result) else result

@@ -226,7 +226,8 @@ class SimGroup(Simulation):
             return
         server = self.world.random.choice(servers)
         assert server.node is not None
-        admin, deadline = server.node.database.shard_admin, server.loop.time() + _REQUEST_S
+        admin = server.node.database.shard_admin
+        deadline = server.loop.time() + _REQUEST_S
         self.world.note(f"{server.name} is asked to {what}")
 
         async def request() -> None:
@@ -248,7 +249,10 @@ class Clusters:
         self, seed: int, only: frozenset[int] | None, consensus: str, on_change: Callable[[], None]
     ) -> None:
         """``only`` is as in ``Simulation``. ``on_change`` is called after each change of a state machine."""
-        self.seed, self.only, self.consensus, self.on_change = seed, only, consensus, on_change
+        self.seed = seed
+        self.only = only
+        self.consensus = consensus
+        self.on_change = on_change
         self.world = World(seed)
         self.sockets = Sockets(self.world)
 

@@ -17,7 +17,8 @@ _CONFIRM_EVERY_MS = 500.0
 
 # On average, one of the groups is backed up this often.
 _BACKUP_EVERY_MS = 150.0
-_COPY_COMMANDS, _COPY_COMMAND_EVERY_MS = 10, 150.0
+_COPY_COMMANDS = 10
+_COPY_COMMAND_EVERY_MS = 150.0
 
 
 class Restores:
@@ -65,7 +66,8 @@ class Restores:
 
     def _replace(self) -> None:
         """Restores some groups, at their old addresses or at new addresses."""
-        random, clusters = self._world.random, self._clusters
+        random = self._world.random
+        clusters = self._clusters
         table = clusters.live[HOME].table
         known = {} if table is None else table.groups
         names = [name for name in self._backups if name in known and clusters.live[name].is_member]
@@ -76,7 +78,8 @@ class Restores:
         ):
             return
         for name in random.sample(names, random.randint(1, len(names))):
-            old, how = clusters.live[name], random.choice(("in place", "elsewhere", "beside the old one"))
+            old = clusters.live[name]
+            how = random.choice(("in place", "elsewhere", "beside the old one"))
             self._world.tell("", f"{name} is restored {how}")
             self._on_lost(old.serving if old.is_member else bytes(SHARDS))
             if how != "beside the old one":
@@ -90,7 +93,8 @@ class Restores:
 
     def _confirm_replacement(self) -> None:
         if self.unconfirmed:
-            live, random = self._clusters.live, self._world.random
+            live = self._clusters.live
+            random = self._world.random
             joined = [group for group in live.values() if group.machine.shards is not None]
             named = [group for group in joined if group in self.unconfirmed or random.random() < 0.7]
             _confirm(live[HOME], {group.name: group for group in named}, replace=True)
@@ -109,7 +113,8 @@ class Restores:
                 self._world.after(number * _COPY_COMMAND_EVERY_MS, self._use_copy)
 
     def _use_copy(self) -> None:
-        random, home = self._world.random, self.copy[HOME]
+        random = self._world.random
+        home = self.copy[HOME]
         if home.is_member:
             self._world.probes["copy used"] += 1
             home.ask("rebalance the copy", lambda admin, deadline: admin.rebalance(deadline))

@@ -125,7 +125,8 @@ class SimClients:
         self, client: int, server: SimServer, timeout_ms: float, *, is_read: bool | None = None
     ) -> ClientRequest:
         """Sends a random request. The client continues after the response, except ``ONE_SHOT_CLIENT``."""
-        random, plan = self._world.random, self._plan
+        random = self._world.random
+        plan = self._plan
         if is_read is None:
             is_read = random.random() < plan.reads
         self._count += 1
@@ -177,7 +178,8 @@ class SimClients:
             self._acknowledged.append((self._world.now_ms, revision))
 
     def _draw_write(self, request: ClientRequest) -> UserCommand | Once | OnceForClient:
-        random, key = self._world.random, request.key
+        random = self._world.random
+        key = request.key
         if random.random() < self._plan.features.share:
             command = request.command = self._commands.draw(request.floor, self._known)
             request.value = command.value
@@ -272,7 +274,8 @@ class SimClients:
 
     def _check_read(self, request: ClientRequest) -> int:
         """Checks a read, and returns the revision that was read."""
-        server, store = request.server, request.server.machine.store
+        server = request.server
+        store = request.server.machine.store
         if store.revision < request.floor:
             raise InvariantBroken(f"linearizable reads: {store.revision} is older than {request.floor}")
         assert server.replica is not None

@@ -116,7 +116,8 @@ class Counters:
         if self._is_over:
             return
         random = self._world.random
-        key, idempotency_key = random.choice(self._keys), ""
+        key = random.choice(self._keys)
+        idempotency_key = ""
         if random.random() < 0.6:
             key.begun += 1
             self._numbers[client] += 1
@@ -144,7 +145,8 @@ class Counters:
         if server is None or node is None or not server.takes_requests:
             self._world.after(_PAUSE_MS, again)
             return
-        database, deadline = node.database, server.loop.time() + _TIMEOUT_MS / 1000
+        database = node.database
+        deadline = server.loop.time() + _TIMEOUT_MS / 1000
 
         async def ask() -> None:
             try:

@@ -91,7 +91,9 @@ class DurableState:
     def cut_by_repair(self, hard_state: HardState, entries: list[Entry], lost_end: LogEnd) -> None:
         """Records what a repair has left. The former entries still count as durable, as in ``replace_by``."""
         self.lost = max(self.lost, self.entries, self.committed[: self.covered], key=end_of)
-        self.hard_state, self.entries, self.lost_end = hard_state, entries, lost_end
+        self.hard_state = hard_state
+        self.entries = entries
+        self.lost_end = lost_end
         self.unconfirmed, self.dropped = [], Index(0)
 
     @property
@@ -104,7 +106,8 @@ class DurableState:
         return not self.incarnation
 
     def holds(self, position: SnapshotMeta | Entry) -> bool:
-        index, term = position.index, position.term
+        index = position.index
+        term = position.term
         return len(self.entries) >= index and self.entries[index - 1].term == term
 
     def log_up_to(self, last: Entry) -> Sequence[Entry]:
@@ -141,7 +144,8 @@ class DurableState:
 
     def recovered(self, snapshot: SnapshotMeta | None) -> tuple[HardState, list[Entry]]:
         """Returns the hard state and the entries that a start with ``snapshot`` must recover."""
-        state, entries = self.hard_state, self.entries
+        state = self.hard_state
+        entries = self.entries
         if snapshot is not None:
             if state.current_term < snapshot.term:
                 state = HardState(snapshot.term, None)
@@ -190,7 +194,8 @@ class DurableState:
         """Checks that the others have committed beyond this log, and records that it is given up."""
         if len(self.committed) <= len(self.entries) and self.holds(self.committed[-1]):
             raise InvariantBroken("durability: a log is discarded, although the majority may count on it")
-        self.discarded, self.lacks_snapshot = index, True
+        self.discarded = index
+        self.lacks_snapshot = True
         self.floor, self.dropped = max(self.floor, index), max(self.dropped, index)
 
     def can_start(self, names: Sequence[str], damaged: Sequence[str]) -> bool:

@@ -140,7 +140,8 @@ class SimFile:
 
     def append(self, data: bytes) -> None:
         self._use()
-        files, inode = self._files, self._inode
+        files = self._files
+        inode = self._inode
         error = files.write_error() or files.space_error(len(data))
         if error:
             data = data[: files.random.randint(0, min(len(data), files.free_bytes))]
@@ -170,7 +171,8 @@ class SimFile:
 
     def resize(self, file_bytes: int) -> None:
         self._use()
-        self._inode.extended_bytes, self._inode.ahead_bytes = file_bytes, 0
+        self._inode.extended_bytes = file_bytes
+        self._inode.ahead_bytes = 0
 
     def rewind(self, size_bytes: int) -> None:
         self._use()
@@ -180,7 +182,8 @@ class SimFile:
 
     def close(self) -> None:
         """Closes the file. Space that was allocated in advance is freed, but not durably."""
-        self._closed, self._inode.writer = True, None
+        self._closed = True
+        self._inode.writer = None
 
     def _use(self) -> None:
         if self._closed or self._process != self._files.process:
@@ -293,7 +296,9 @@ class SimFiles:
 
     def replace(self, copy: Mapping[Path, bytes]) -> None:
         """Replaces the disk by one with the content ``copy``. No process may be running."""
-        self._names, self._durable_names, self._changes = {}, {}, []
+        self._names = {}
+        self._durable_names = {}
+        self._changes = []
         self._missing = None
         for path, content in copy.items():
             self.put(path, content)
@@ -403,7 +408,8 @@ class SimFiles:
 
     def fill(self, free_bytes: int) -> None:
         """Lets another program use all space except ``free_bytes``."""
-        self._limit_bytes, self.was_filled = self._used_bytes + free_bytes, True
+        self._limit_bytes = self._used_bytes + free_bytes
+        self.was_filled = True
 
     def shrink(self, free_bytes: int) -> None:
         """Makes the disk so small that it has ``free_bytes`` beside the server's data. It has no reserve."""
@@ -414,7 +420,8 @@ class SimFiles:
         self._is_shrunk = True
 
     def empty(self) -> None:
-        self._limit_bytes, self._is_shrunk = TOTAL_BYTES, False
+        self._limit_bytes = TOTAL_BYTES
+        self._is_shrunk = False
 
     @property
     def is_filled(self) -> bool:

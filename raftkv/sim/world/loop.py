@@ -44,7 +44,8 @@ class Handle:
         self.when_s = when_s
 
     def cancel(self) -> None:
-        self.callback, self.args = _nothing, ()
+        self.callback = _nothing
+        self.args = ()
 
     def cancelled(self) -> bool:
         return self.callback is _nothing

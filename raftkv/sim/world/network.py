@@ -125,7 +125,9 @@ class Network:
         return decoded
 
     def _send(self, link: Link, frame: list[Envelope], is_bulk: bool) -> None:
-        state, random, world = self.links[link], self.world.random, self.world
+        state = self.links[link]
+        random = self.world.random
+        world = self.world
         if state.cuts:
             world.probes["frame cut off"] += 1
             return
@@ -145,7 +147,9 @@ class Network:
             self._transmit(link, frame, is_bulk, late_ms)
 
     def _transmit(self, link: Link, frame: list[Envelope], is_bulk: bool, late_ms: float = 0.0) -> None:
-        state, world, plan = self.links[link], self.world, self.plan
+        state = self.links[link]
+        world = self.world
+        plan = self.plan
         delay_ms = plan.min_delay_ms + world.random.expovariate(1 / plan.mean_delay_ms) + late_ms
         arrival_ms = max(world.now_ms + delay_ms, state.clogged_until_ms)
         if state.bytes_per_ms:
@@ -172,7 +176,9 @@ class Network:
         ``then`` is called at its arrival, unless connection number ``connection`` has broken. The sender
         isn't notified of a loss.
         """
-        state, world, plan = self.links[link], self.world, self.plan
+        state = self.links[link]
+        world = self.world
+        plan = self.plan
         breaks = not self.is_reliable and world.random.random() < plan.loss / STREAM_LOSS
         if breaks or state.cuts:
             return

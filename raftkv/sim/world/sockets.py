@@ -23,9 +23,11 @@ from raftkv.sim.world.world import Callback, World
 
 Manner = Literal["closes", "drops", "resets", "answers"]
 
-_MIN_DELAY_MS, _MEAN_DELAY_MS = 0.5, 1.0
+_MIN_DELAY_MS = 0.5
+_MEAN_DELAY_MS = 1.0
 _HIGH_WATER_BYTES = 64 << 10  # asyncio's default
-_UPGRADE, _UPGRADED = b"Upgrade: websocket\r\n", b"HTTP/1.1 101 "
+_UPGRADE = b"Upgrade: websocket\r\n"
+_UPGRADED = b"HTTP/1.1 101 "
 
 # Late data arrives within this time. Its receiver sees the end of the connection this much later again.
 LATEST_MS = 1_000.0
@@ -123,7 +125,8 @@ class Sockets:
 
         If there is none, the load balancer accepts the connection and closes it.
         """
-        self._balanced, self._backends = clients, backends
+        self._balanced = clients
+        self._backends = backends
 
     def answer_instead(self, host: str, status: str) -> None:
         """Answers the clients that wait for ``host``, as a proxy does that has turned to another server."""
@@ -149,8 +152,10 @@ class Sockets:
         if is_balanced:
             alive = [each for each in self._backends if self._listens(each) or each in self.foreign]
             host = self.world.random.choice(alive or self._backends)
-        there, back = _Pipe(self, loop.name, host), _Pipe(self, host, loop.name)
-        own, accepted = _Socket(self, loop, there), loop.create_future()
+        there = _Pipe(self, loop.name, host)
+        back = _Pipe(self, host, loop.name)
+        own = _Socket(self, loop, there)
+        accepted = loop.create_future()
         proxy = self.proxy if self.proxy is not None and loop.name in self.proxy.hosts else None
 
         def arrive() -> None:
@@ -205,7 +210,8 @@ class _Pipe:
         world.at(at_ms, self.deliver)
 
     def deliver(self) -> None:
-        sockets, queue = self._sockets, self._queue
+        sockets = self._sockets
+        queue = self._queue
         if any(map(sockets.cuts.get, self.hosts)):
             sockets.waiting[self] = None
             return
@@ -308,7 +314,8 @@ class _Socket(asyncio.Transport):
             self._protocol.resume_writing()
 
     def _arrive(self, data: bytes) -> None:
-        peer, world = self.peer, self._world
+        peer = self.peer
+        world = self._world
         if peer is None:
             if data and self._is_forgotten:
                 world.probes["WebSocket reset by a proxy"] += self._is_upgraded
@@ -351,7 +358,8 @@ class _Socket(asyncio.Transport):
 
     def end_when_idle(self, proxy: Proxy) -> None:
         """Lets ``proxy`` end the connection once it is idle. Must be called on the client's end."""
-        peer, idle_at_ms = self.peer, max(self._written_ms, self._received_ms) + proxy.idle_ms
+        peer = self.peer
+        idle_at_ms = max(self._written_ms, self._received_ms) + proxy.idle_ms
         if peer is None or self.is_closing():
             return
         if self._world.now_ms < idle_at_ms:

@@ -94,7 +94,8 @@ class SimulatedTransport:
         return None
 
     async def _connect(self, endpoint: str) -> _Connection:
-        url, connection = urlsplit(endpoint), _Connection()
+        url = urlsplit(endpoint)
+        connection = _Connection()
         try:
             connection.transport, _ = await asyncio.get_running_loop().create_connection(
                 lambda: asyncio.StreamReaderProtocol(connection), str(url.hostname), url.port or 80

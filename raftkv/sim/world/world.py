@@ -69,7 +69,8 @@ class World:
 
     def run(self, until_ms: float) -> None:
         """Executes all events up to ``until_ms``, and advances the time to ``until_ms``."""
-        heap, pop = self._heap, heapq.heappop
+        heap = self._heap
+        pop = heapq.heappop
         while heap and heap[0][0] <= until_ms:
             self.now_ms, _, call = pop(heap)
             self.events += 1

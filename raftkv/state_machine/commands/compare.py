@@ -29,7 +29,9 @@ _RELATIONS: dict[int, Callable[[Any, Any], bool]] = {
 
 def row_holds(row: bytes | None, compare: Compare) -> bool:
     """Whether the comparison holds for one key. A missing key has the ``row`` None, and its numbers are 0."""
-    target, relation, operand = compare.target, compare.relation, compare.operand
+    target = compare.target
+    relation = compare.relation
+    operand = compare.operand
     if row is None:
         return target != Target.VALUE and _RELATIONS[relation](0, operand)
     return _RELATIONS[relation](_COLUMNS[target](row), operand)
@@ -40,10 +42,16 @@ def range_holds(pages: Iterable[list[tuple[bytes, bytes]]], compare: Compare, wo
 
     Raises ``BudgetExceeded``.
     """
-    target, operand = compare.target, compare.operand
-    column, stands = _COLUMNS[target], _RELATIONS[compare.relation]
-    reads_values, is_same_for_all = target == Target.VALUE, target == Target.EXISTS
-    affordable, visited, read_bytes, read_steps = work.left // VISITED, 0, 0, 0
+    target = compare.target
+    operand = compare.operand
+    column = _COLUMNS[target]
+    stands = _RELATIONS[compare.relation]
+    reads_values = target == Target.VALUE
+    is_same_for_all = target == Target.EXISTS
+    affordable = work.left // VISITED
+    visited = 0
+    read_bytes = 0
+    read_steps = 0
     for page in pages:
         read_before = read_steps
         for _, row in page:

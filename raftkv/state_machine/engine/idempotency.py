@@ -31,7 +31,9 @@ def write_new_once(
     Returns their results. It stops before a write that is a retry, or is unusual in any other way. ``writes``
     must only contain puts and deletes for which ``as_write`` isn't None.
     """
-    table, time_ms, shards = state.numbered_keys, state.time_ms, state.shards
+    table = state.numbered_keys
+    time_ms = state.time_ms
+    shards = state.shards
     name = table.named(state.user, NumberedKey(client, 0, 0)).client
     if not (new := table.look_up_new(name, writes, time_ms)):
         return []

@@ -399,7 +399,8 @@ class KvMachine(State):
 
     def _write_one(self, command: Put | Delete) -> Result:
         """Execute a plain put or delete that has a condition or an idempotency key."""
-        store, key = self.store, command.key
+        store = self.store
+        key = command.key
         if command.condition is not None and not command.condition.holds(store.mod_revision(key)):
             return ConditionNotMet(store.mod_revision(key), store.revision)
         if isinstance(command, Delete):
@@ -410,7 +411,8 @@ class KvMachine(State):
 
     def _remove_unused_leases(self) -> Sliced[None]:
         """Remove leases that were created for a single key, if that key is gone."""
-        emptied, used = self.store.emptied_leases, self.store.leased_keys.counts
+        emptied = self.store.emptied_leases
+        used = self.store.leased_keys.counts
         for number, some in enumerate(batched(emptied, self.store.slice_rows)):
             if number:
                 yield
@@ -536,7 +538,8 @@ class KvMachine(State):
         return self._rejected(Reason.TOO_COSTLY, too_costly(self._limit))
 
     def _compact(self, command: Compact | Trim) -> Result:
-        history, now = self.store.history, self.store.revision
+        history = self.store.history
+        now = self.store.revision
         if command.revision > now:
             return self._rejected(Reason.FUTURE_REVISION, f"the store is at revision {now} only")
         history.compact(command.revision)

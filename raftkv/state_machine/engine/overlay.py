@@ -58,7 +58,8 @@ class Overlay:
 
         Each page visits ``SCAN_ROWS`` rows, so it is empty if all of them are hidden.
         """
-        stored, rows = self._store.rows(start, end, reverse=reverse), self.rows
+        stored = self._store.rows(start, end, reverse=reverse)
+        rows = self.rows
         if not rows:
             return batched(stored, SCAN_ROWS)
         created = [

@@ -99,7 +99,8 @@ class Holding(NamedTuple):
 
 def advance(held: Holding, step: type[steps.OfMove], epoch: int) -> Holding | None:
     """Returns what the group has after ``step`` of the move ``epoch``, or None if the step isn't possible."""
-    is_current, is_newer = epoch == held.epoch, epoch > held.epoch
+    is_current = epoch == held.epoch
+    is_newer = epoch > held.epoch
     stage = held.stage
     match step:
         case steps.Prepare if is_newer and stage is not Stage.SERVING:
@@ -249,14 +250,17 @@ class Shards:
         first = b""
         for span in spans:
             if span.lease:
-                shard, name = self.shard_of_lease(span.lease), b"lease %d" % span.lease
+                shard = self.shard_of_lease(span.lease)
+                name = b"lease %d" % span.lease
             else:
-                shard, name = shard_of_range(span.start, span.end), span.start
+                shard = shard_of_range(span.start, span.end)
+                name = span.start
             if shard is None:
                 continue
             if found is not None and found != shard:
                 raise _cross_shard(first, name)
-            found, first = shard, first or name
+            found = shard
+            first = first or name
         return found
 
     def since(self, shard: int, revision: int) -> int | None:

@@ -102,7 +102,8 @@ class Export(Iterator[bytes]):
         self._pack: Callable[[list[Any]], bytes] = msgpack.Packer().pack
         # The revision and the number of keys of the exported store.
         self.revision, self.keys = self._snapshot.revision, self._snapshot.keys
-        sessions, etcd = machine.sessions.rows(), machine.etcd.values()
+        sessions = machine.sessions.rows()
+        etcd = machine.etcd.values()
         more, rest = _other_state(machine, machine.store.history)
         head = list(Head(VERSION if etcd else PLAIN_VERSION, self.revision, self.keys, len(sessions), **more))
         head += machine.timeline.values()
@@ -134,11 +135,9 @@ class Export(Iterator[bytes]):
 
 def _other_state(machine: State, history: History) -> tuple[dict[str, int], Iterator[list[Any]]]:
     """Returns the head's fields and the chunks for all state except the sessions and the keys."""
-    leases, idempotency_keys, blocks = (
-        machine.leases.rows(),
-        machine.idempotency_keys.rows(),
-        history.blocks(),
-    )
+    leases = machine.leases.rows()
+    idempotency_keys = machine.idempotency_keys.rows()
+    blocks = history.blocks()
     clients = machine.numbered_keys.rows()
     head = {
         "level": machine.level,
@@ -168,7 +167,8 @@ def _pieces(rows: Iterable[tuple[Any, ...]]) -> Iterator[list[Any]]:
         size += sum([len(part) for part in row if type(part) is bytes])
         if len(piece) >= PIECE_VALUES or size >= _PIECE_BYTES:
             yield piece
-            piece, size = [], 0
+            piece = []
+            size = 0
     if piece:
         yield piece
 
@@ -247,7 +247,8 @@ class Restore(Generic[Machine]):
         }[kind]
 
     def _take_head(self, chunk: bytes) -> None:
-        head, machine = read_head(chunk), self._machine
+        head = read_head(chunk)
+        machine = self._machine
         machine.store.revision = head.revision
         if head.level > FEATURE_LEVEL:
             raise UnknownVersion(f"feature level {head.level} (this release supports {FEATURE_LEVEL})")
@@ -300,10 +301,12 @@ class Restore(Generic[Machine]):
             self._machine.numbered_keys.add_row(unpack_client(row))
 
     def _take_changes(self, chunk: bytes) -> None:
-        history, last = self._machine.store.history, self._last
+        history = self._machine.store.history
+        last = self._last
         before = max(history.last_revision, history.compacted + 1)
         values = unpack(chunk, PIECE_VALUES * 2)
-        begun_ms, rows = values[0] if values else None, values[1:]
+        begun_ms = values[0] if values else None
+        rows = values[1:]
         changes = []
         if type(begun_ms) is not int and (begun_ms is not None or not last):
             raise ValueError("a piece of the history without a beginning")
@@ -330,11 +333,13 @@ class Restore(Generic[Machine]):
         self._count(values, 2, "keys")
         if set(map(type, values)) != {bytes}:
             raise ValueError("a key or row is not bytes")
-        keys, rows = values[::2], values[1::2]
+        keys = values[::2]
+        rows = values[1::2]
         in_order = keys if self._last_key is None else [self._last_key, *keys]
         if any(map(ge, in_order, in_order[1:])):
             raise ValueError("keys are out of order")
-        revision, changed = self._machine.store.revision, self._last
+        revision = self._machine.store.revision
+        changed = self._last
         for row in rows:
             check_row(row, revision)
         if not all(map(self._machine.leases.get, set(map(lease_of, filter(has_lease, rows))))):

@@ -74,9 +74,11 @@ class Timeline:
         """
         if not stamp_ms:
             return
-        stamped_ms, expected_ms = stamp_ms + self._offset_ms, self._expected_ms(cluster_ms)
+        stamped_ms = stamp_ms + self._offset_ms
+        expected_ms = self._expected_ms(cluster_ms)
         if stamped_ms >= expected_ms - TOLERANCE_MS:
-            self.now_ms, self.behind_cluster_ms = max(self.now_ms, stamped_ms), 0
+            self.now_ms = max(self.now_ms, stamped_ms)
+            self.behind_cluster_ms = 0
             if stamped_ms > expected_ms + TOLERANCE_MS:
                 self.steady_ms = stamped_ms
         else:
@@ -85,14 +87,16 @@ class Timeline:
                 self._set_back(expected_ms - stamped_ms)
         self.cluster_ms = cluster_ms
         if self.is_undated:
-            self.begins_ms, self.is_undated = self.now_ms, False
+            self.begins_ms = self.now_ms
+            self.is_undated = False
 
     def _set_back(self, step_ms: int) -> None:
         setbacks = (*self.setbacks, Setback(self.now_ms, step_ms, self.steady_ms))
         if len(setbacks) > MAX_SETBACKS:
             first, second, *rest = setbacks
             setbacks = (second._replace(step_ms=first.step_ms + second.step_ms), *rest)
-        self.setbacks, self.behind_cluster_ms = setbacks, 0
+        self.setbacks = setbacks
+        self.behind_cluster_ms = 0
 
     def begin(self, revision: int) -> None:
         """Let the history begin at ``revision``. Earlier moments are refused."""
@@ -102,7 +106,9 @@ class Timeline:
         """Record that the cluster joins a store at ``revision``. Before that, it had none of the store's
         keys.
         """
-        self.begins_after, self.begins_ms, self.is_undated = revision, 0, False
+        self.begins_after = revision
+        self.begins_ms = 0
+        self.is_undated = False
 
     # -- what moments mean -----------------------------------------------------------------------------------
 
@@ -169,7 +175,8 @@ class Timeline:
     @staticmethod
     def of(values: Sequence[int]) -> Timeline:
         """The inverse of ``values``. Raises ValueError."""
-        at, width = len(fields(Timeline)) - 1, len(Setback._fields)
+        at = len(fields(Timeline)) - 1
+        width = len(Setback._fields)
         if not values:
             return Timeline()
         if len(values) not in range(at, at + width * MAX_SETBACKS + 1, width):

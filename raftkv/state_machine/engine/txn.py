@@ -155,7 +155,8 @@ class OpenTxn:
 
     def _check_leases(self) -> Sliced[None]:
         """Fails if a lease would get so many keys that ending it would take too long."""
-        most, added = most_leased(self._work.limit), dict.fromkeys(self._joined, 0)
+        most = most_leased(self._work.limit)
+        added = dict.fromkeys(self._joined, 0)
         for key, row in self._changes.rows.items():
             for each, more in ((self._store.row(key), -1), (row, 1)):
                 if each is not None and (lease := lease_of(each)) in added:
@@ -188,7 +189,8 @@ class OpenTxn:
             case Claim():
                 return (yield from self._claim(operation) if operation.lease else self._hand_over(operation))
             case Txn():
-                succeeded, results = (yield from self._all_hold(operation.compares)), []
+                succeeded = yield from self._all_hold(operation.compares)
+                results = []
                 for each in operation.then if succeeded else operation.otherwise:
                     results.append((yield from self.execute(each)))
                     yield from self._work.pause()
@@ -197,7 +199,8 @@ class OpenTxn:
                 assert_never(operation)
 
     def _put(self, put: Put) -> PutResult:
-        key, lease = put.key, put.lease
+        key = put.key
+        lease = put.lease
         self._check_condition(key, put.condition)
         if put.ttl_ms:
             if put.ttl_ms < MIN_TTL_MS:
@@ -210,7 +213,8 @@ class OpenTxn:
     def _write(
         self, key: bytes, value: bytes, content_type: str | None, lease: int, sub_revision: int = 0
     ) -> PutResult:
-        old, revision = self._changes.row(key), self._store.revision + 1
+        old = self._changes.row(key)
+        revision = self._store.revision + 1
         create_revision, version = _next_version(old, revision)
         row = pack_row(value, create_revision, revision, version, content_type, lease, sub_revision)
         self._changes.put(key, row)
@@ -233,7 +237,8 @@ class OpenTxn:
 
     def _increment(self, key: bytes, by: int) -> IncrementResult:
         """Adds ``by`` to the key's value. Its content type and lease don't change."""
-        row, revision = self._read(key), self._store.revision + 1
+        row = self._read(key)
+        revision = self._store.revision + 1
         item = _NO_ITEM if row is None else item_of(row)
         digits = item.value if row is not None else b"0"
         if len(digits) > MAX_DIGITS or not digits.removeprefix(b"-").isdigit():
@@ -248,7 +253,8 @@ class OpenTxn:
 
     def _claim(self, claim: Claim) -> Sliced[ClaimResult]:
         self._join_lease(claim.lease)
-        found, waiter = (yield from self._unclaimed(claim)), claim.waiters + claim.waiter
+        found = yield from self._unclaimed(claim)
+        waiter = claim.waiters + claim.waiter
         if found is None:
             if claim.waiter:
                 self._write(waiter, b"", None, claim.lease)
@@ -305,7 +311,8 @@ class OpenTxn:
 
     def _range(self, operation: GetRange) -> Sliced[RangeResult]:
         """Reads a range. The result ends early if its bytes don't fit, but keeps at least the first item."""
-        work, pages = self._work, self._pages(operation.start, operation.end, reverse=operation.reverse)
+        work = self._work
+        pages = self._pages(operation.start, operation.end, reverse=operation.reverse)
         wanted = min(operation.limit, work.left // (VISITED + TAKEN))
         rows = yield from self._first_rows(pages, wanted + 1)
         items: list[tuple[bytes, Item]] = []
@@ -328,7 +335,8 @@ class OpenTxn:
 
         Returns the deleted rows, and whether the range has more keys.
         """
-        work, pages = self._work, self._pages(start, end)
+        work = self._work
+        pages = self._pages(start, end)
         affordable = work.left // (VISITED + TAKEN + REMOVED)
         wanted = min(limit or affordable, affordable)
         rows = yield from self._first_rows(pages, wanted + 1)
@@ -337,7 +345,8 @@ class OpenTxn:
             if not limit or wanted < limit:
                 raise work.exhausted()
         while limit and len(rows) > 1 and deletion_steps(rows) > work.left:
-            rows, more = dict(islice(rows.items(), len(rows) // 2)), True
+            rows = dict(islice(rows.items(), len(rows) // 2))
+            more = True
         steps = 0
         for some in map(dict, batched(rows.items(), self._store.slice_rows)):
             steps += deletion_steps(some)
@@ -369,7 +378,8 @@ class OpenTxn:
         return LeaseResult(self._add_lease(ttl_ms, lease=lease, key=key), ttl_ms, self._time_ms + ttl_ms)
 
     def _add_lease(self, ttl_ms: int, *, own: bool = False, lease: int = 0, key: bytes | None = None) -> int:
-        user, shares = self._user, self._leases.shares
+        user = self._user
+        shares = self._leases.shares
         if not shares.admits(user, MAX_LEASES):
             why = share_used_up(user, "leases") if shares[user] else f"there are {MAX_LEASES} leases already"
             raise TxnFailed(self._rejected(Reason.TOO_MANY_LEASES, why))

@@ -73,7 +73,8 @@ class IdempotencyTable:
         None means that the key is new: apply the command, and ``add`` its result.
         """
         self._forget(time_ms)
-        known, user = self._outcomes.get(name), user_of(name)
+        known = self._outcomes.get(name)
+        user = user_of(name)
         if known is not None and known.time_ms + KEPT_MS <= time_ms:
             self._remove(name)
             known = None

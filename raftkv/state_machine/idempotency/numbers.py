@@ -159,7 +159,8 @@ class NumberedKeyTable:
 
         # While the table is at most half full, every user has room.
         most = max(0, MAX_BYTES // 2 - self._bytes.total) // _PLAIN_BYTES
-        low, first_seq = known.low, inf
+        low = known.low
+        first_seq = inf
         for write in islice(writes, most):
             seq = write.seq
             first_seq = min(first_seq, seq)

@@ -30,7 +30,8 @@ MAX_CHANGES = 100_000
 # The keys and the new rows in the history may take at most this many bytes.
 MAX_BYTES = 64 << 20
 
-_REVISION, _OLD = itemgetter(0), itemgetter(2)
+_REVISION = itemgetter(0)
+_OLD = itemgetter(2)
 # This much is freed at once, which takes about a millisecond.
 _FREED_BYTES = 8 << 20
 # Freeing a change takes as long as freeing this many bytes.
@@ -119,13 +120,18 @@ class History:
 
     def extend(self, changes: Iterable[Change]) -> None:
         """Append ``changes``, which must be in order, and not before the last change."""
-        last, room, checksum, deleted = self._last, self._room, self.checksum, self._deleted
+        last = self._last
+        room = self._room
+        checksum = self.checksum
+        deleted = self._deleted
         for change in changes:
             revision, key, _, new = change
             if room <= 0 and last[-1][0] != revision:
-                self._room, self.checksum = room, checksum
+                self._room = room
+                self.checksum = checksum
                 self._next_block(revision)
-                last, room = self._last, self._room
+                last = self._last
+                room = self._room
             last.append(change)
             if new is None:
                 room -= len(key) + _TUPLE_BYTES
@@ -136,7 +142,8 @@ class History:
             else:
                 room -= len(key) + len(new) + _TUPLE_BYTES
                 checksum = crc32(new, crc32(key, checksum))
-        self._room, self.checksum = room, checksum
+        self._room = room
+        self.checksum = checksum
 
     def extend_puts(self, changes: Sequence[Change]) -> None:
         """A faster ``extend`` for changes that delete no key, which are nearly all changes on a busy node."""
@@ -191,7 +198,8 @@ class History:
         full_bytes = self._sizes[-1] = BLOCK_BYTES - self._room
         self._bytes += full_bytes
         self._len += len(self._last)
-        self._last, self._room = [], BLOCK_BYTES
+        self._last = []
+        self._room = BLOCK_BYTES
         self._blocks.append(self._last)
         self._firsts.append(revision)
         self._begun_ms.append(self.time_ms)
@@ -304,7 +312,8 @@ class History:
     def row_at(self, key: bytes, now: bytes | None, revision: int) -> bytes | None:
         """``key``'s row at ``revision``, given its current row ``now``. Raises ``Compacted``."""
         self.check(revision)
-        row, before = now, self.last_revision + 1
+        row = now
+        before = self.last_revision + 1
         for _ in range(_MAX_STEPS):
             if row is None:
                 before = self._deleted_at(key, before)
@@ -340,7 +349,9 @@ class History:
         At least ``keep`` changes stay. Beyond these, only changes younger than ``before_ms`` (cluster time)
         stay. But no more than ``max_bytes`` stay, except in the last block.
         """
-        left, left_bytes, upto = len(self), self.size_bytes, 0
+        left = len(self)
+        left_bytes = self.size_bytes
+        upto = 0
         for block, size_bytes, next_begun_ms in zip(
             self._blocks, self._sizes, self._begun_ms[1:], strict=False
         ):

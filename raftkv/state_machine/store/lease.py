@@ -28,11 +28,13 @@ MAX_LEASES = 200_000
 NO_SHARD = -1
 # A held lease "expires" at HELD_MS plus the time that it has left. A held lease without a shard has
 # HELD_WITHOUT_SHARD_MS instead, and its whole TTL left.
-HELD_MS, HELD_WITHOUT_SHARD_MS = 1 << 62, 1 << 63
+HELD_MS = 1 << 62
+HELD_WITHOUT_SHARD_MS = 1 << 63
 # Real times are nearer to 0 than this. NB: a time that comes from another group may be negative here.
 MAX_TIME_MS = HELD_MS // 2
 # Only etcd's API uses this whole range of ids.
-MIN_ID, MAX_ID = -(1 << 63), (1 << 63) - 1
+MIN_ID = -(1 << 63)
+MAX_ID = (1 << 63) - 1
 # Outside of etcd's API, ids are at most this large, so they are exact even for JSON readers that only have
 # floats.
 MAX_OWN_ID = (1 << 53) - 1
@@ -154,7 +156,8 @@ class Leases:
 
     def remove_own(self, leases: Iterable[int]) -> None:
         """Remove those of ``leases`` that were created for one key. Faster than ``remove`` for many."""
-        keys, ends = [], {}
+        keys = []
+        ends = {}
         for lease in leases:
             row = self._leases.bucket(key := _key(lease)).get(key)
             # The last byte of ``_ROW`` is ``own``.
@@ -257,7 +260,8 @@ class Leases:
         ttl_ms, end_ms, own, user = row
         # NB: a snapshot's leases are read before it is known whether there are shards. The end of a held
         # lease tells whether it has a shard.
-        shard, is_shifted = self.shard_of(lease), True
+        shard = self.shard_of(lease)
+        is_shifted = True
         if end_ms > MAX_TIME_MS:
             is_sharded = end_ms != HELD_WITHOUT_SHARD_MS
             shard, end_ms = (lease % SHARDS, end_ms) if is_sharded else (NO_SHARD, HELD_MS + ttl_ms)
@@ -266,7 +270,8 @@ class Leases:
             is_shifted = shard in self._shifts_ms and not self.is_held(shard)
         if is_shifted:
             end_ms -= self._shifts_ms[shard]
-        key, packed = _key(lease), _ROW.pack(ttl_ms, end_ms, own) + user.encode()
+        key = _key(lease)
+        packed = _ROW.pack(ttl_ms, end_ms, own) + user.encode()
         bucket = self._leases.bucket(key)
         self.shares.add(user, 1)
         if key in bucket:

@@ -24,7 +24,9 @@ from raftkv.state_machine.store.ring import shard_of
 from raftkv.state_machine.store.row import FIRST_KEY, MAX_REVISION, client_key
 from raftkv.state_machine.store.store import Store, prefix_end
 
-LOCK, ELECTION, SERVICE = b"\x00lock/", b"\x00election/", b"\x00service/"
+LOCK = b"\x00lock/"
+ELECTION = b"\x00election/"
+SERVICE = b"\x00service/"
 
 # A waiter watches as many entries as its limit, so the limits are small. A plain lock or a writer has
 # EXCLUSIVE instead of a limit, a semaphore has at most MAX_LIMIT, and readers have SHARED.
@@ -99,12 +101,14 @@ def blocking(limit: int, earlier: Iterable[LockEntry]) -> list[LockEntry]:
 
 def count_holders(entries: Iterable[LockEntry]) -> int:
     """How many of a lock's entries, which are given in order, hold it."""
-    count, previous = 0, EXCLUSIVE
+    count = 0
+    previous = EXCLUSIVE
     for entry in entries:
         limit = entry.limit
         if count and (count >= limit or not _are_of_one_kind(limit, previous)):
             break
-        count, previous = count + 1, limit
+        count = count + 1
+        previous = limit
     return count
 
 

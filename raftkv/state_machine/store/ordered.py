@@ -91,7 +91,8 @@ class OrderedRows:
 
     def remove_all(self, keys: Sequence[bytes]) -> list[bytes | None]:
         """``remove`` for each key. Faster for many keys: each bucket is merged at most once."""
-        firsts, buckets = self._firsts, self._buckets
+        firsts = self._firsts
+        buckets = self._buckets
         ats = [bisect_right(firsts, key) - 1 for key in keys]
         rows = [buckets[at].pop(key, None) for at, key in zip(ats, keys, strict=True)]
         self._len -= len(rows) - rows.count(None)
@@ -169,7 +170,8 @@ class OrderedRows:
         return bucket
 
     def _split(self, at: int) -> None:
-        bucket, keys = self._buckets[at], sorted(self._buckets[at])
+        bucket = self._buckets[at]
+        keys = sorted(self._buckets[at])
         middle = len(keys) // 2
         halves = [{key: bucket[key] for key in half} for half in (keys[:middle], keys[middle:])]
         self._split_at_len = self._len
@@ -179,7 +181,8 @@ class OrderedRows:
 
     def _maybe_merge(self, at: int) -> None:
         """Merge the bucket with the next one, unless the result would soon have to be split again."""
-        bucket, following = self._buckets[at], self._buckets[at + 1]
+        bucket = self._buckets[at]
+        following = self._buckets[at + 1]
         if bucket and following and len(bucket) + len(following) > self._half:
             return
         self._buckets[at : at + 2] = [{**bucket, **following}]
@@ -195,7 +198,8 @@ class DraftRows(OrderedRows):
     def __init__(self, original: OrderedRows) -> None:
         super().__init__(original._max_keys)
         self._len = original._len
-        self._firsts, self._is_sorted = original._firsts.copy(), original._is_sorted.copy()
+        self._firsts = original._firsts.copy()
+        self._is_sorted = original._is_sorted.copy()
         self._buckets = original._buckets.copy()
         self._original = original
 

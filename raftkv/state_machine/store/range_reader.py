@@ -54,7 +54,8 @@ class RangeReader:
         """Prepares to read the range. Keys for which ``hides`` returns True are left out of the pages."""
         self._store = store
         self._hides = hides
-        self._start, self._end = start, end
+        self._start = start
+        self._end = end
         # The changes up to this revision are processed, and ``_seen_of_next`` changes of the next revision.
         self._seen = revision
         self._seen_of_next = 0
@@ -75,13 +76,18 @@ class RangeReader:
         """Process some of the latest changes. Returns whether ``count`` and ``page`` may be called now."""
         if self._seen == self._store.revision:
             return True
-        at, start, end, former = self._seen, self._start, self._end, self._former
+        at = self._seen
+        start = self._start
+        end = self._end
+        former = self._former
         done = self._seen_of_next
         for looked_at, (revision, key, old, new) in enumerate(self._store.history.since(at, done)):
             if revision != at + 1:
-                at, done = revision - 1, 0
+                at = revision - 1
+                done = 0
             if looked_at == CATCH_UP_CHANGES:
-                self._seen, self._seen_of_next = at, done
+                self._seen = at
+                self._seen_of_next = done
                 return False
             done += 1
             if key < start or (end is not None and key >= end):
@@ -89,7 +95,8 @@ class RangeReader:
             if key not in former.bucket(key):
                 former.add(key, _ABSENT if old is None else old)
             self._more += (new is not None) - (old is not None)
-        self._seen, self._seen_of_next = self._store.revision, 0
+        self._seen = self._store.revision
+        self._seen_of_next = 0
         return True
 
     @property
@@ -161,7 +168,8 @@ class RangeReader:
         """
         if bound is None:
             bound = self._end if reverse else self._start
-        rows, rest = list(islice(self._rows(bound, reverse=reverse), limit)), None
+        rows = list(islice(self._rows(bound, reverse=reverse), limit))
+        rest = None
         if len(rows) == limit:
             rest = rows[-1][0] if reverse else rows[-1][0] + b"\0"
         if self._former or self._hides is not None:

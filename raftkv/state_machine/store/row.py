@@ -41,7 +41,8 @@ _HEADER_BYTES = _HEADER.size
 _LEASE = Struct("<q")
 _LEASED = 1 << 31
 # The position of the header's last byte, and the bit ``_LEASED`` within that byte.
-_FLAGS_AT, _LEASED_FLAG = _HEADER_BYTES - 1, _LEASED >> 24
+_FLAGS_AT = _HEADER_BYTES - 1
+_LEASED_FLAG = _LEASED >> 24
 _SUB_REVISION = Struct("<I")
 _HAS_SUB_REVISION = 1 << 30
 
@@ -106,9 +107,11 @@ def pack_row(  # noqa: PLR0917 - the columns of a row, in order
     optional = b"" if content_type is None else content_type.encode()
     size = 0 if content_type is None else len(optional) + 1
     if sub_revision:
-        optional, size = _SUB_REVISION.pack(sub_revision) + optional, size | _HAS_SUB_REVISION
+        optional = _SUB_REVISION.pack(sub_revision) + optional
+        size = size | _HAS_SUB_REVISION
     if lease:
-        optional, size = _LEASE.pack(lease) + optional, size | _LEASED
+        optional = _LEASE.pack(lease) + optional
+        size = size | _LEASED
     return pack_header(create_revision, mod_revision, version, size) + optional + value
 
 
@@ -156,9 +159,11 @@ def lease_of(row: bytes) -> int:
 
 def _lease_of(row: bytes, size: int) -> tuple[int, int, int]:
     """Returns the lease, the start of the content type, and the length field without its flags."""
-    lease, start = 0, _HEADER_BYTES
+    lease = 0
+    start = _HEADER_BYTES
     if size & _LEASED:
-        lease, start = _LEASE.unpack_from(row, start)[0], start + _LEASE.size
+        lease = _LEASE.unpack_from(row, start)[0]
+        start = start + _LEASE.size
     if size & _HAS_SUB_REVISION:
         start += _SUB_REVISION.size
     return lease, start, size % _HAS_SUB_REVISION

@@ -160,7 +160,9 @@ class Store:
         rows = self._rows
         changes: list[Change] = []
         versions: list[int] = []
-        revision, added_bytes, removes = self.revision, 0, False
+        revision = self.revision
+        added_bytes = 0
+        removes = False
         for key, value, content_type in puts:
             if value is None:
                 old = rows.remove(key)
@@ -175,7 +177,8 @@ class Store:
             old = bucket.get(key)
             revision += 1
             if old is None:
-                create_revision, version = revision, 1
+                create_revision = revision
+                version = 1
             else:
                 create_revision, _, version, _ = unpack_header(old)
                 version += 1
@@ -251,10 +254,12 @@ class Store:
 
     def _change(self, changes: NewRows) -> list[Change]:
         """Add ``changes`` to the current revision."""
-        revision, rows = self.revision, self._rows
+        revision = self.revision
+        rows = self._rows
         made: list[Change] = []
         deleted = [key for key, new in changes.items() if new is None]
-        removed, added_bytes = iter(rows.remove_all(deleted) if deleted else ()), 0
+        removed = iter(rows.remove_all(deleted) if deleted else ())
+        added_bytes = 0
         for key, new in changes.items():
             if new is None:
                 if (old := next(removed)) is None:

@@ -61,7 +61,9 @@ class StoreSnapshot:
 
     def step(self) -> list[bytes]:
         """The next piece, ``[key, row, ...]`` in key order, or an empty list if it isn't complete yet."""
-        piece, piece_bytes, revision = self._piece, self._piece_bytes, self.revision
+        piece = self._piece
+        piece_bytes = self._piece_bytes
+        revision = self.revision
         for looked_at, pair in enumerate(self._remaining(), 1):
             key, row = pair
             if mod_revision_of(row) <= revision:
@@ -69,7 +71,8 @@ class StoreSnapshot:
                 piece_bytes += len(key) + len(row)
                 if piece_bytes >= PIECE_BYTES or len(piece) == 2 * MAX_PIECE_ROWS:
                     self._next = key + b"\0"
-                    self._piece, self._piece_bytes = [], 0
+                    self._piece = []
+                    self._piece_bytes = 0
                     return piece
             if looked_at == MAX_STEP_ROWS:
                 self._next = key + b"\0"

@@ -154,7 +154,8 @@ class Watcher:
                 steps = self._hub.large_revision(revision).search(self.start, self.end)
                 self._at, self._gathering = revision - 1, _Gathering(revision, steps, [])
                 return Pulled([each for each in changes if each[0] < revision], more=True)
-            key, row = change[1], change[3]
+            key = change[1]
+            row = change[3]
             if key >= self.start and (self.end is None or key < self.end):
                 changes.append(change)
                 size_bytes += len(key) + (len(row) if row is not None else 0)
@@ -176,12 +177,16 @@ class Watcher:
 
     def move_to(self, revision: int) -> None:
         """Sets the position to ``revision``, because the changes up to there were found elsewhere."""
-        self.is_called, self._at, self._gathering = False, revision, None
+        self.is_called = False
+        self._at = revision
+        self._gathering = None
 
     def skip(self) -> None:
         """Skip all changes that the watcher hasn't pulled yet."""
         self._hub.look()
-        self.is_called, self._at, self._gathering = False, None, None
+        self.is_called = False
+        self._at = None
+        self._gathering = None
 
 
 @dataclass(slots=True)
@@ -206,7 +211,8 @@ class Hub:
         # All changes up to this revision have been checked.
         self.revision = store.revision
         self._noted = _Noted()
-        self._late_changes, self._unseen_changes = store.late_changes, store.unseen_changes
+        self._late_changes = store.late_changes
+        self._unseen_changes = store.unseen_changes
         # The last large revision that was searched, until it is compacted.
         self.large: _LargeRevision | None = None
         self.beats = 0
@@ -276,7 +282,8 @@ class Hub:
 
     def _forget(self, watcher: Watcher) -> None:
         """Remove the group whose last member was ``watcher``."""
-        start, group = watcher.start, watcher.group
+        start = watcher.start
+        group = watcher.group
         if self._keys.get(start) is group:
             del self._keys[start]
         elif self._prefixes.get(len(start), {}).get(start) is group:
@@ -310,7 +317,8 @@ class Hub:
         # This runs in every turn of a node, so it must be cheap.
         revision = self.store.revision
         if self._late_changes != self.store.late_changes:
-            self._late_changes, self.large = self.store.late_changes, None
+            self._late_changes = self.store.late_changes
+            self.large = None
             self.beat()
         if self.large is not None and self.large.revision <= self.store.history.compacted:
             self.large = None

@@ -77,7 +77,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._context = context
         self._events = events
         # These buffers hold encrypted data.
-        self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
+        self._incoming = ssl.MemoryBIO()
+        self._outgoing = ssl.MemoryBIO()
         # This is None once the connection is lost.
         self._tls: ssl.SSLObject | Any = context.wrap_bio(self._incoming, self._outgoing, server_side=True)
         # This is the rest of large writes, to be encrypted in the next passes.
@@ -108,7 +109,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         self._socket = transport
 
     def _receive_handshake(self, data: bytes) -> None:
-        is_first, self._has_begun = not self._has_begun, True
+        is_first = not self._has_begun
+        self._has_begun = True
         if is_first and data[0] != _HANDSHAKE:
             self._refuse(self._events.is_plain(self))
             return
@@ -164,7 +166,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
             if len(data) <= _MAX_RECORD_BYTES:
                 data = self._decrypt(data)
             else:
-                view, size = memoryview(data), _MAX_RECORD_BYTES
+                view = memoryview(data)
+                size = _MAX_RECORD_BYTES
                 data = b"".join([self._decrypt(view[at : at + size]) for at in range(0, len(view), size)])
         except OSError as error:
             # The data is damaged, or the other end rejects our certificate. Send any TLS alert, and abort.
@@ -182,7 +185,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
 
     def _decrypt(self, data: bytes | memoryview) -> bytes:
         """Decrypts ``data``, which should be small, because a buffer of ``ssl`` never shrinks."""
-        incoming, plain = self._incoming, b""
+        incoming = self._incoming
+        plain = b""
         incoming.write(data)
         try:
             # Each read takes a whole record, so no decrypted data stays behind.
@@ -286,7 +290,8 @@ class TlsConnection(asyncio.Transport, asyncio.Protocol):
         if sent == size:
             self._socket.write(self._outgoing.read())
             return
-        view, pieces = memoryview(data), [self._outgoing.read()]
+        view = memoryview(data)
+        pieces = [self._outgoing.read()]
         # Encrypt a record at a time, because a buffer of ``ssl`` never shrinks.
         while sent < size:
             sent += self._tls.write(view[sent:])

@@ -62,7 +62,8 @@ class TlsListener:
 
     def __call__(self) -> TlsConnection:
         """Returns the protocol of a new connection."""
-        made, loop = TlsConnection(self._context(), self), asyncio.get_running_loop()
+        made = TlsConnection(self._context(), self)
+        loop = asyncio.get_running_loop()
         self._handshakes[made] = loop.call_later(_DEADLINE_S, self._end, made)
         self._silent[made] = loop.time()
         return made
@@ -93,7 +94,8 @@ class TlsListener:
         self._ready[connection] = None
 
     def _continue(self) -> None:
-        loop, until_s = asyncio.get_running_loop(), perf_counter() + _TIME_PER_PASS_S
+        loop = asyncio.get_running_loop()
+        until_s = perf_counter() + _TIME_PER_PASS_S
         while self._ready:
             connection = next(iter(self._ready))
             del self._ready[connection]

@@ -60,7 +60,8 @@ class VerifiedConnections:
 
     def verify(self, certificate: Certificate, by: Authorities) -> _Verified:
         """Raises ``ssl.SSLError`` if a certificate that passed the handshake isn't valid after all."""
-        now_s, expires_s = time.time(), ssl.cert_time_to_seconds(certificate["notAfter"])
+        now_s = time.time()
+        expires_s = ssl.cert_time_to_seconds(certificate["notAfter"])
         # An expired certificate gets here if TLS 1.2 has resumed a session.
         if expires_s <= now_s:
             raise ssl.SSLCertVerificationError(1, "certificate has expired")

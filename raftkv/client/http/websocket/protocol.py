@@ -78,7 +78,8 @@ class WebSocket:
         return answers
 
     def _answers_in_message(self) -> list[Answer]:
-        message, self._fragments = b"".join(self._fragments), []
+        message = b"".join(self._fragments)
+        self._fragments = []
         if self.max_calls:
             return _decode(message)
         self.max_calls = msgspec.msgpack.decode(message, type=Hello).max_calls

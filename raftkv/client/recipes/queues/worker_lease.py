@@ -167,7 +167,9 @@ class WorkerLeases:
     """The leases of one client for one queue. Only the latest one gets new jobs."""
 
     def __init__(self, runtime: Runtime, leases: LeaseCalls, calls: QueueCalls, ttl_s: float) -> None:
-        self.runtime, self.leases, self.calls = runtime, leases, calls
+        self.runtime = runtime
+        self.leases = leases
+        self.calls = calls
         self._ttl_s = ttl_s
         self._latest: WorkerLease | None = None
 

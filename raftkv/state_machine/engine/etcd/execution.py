@@ -30,7 +30,8 @@ SHARDED = "etcd's API needs a store with one group, because etcd has one global 
 
 def execute(state: State, command: EtcdCommand, work: Work) -> Sliced[Result]:
     """Executes ``command``. If it raises ``TxnFailed`` or ``BudgetExceeded``, nothing has changed."""
-    store, etcd = state.store, state.etcd
+    store = state.store
+    etcd = state.etcd
     if state.shards is not None:
         return Rejected(Reason.CROSS_SHARD, SHARDED, store.revision)
     txn = OpenEtcdTxn(store, state.leases, state.time_ms, work, state.user)

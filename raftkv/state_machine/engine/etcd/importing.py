@@ -45,13 +45,17 @@ _CLEARED = 2_000
 
 def execute(state: State, command: EtcdImport, work: Work) -> Result:
     """Executes a part of an import. If it raises ``TxnFailed`` or ``BudgetExceeded``, nothing has changed."""
-    current, store = state.etcd.last_import, state.store
-    import_id, number, part = command.id, command.number, command.part
+    current = state.etcd.last_import
+    store = state.store
+    import_id = command.id
+    number = command.number
+    part = command.part
     is_last = isinstance(part, FinishImport)
     if import_id == ANY_IMPORT and is_last:
         if current.phase in (Phase.NONE, Phase.LOADING):
             raise _rejected(state, current.advice if current.is_running else "there is no import")
-        import_id, number = current.id, current.number + current.is_running
+        import_id = current.id
+        number = current.number + current.is_running
     if import_id == current.id and (is_last or current.is_running) and number <= current.number:
         # This part was already applied, and has been sent again.
         return EtcdResult(store.revision)
@@ -97,7 +101,8 @@ def load(state: State) -> None:
 
 
 def _begin(state: State, import_id: int, number: int) -> Result:
-    store, leases = state.store, state.leases
+    store = state.store
+    leases = state.leases
     keys = [key for key, _ in islice(store.rows(FIRST_KEY, None), _CLEARED)]
     has_more = bool(keys or len(leases))
     if (has_more and not state.etcd.last_import.is_running) or store.restored_revision:
@@ -127,7 +132,9 @@ def _add_leases(state: State, ttls_ms: dict[int, int]) -> None:
 
 
 def _add_changes(state: State, changes: Sequence[tuple[int, bytes, bytes | None]]) -> None:
-    store, leases, history = state.store, state.leases, state.store.history
+    store = state.store
+    leases = state.leases
+    history = state.store.history
     last = history.last_revision if len(history) else 0
     try:
         for revision, key, row in changes:
@@ -157,7 +164,8 @@ def _add_changes(state: State, changes: Sequence[tuple[int, bytes, bytes | None]
 
 
 def _forget_ended(state: State) -> None:
-    store, leases = state.store, state.leases
+    store = state.store
+    leases = state.leases
     for lease in store.emptied_leases:
         if leases.get(lease) == _ENDED and not store.lease_size(lease):
             leases.remove(lease)

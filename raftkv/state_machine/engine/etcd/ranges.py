@@ -18,7 +18,8 @@ Pair = tuple[bytes, Item]
 KeyRow = tuple[bytes, bytes]
 
 # The limits of a page, which takes about a millisecond to encode.
-PAGE_ROWS, _PAGE_BYTES = 200, 256 << 10
+PAGE_ROWS = 200
+_PAGE_BYTES = 256 << 10
 # The positions of these numbers in a row's header.
 _COLUMNS = {SortBy.CREATE: 0, SortBy.MOD: 1, SortBy.VERSION: 2}
 # Values are ranked by their first bytes. The rest is only compared if those are equal.
@@ -47,7 +48,8 @@ def in_pages(rows: Iterable[KeyRow]) -> Iterator[list[KeyRow]]:
         size_bytes += len(pair[0]) + len(pair[1])
         if size_bytes >= _PAGE_BYTES or len(page) == PAGE_ROWS:
             yield page
-            page, size_bytes = [], 0
+            page = []
+            size_bytes = 0
     if page:
         yield page
 
@@ -158,7 +160,8 @@ class Selection:
 
 
 def _compare_values(sign: int, row: bytes, other: bytes) -> int:
-    value, others = row[value_offset(row) :], other[value_offset(other) :]
+    value = row[value_offset(row) :]
+    others = other[value_offset(other) :]
     return 0 if value == others else -sign if value < others else sign
 
 

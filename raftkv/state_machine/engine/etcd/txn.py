@@ -63,7 +63,9 @@ class OpenEtcdTxn(OpenTxn):
                     decided.append((yield from self.choose(each, is_nested=True)))
                 return Branch(succeeded, decided)
             case EtcdPut():
-                key, value, lease = operation.key, operation.value, operation.lease
+                key = operation.key
+                value = operation.value
+                lease = operation.lease
 
                 # If several errors apply, report the same error as etcd does.
                 is_missing = (value is None or lease is None) and self._changes.row(key) is None
@@ -107,7 +109,8 @@ class OpenEtcdTxn(OpenTxn):
             if value is None:
                 # The kept value counts as read, because every node copies it.
                 self._take_room(len(item.value))
-                value, content_type = item.value, item.content_type
+                value = item.value
+                content_type = item.content_type
         sub_revision = len(self._changes.rows)
         if lease:
             self._join_lease(lease)
@@ -135,13 +138,17 @@ class OpenEtcdTxn(OpenTxn):
         return self._fill(Selection(_ALL), in_pages(rows.items()))
 
     def _select(self, query: EtcdRange) -> Sliced[EtcdResult]:
-        selection, start, end = Selection(query), query.start, query.end
+        selection = Selection(query)
+        start = query.start
+        end = query.end
         self._work.spend(OPERATION if end == start + b"\0" else OPERATION + RANGE)
         if query.revision > 0:
             reader = yield from self._reader_at(query)
-            count, pages = reader.count(), _pages_of(reader, reverse=selection.is_reversed)
+            count = reader.count()
+            pages = _pages_of(reader, reverse=selection.is_reversed)
         elif end == start + b"\0":
-            count, pages = len(rows := self._rows_of(start)), in_pages(rows.items())
+            count = len(rows := self._rows_of(start))
+            pages = in_pages(rows.items())
         else:
             pages = self._pages(start, end, reverse=selection.is_reversed)
             count = yield from self._changes.count(start, end)
@@ -161,7 +168,8 @@ class OpenEtcdTxn(OpenTxn):
     def _reader_at(self, query: EtcdRange) -> Sliced[RangeReader]:
         if query.revision > self._store.revision:
             raise TxnFailed(self._rejected(Reason.FUTURE_REVISION, "the revision doesn't exist yet"))
-        reader, is_ready = RangeReader(self._store, query.revision, query.start, query.end), False
+        reader = RangeReader(self._store, query.revision, query.start, query.end)
+        is_ready = False
         while not is_ready:
             self._work.spend(overlay_steps(CATCH_UP_CHANGES))
             known = reader.changed_keys

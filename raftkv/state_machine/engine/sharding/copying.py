@@ -97,7 +97,8 @@ def read_changes(state: State, shards: Collection[int], since: Sequence[int]) ->
     (complete, done), size_bytes = since, 0
     for visited, (revision, key, _, _) in enumerate(state.store.history.since(complete, done)):
         if revision != complete + 1:
-            complete, done = revision - 1, 0
+            complete = revision - 1
+            done = 0
         if visited == _MAX_VISITED or size_bytes >= PIECE_BYTES:
             return _piece(state, changed.items(), (complete, done), is_last=False)
         done += 1
@@ -120,7 +121,8 @@ def read_left(
         if (shard := shard_of_row(key)) in shards:
             assert shard is not None
             found.setdefault(shard, []).append(key)
-            keys_bytes, rows_bytes = keys_bytes + len(key), rows_bytes + len(row)
+            keys_bytes = keys_bytes + len(key)
+            rows_bytes = rows_bytes + len(row)
         if visited == MAX_SWEPT or keys_bytes >= PIECE_BYTES or rows_bytes >= _SWEPT_BYTES:
             return found, key + b"\0"
     return found, None
@@ -140,7 +142,8 @@ def read_rest(state: State, shards: Mapping[int, int], copied_ms: int, after: Se
     pieces: list[tuple[int, list[Any], list[Any], list[Any]]] = []
     # For each shard, the lists of its last piece.
     filling: dict[int, tuple[list[Any], list[Any], list[Any]]] = {}
-    room_bytes, page_bytes = dict.fromkeys(shards, 0), 0
+    room_bytes = dict.fromkeys(shards, 0)
+    page_bytes = 0
     for place, shard, values, size_bytes in _rest(state, list(shards), copied_ms, tuple(after)):
         if page_bytes >= _PAGE_BYTES:
             return Rest(pieces, place, frozen, state.leases.next_id)

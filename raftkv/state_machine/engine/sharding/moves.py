@@ -70,7 +70,9 @@ def _move(state: State, shards: Shards, step: steps.MoveStep) -> Result:
         return _import(state, shards, step)
     if isinstance(step, steps.Sweep):
         return _sweep(state, shards, step)
-    shard, epoch, held = step.shard, step.epoch, shards.held[step.shard]
+    shard = step.shard
+    epoch = step.epoch
+    held = shards.held[step.shard]
     if isinstance(step, steps.Activate) and step.pieces != held.pieces:
         return _wrong(state, f"shard {shard} has piece {held.pieces} as its last, not {step.pieces}")
     after = advance(held, type(step), epoch)
@@ -99,7 +101,9 @@ def _move(state: State, shards: Shards, step: steps.MoveStep) -> Result:
 
 
 def _import(state: State, shards: Shards, piece: steps.Import) -> Result:
-    shard, number, held = piece.shard, piece.number, shards.held[piece.shard]
+    shard = piece.shard
+    number = piece.number
+    held = shards.held[piece.shard]
     is_next = number == held.pieces + 1 if held.pieces else number % _PIECES_OF_A_COPY == 1
     if held.stage is not Stage.STAGING or held.epoch != piece.epoch or held.has_rows or not is_next:
         return _wrong(state, f"shard {shard} doesn't expect piece {number} of move {piece.epoch}")
@@ -140,7 +144,8 @@ def _check_piece(shards: Shards, piece: steps.Import) -> None:
 
 
 def _sweep(state: State, shards: Shards, step: steps.Sweep) -> Result:
-    shard, held = step.shard, shards.held[step.shard]
+    shard = step.shard
+    held = shards.held[step.shard]
     if held.stage in (Stage.SERVING, Stage.FROZEN) or held.epoch != step.epoch or not held.has_rows:
         return _wrong(state, f"shard {shard} has no rows to sweep in move {step.epoch}")
     if any(shard_of_row(key) != shard for key in step.keys):

@@ -175,7 +175,8 @@ def next_action(owner: Owner, held: Callable[[str], Holding]) -> Send | Owner | 
     group, epoch, target, gives_up, former, *_ = owner
     if not target:
         return _next_cleaning(owner, held(former)) if former else None
-    there, here = held(target), held(group)
+    there = held(target)
+    here = held(group)
     if there.epoch == epoch and there.stage is Stage.SERVING:
         return Owner(target, epoch, former=group, wanted=owner.wanted)
     if there.epoch == epoch and there.stage is Stage.REFUSED:
