@@ -7,6 +7,8 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from raftkv.database.sharding.mover import Mover
 from raftkv.server.sharding.other_groups import HttpGroups
 from raftkv.state_machine.store.ring import shard_of
@@ -66,7 +68,7 @@ class Groups:
             archive=self._archives and self._archives / f"{cluster_id}.sqlite",
         )
         node.service.status_report = {"members": ["n1"]}
-        node.service.client_url = lambda _: node.url  # type: ignore[method-assign]
+        pytest.MonkeyPatch().setattr(node.service, "client_url", lambda _: node.url)
         return node
 
     def settle(self) -> None:

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Any, NamedTuple
 
 import msgpack
+import pytest
 
 from raftkv.database import Database
 from raftkv.database.sharding.groups import GroupClient
@@ -72,7 +73,7 @@ class ShardedStore:
 
     def start(self, address: str, service: FakeService) -> None:
         """Run a cluster at ``address``, instead of the one that may be there."""
-        service.client_url = lambda node: address
+        pytest.MonkeyPatch().setattr(service, "client_url", lambda node: address)
         service.status_report = {"members": [service.node_id]}
         self.services[address] = service
         service.database._shard_admin = ShardAdmin(service.database, service.machine, self.connect)
@@ -184,4 +185,4 @@ def before_each(store: ShardedStore, name: str, method: str, do: Any) -> None:
             await do(*arguments)
         return await call(called, *arguments, deadline=deadline)
 
-    own.call = changed  # type: ignore[method-assign]
+    pytest.MonkeyPatch().setattr(own, "call", changed)

@@ -7,6 +7,8 @@ from contextlib import contextmanager
 from dataclasses import replace
 from typing import Any
 
+import pytest
+
 from tests.support.api.node import LIMITS, RestNode
 from tests.support.api.statuses import FOLLOWER_STATUS
 from tests.support.logs import capture_logs
@@ -19,7 +21,9 @@ def etcd_node(loop: MemoryLoop | LoopThread, **limits: Any) -> Iterator[RestNode
     """Afterwards, all memory and watches must be free again, and no error may have been logged."""
     node = RestNode(loop, replace(LIMITS, max_request_bytes=3 << 19, **limits))
     node.service.status_report = FOLLOWER_STATUS | {"learners": []}
-    node.service.members = lambda: {"members": [{"id": "n1", "address": "n1:1", "role": "leader"}]}
+    pytest.MonkeyPatch().setattr(
+        node.service, "members", lambda: {"members": [{"id": "n1", "address": "n1:1", "role": "leader"}]}
+    )
     with capture_logs() as lines:
         yield node
         node.wait(lambda: not (node.budget.used_bytes or node.budget.paused_bytes or len(node.service.hub)))

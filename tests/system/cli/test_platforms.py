@@ -12,6 +12,8 @@ from collections.abc import Iterable
 from contextlib import closing
 from pathlib import Path
 
+import pytest
+
 from tests.support.api.groups import Groups
 from tests.support.api.node import RestNode
 from tests.support.cli.contexts import ALL
@@ -89,9 +91,13 @@ def test_the_commands_of_a_client_work(node: RestNode, tmp_path: Path) -> None:
     assert failures(run(WITHOUT_UNIX, CLIENT_COMMANDS, tmp_path, node.url)) == {}
 
 
-def test_the_commands_of_an_operator_work(node: RestNode, tmp_path: Path) -> None:
+def test_the_commands_of_an_operator_work(
+    node: RestNode, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node.service.status_report = report("n1", "leader", 3, "n1")
-    node.service.members = lambda: members(member("n1", "leader"), member("n4", "learner"))
+    monkeypatch.setattr(
+        node.service, "members", lambda: members(member("n1", "leader"), member("n4", "learner"))
+    )
     lines = ("status", "members", "member promote n4", "transfer n1")
     assert failures(run(WITHOUT_UNIX, lines, tmp_path, node.url)) == {}
 

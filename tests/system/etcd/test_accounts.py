@@ -77,7 +77,9 @@ def test_changes_take_no_revision(node: RestNode, rpc: Grpc) -> None:
 
 
 @pytest.mark.parametrize("key_bytes", [1, 2_000])
-def test_concurrent_changes_are_all_kept(node: RestNode, rpc: Grpc, key_bytes: int) -> None:
+def test_concurrent_changes_are_all_kept(
+    node: RestNode, rpc: Grpc, key_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     rpc("RoleAdd", name="app")
     accounts, propose = node.service.database.accounts, node.service.propose
 
@@ -92,6 +94,6 @@ def test_concurrent_changes_are_all_kept(node: RestNode, rpc: Grpc, key_bytes: i
     async def grant_all() -> None:
         await asyncio.gather(*map(grant, range(4)))
 
-    node.service.propose = later
+    monkeypatch.setattr(node.service, "propose", later)
     node.run(grant_all())
     assert len(rpc("RoleGet", role="app").perm) == 4

@@ -14,7 +14,9 @@ from tests.support.virtual_time import MemoryLoop
 
 
 @pytest.mark.parametrize("root_token", [None, ROOT_TOKEN])
-def test_a_node_that_has_started_alone_answers_in_time(loop: MemoryLoop, root_token: str | None) -> None:
+def test_a_node_that_has_started_alone_answers_in_time(
+    loop: MemoryLoop, root_token: str | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Otherwise its client gives up before it learns the reason."""
     node = RestNode(loop, root_token=root_token)
     reader, accounts = create_accounts(node).headers["reader"], node.service.database.accounts
@@ -25,7 +27,7 @@ def test_a_node_that_has_started_alone_answers_in_time(loop: MemoryLoop, root_to
         allowed_s.append(deadline - asyncio.get_running_loop().time())
         raise NoQuorum("no quorum")
 
-    node.service.barrier = barrier  # type: ignore[method-assign]
+    monkeypatch.setattr(node.service, "barrier", barrier)
     with Connection(node) as client:
         reply = client.request("GET", "/v1/kv/k?timeout=2s&consistency=stale", reader)
     node.close()

@@ -208,7 +208,7 @@ def test_an_open_cluster_ignores_credentials(client: Connection, secured: RestNo
     node.close()
 
 
-def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop) -> None:
+def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch) -> None:
     """It may not know yet that credentials are required."""
     node = RestNode(loop)
     node.service.staleness = None
@@ -216,10 +216,10 @@ def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop) -> None:
     barrier = node.service.barrier
 
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
-        node.service.barrier = barrier  # type: ignore[method-assign]
+        monkeypatch.setattr(node.service, "barrier", barrier)
         await stored(node).require_everywhere(inf)
 
-    node.service.barrier = catch_up  # type: ignore[method-assign]
+    monkeypatch.setattr(node.service, "barrier", catch_up)
     with Connection(node) as client:
         assert get(client, []) == 401
     node.close()
@@ -227,7 +227,12 @@ def test_a_node_that_has_just_started_asks_first(loop: MemoryLoop) -> None:
 
 @pytest.mark.parametrize(("method", "staleness"), [("GET", None), ("PUT", None), ("PUT", 60_000.0)])
 def test_a_node_that_was_away_learns_of_tokens_first(
-    secured: RestNode, client: Connection, accounts: Accounts, method: str, staleness: float | None
+    secured: RestNode,
+    client: Connection,
+    accounts: Accounts,
+    method: str,
+    staleness: float | None,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """... that were deleted or created meanwhile."""
     path = "/v1/status" if method == "GET" else "/v1/kv/k"  # which waits for no quorum itself
@@ -239,17 +244,17 @@ def test_a_node_that_was_away_learns_of_tokens_first(
     for _ in range(2):  # the second time, the login is remembered
         assert status(user) == 200
     barrier, secured.service.staleness = secured.service.barrier, staleness
-    stored(secured)._is_settled = staleness is not None  # it was restarted, or cut off
+    monkeypatch.setattr(stored(secured), "_is_settled", staleness is not None)  # it was restarted, or cut off
 
     async def catch_up(deadline: float, *, by_lease: bool = False) -> None:
-        secured.service.barrier = barrier  # type: ignore[method-assign]
+        monkeypatch.setattr(secured.service, "barrier", barrier)
         secured.service.staleness = 0.0
         await stored(secured).delete_user("everywhere", deadline=inf)
         created.append(
             (await stored(secured).create_token("admin", ttl_s=None, description="", deadline=inf))[1]
         )
 
-    secured.service.barrier = catch_up  # type: ignore[method-assign]
+    monkeypatch.setattr(secured.service, "barrier", catch_up)
     assert status() == 401
     assert client.request("GET", "/v1/status", bearer(ROOT_TOKEN)).status == 200
     assert not created, "these don't depend on users"

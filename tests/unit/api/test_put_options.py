@@ -115,11 +115,13 @@ def full(loop: MemoryLoop) -> Iterator[RestNode]:
     node.close()
 
 
-def test_a_node_that_has_not_seen_a_deletion_yet_looks_again(full: RestNode, loop: MemoryLoop) -> None:
+def test_a_node_that_has_not_seen_a_deletion_yet_looks_again(
+    full: RestNode, loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def barrier(deadline: float) -> None:
         full.store.delete(b"k")
 
-    full.service.barrier = barrier  # type: ignore[method-assign]
+    monkeypatch.setattr(full.service, "barrier", barrier)
     with Connection(full) as client:
         assert client.request("PUT", "/v1/kv/a", body=b"v" * 200).status == 201
 

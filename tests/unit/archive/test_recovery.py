@@ -244,12 +244,12 @@ async def test_changes_do_not_take_the_space_of_the_log(node: Archived, is_freed
 
 @pytest.mark.parametrize("is_log_waiting", [False, True])
 async def test_a_file_that_cannot_shrink_only_goes_if_the_log_waits(
-    node: Archived, member: Member, is_log_waiting: bool
+    node: Archived, member: Member, is_log_waiting: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.run(*[Put(b"k", bytes(1000))] * 5)
     await node.archive.flush()
     before = contents(node)
-    node.archive._is_log_waiting = lambda: is_log_waiting
+    monkeypatch.setattr(node.archive, "_is_log_waiting", lambda: is_log_waiting)
     node.archive.free_disk_bytes = 0
     with failing_commits(node, apsw.FullError()):
         task = asyncio.create_task(node.archive.remove_for_ever())

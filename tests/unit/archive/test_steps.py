@@ -89,10 +89,12 @@ def test_a_step_removes_few_rows_and_bytes(
 
 
 @pytest.mark.parametrize("turn", [0.25, 0.75])
-async def test_a_node_writes_once_a_second_in_its_turn(tmp_path: Path, turn: float) -> None:
+async def test_a_node_writes_once_a_second_in_its_turn(
+    tmp_path: Path, turn: float, monkeypatch: pytest.MonkeyPatch
+) -> None:
     loop, node = asyncio.get_running_loop(), Archived(tmp_path / "archive")
     began_s, written_s = loop.time(), []
-    node.machine.wall_clock = lambda: START_MS + int((loop.time() - began_s) * 1000)
+    monkeypatch.setattr(node.machine, "wall_clock", lambda: START_MS + int((loop.time() - began_s) * 1000))
     writing = asyncio.create_task(node.archive.write_for_ever(lambda: turn))
     await asyncio.sleep(0.01)
     for _ in range(3):

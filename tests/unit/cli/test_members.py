@@ -26,9 +26,9 @@ LIST = [
 
 
 @pytest.fixture
-def node(start_node: StartNode) -> FaultyNode:
+def node(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> FaultyNode:
     node = start_node()
-    node.service.members = lambda: members(*LIST)
+    monkeypatch.setattr(node.service, "members", lambda: members(*LIST))
     return node
 
 
@@ -47,8 +47,10 @@ def test_the_table(node: FaultyNode) -> None:
     ]
 
 
-def test_a_missing_leader_is_reported(node: FaultyNode) -> None:
-    node.service.members = lambda: members(member("n1", "voter"), member("n2", "voter"))
+def test_a_missing_leader_is_reported(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(
+        node.service, "members", lambda: members(member("n1", "voter"), member("n2", "voter"))
+    )
     result = run_at(node.url, "members")
     assert (result.exit_code, len(result.stdout.splitlines())) == (0, 3)
     assert result.stderr == (
@@ -66,15 +68,19 @@ def successor(**fields: Any) -> dict[str, Any]:
     return members(member("n1", "leader"), member("n4", "learner", promote=True, replaces="n1", **fields))
 
 
-def test_replace_waits_while_the_history_is_fetched(node: FaultyNode) -> None:
+def test_replace_waits_while_the_history_is_fetched(
+    node: FaultyNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
     lists = [*[successor(waiting="n4 is fetching")] * 4, members(member("n4", "leader"))]
-    node.service.members = lambda: lists.pop(0)
+    monkeypatch.setattr(node.service, "members", lambda: lists.pop(0))
     result = run_at(node.url, "member", "replace", "n1", "n4", "d:4")
     assert (result.exit_code, lists, result.stderr.count("Waiting: n4 is fetching")) == (0, [], 1)
 
 
-def test_replace_fails_if_the_successor_has_no_room_for_the_history(node: FaultyNode) -> None:
-    node.service.members = lambda: successor(blocked="no room")
+def test_replace_fails_if_the_successor_has_no_room_for_the_history(
+    node: FaultyNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(node.service, "members", lambda: successor(blocked="no room"))
     result = run_at(node.url, "member", "replace", "n1", "n4", "d:4")
     assert result.exit_code == 1
     assert result.stderr == "Error: n4 is a learner, but doesn't replace n1 yet: no room\n"
@@ -136,15 +142,15 @@ def test_an_unknown_member_is_the_same_error_for_a_transfer(node: FaultyNode) ->
     assert (transfer.exit_code, transfer.output) == (1, removal.output)
 
 
-def test_a_new_member_that_the_others_reject(node: FaultyNode) -> None:
+def test_a_new_member_that_the_others_reject(node: FaultyNode, monkeypatch: pytest.MonkeyPatch) -> None:
     reason = "n1 rejects n2: another data directory is registered for it"
     rejected = [member("n1", "leader"), member("n2", "voter", healthy=False, rejected=reason)]
-    node.service.members = lambda: members(*rejected)
+    monkeypatch.setattr(node.service, "members", lambda: members(*rejected))
     result = run_at(node.url, "member", "add", "n2", "b:2")
     assert result.exit_code == 1
     assert f"rejected: {reason}" in result.output
     assert "run raftkv member remove n2" in result.output
-    node.service.members = lambda: members(*LIST)
+    monkeypatch.setattr(node.service, "members", lambda: members(*LIST))
     result = run_at(node.url, "member", "add", "n2", "b:2")
     assert (result.exit_code, result.output.splitlines()[0][:14]) == (0, "n2 is a member"), "not started yet"
 

@@ -56,9 +56,11 @@ def test_config_can_stand_in_three_places(start_node: StartNode, file: Path, whe
     assert "if_absent=true" in node.requests[-1]
 
 
-def test_the_config_of_a_nested_command(start_node: StartNode, file: Path) -> None:
+def test_the_config_of_a_nested_command(
+    start_node: StartNode, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     node = start_node()
-    node.service.members = members
+    monkeypatch.setattr(node.service, "members", members)
     file.write_text(f'[member.promote]\nendpoints = "{node.url}"\nforce = true\n')
     arguments = ["member", "promote", "n4", "--config", str(file)]
     assert CliRunner().invoke(main, arguments, prog_name="python -m raftkv").exit_code == 0

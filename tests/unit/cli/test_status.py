@@ -30,14 +30,18 @@ Reporting = Callable[..., str]
 
 
 @pytest.fixture
-def reporting(start_node: StartNode) -> Reporting:
+def reporting(start_node: StartNode, monkeypatch: pytest.MonkeyPatch) -> Reporting:
     """Starts a node for each status, or for each error instead of a status. Returns their endpoints."""
 
     def start(status: dict[str, Any] | Exception) -> str:
         node = start_node()
         if isinstance(status, dict):
             status = {"warnings": warnings_with(status)} | status
-        node.service.status = Mock(return_value=status, side_effect=None if type(status) is dict else status)
+        monkeypatch.setattr(
+            node.service,
+            "status",
+            Mock(return_value=status, side_effect=None if type(status) is dict else status),
+        )
         return node.url
 
     return lambda *statuses: ",".join(map(start, statuses))

@@ -284,13 +284,15 @@ async def test_a_timeout_is_above_zero() -> None:
                 await client.get("k", timeout=timeout)
 
 
-async def test_wrong_endpoints_are_reported_soon_and_all_of_them(loop: MemoryLoop) -> None:
+async def test_wrong_endpoints_are_reported_soon_and_all_of_them(
+    loop: MemoryLoop, monkeypatch: pytest.MonkeyPatch
+) -> None:
     async def connect(protocol: object, host: str, port: int) -> NoReturn:
         if host.endswith(".invalid"):
             raise socket.gaierror(socket.EAI_NONAME, "not known")
         raise ConnectionRefusedError(errno.ECONNREFUSED, "Connection refused")
 
-    loop.create_connection = connect
+    monkeypatch.setattr(loop, "create_connection", connect)
     endpoints = [NOBODY, "http://127.0.0.1:2", "http://no-such-host.invalid:8001"]
     caller = AsyncClient(endpoints, timeout=60.0)._caller
     began_s = asyncio.get_running_loop().time()

@@ -26,7 +26,9 @@ def page(value: str) -> Answer:
     return Answer({"items": [item], "cursor": None, "revision": 9})
 
 
-async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited() -> None:
+async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     seen = []
 
     async def note(items: dict[str, Item]) -> None:
@@ -36,7 +38,7 @@ async def test_concurrent_starts_make_one_watch_and_coroutines_are_awaited() -> 
         view = client.view("")
         view.on_change(note)
         followers = []
-        view._follow = lambda: followers.append(True) or asyncio.Event().wait()
+        monkeypatch.setattr(view, "_follow", lambda: followers.append(True) or asyncio.Event().wait())
         await asyncio.gather(view.start(), view.start())
         await until(lambda: bool(seen))
         await view.stop()

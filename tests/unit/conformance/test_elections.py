@@ -80,7 +80,7 @@ def drop_votes(cluster: Cluster) -> None:
         if not isinstance(envelope.message, RequestVote | RequestVoteReply):
             send(envelope)
 
-    cluster.send = send_but_votes  # type: ignore[method-assign]
+    pytest.MonkeyPatch().setattr(cluster, "send", send_but_votes)
 
 
 def test_candidates_timeouts_are_spread_over_the_whole_interval() -> None:

@@ -24,7 +24,7 @@ TAG = 1  # of another shard
 OTHER = shard_of(b"{%d}" % TAG)
 
 
-async def test_a_snapshot_after_any_command_can_be_restored() -> None:
+async def test_a_snapshot_after_any_command_can_be_restored(monkeypatch: pytest.MonkeyPatch) -> None:
     store = ShardedStore()
     await store.begin()
     for _ in range(2):
@@ -38,7 +38,7 @@ async def test_a_snapshot_after_any_command_can_be_restored() -> None:
             assert list(copy.export()) == list(machine.export())
             return applied
 
-        service.machine.apply_in_slices = apply  # type: ignore[method-assign]
+        monkeypatch.setattr(service.machine, "apply_in_slices", apply)
     await move(store, "g2")
     await move(store, HOME)
 

@@ -198,7 +198,7 @@ async def test_releases() -> None:
     assert await release(lease=second.lease) == 0
 
 
-async def test_a_release_that_is_behind_does_not_take_a_later_entry() -> None:
+async def test_a_release_that_is_behind_does_not_take_a_later_entry(monkeypatch: pytest.MonkeyPatch) -> None:
     """Between this node's look and the write the entry went, and one was made again under the same key."""
     table = Table()
     lease = table.grant(10**6)
@@ -207,7 +207,7 @@ async def test_a_release_that_is_behind_does_not_take_a_later_entry() -> None:
     async def barrier(timeout_ms: float) -> None:
         table.elsewhere = [encode_delete(had.key), encode_put(had.key, b"", lease=lease)]
 
-    table.barrier = barrier  # type: ignore[method-assign]
+    monkeypatch.setattr(table, "barrier", barrier)
     assert await table.release(had) == 0
     assert table.queued() == [lease]
 

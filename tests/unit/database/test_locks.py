@@ -177,14 +177,14 @@ async def test_a_leader_proclaims_and_nobody_else() -> None:
         await table.locks.proclaim(lock, leader.lease, b"x", deadline=inf)
 
 
-async def test_a_proclamation_that_comes_too_late_changes_nothing() -> None:
+async def test_a_proclamation_that_comes_too_late_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     table = Table()
     leader = await table.acquire(lease=table.grant(10**6), value=b"one")
 
     async def barrier(timeout_ms: float) -> None:
         table.elsewhere = [encode_delete(leader.key)]
 
-    table.barrier = barrier  # type: ignore[method-assign]
+    monkeypatch.setattr(table, "barrier", barrier)
     with pytest.raises(NotHolder):
         await table.locks.proclaim(JOB, leader.lease, b"uno", deadline=inf)
     assert table.queued() == []

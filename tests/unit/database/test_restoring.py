@@ -245,12 +245,14 @@ async def test_a_group_that_no_backup_knows_stops_with_its_home_cluster(
     assert status(store, "g4") is after
 
 
-async def test_a_confirmation_waits_for_old_incarnations_that_are_slow() -> None:
+async def test_a_confirmation_waits_for_old_incarnations_that_are_slow(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """If all groups are replaced on other machines, the old ones never ask a new one."""
     store = await started()
     for name, backup in backups(store).items():
         store.restore(f"copy of {name}", backup)
-        store.services[name].barrier = lambda deadline: advance(2_000)  # type: ignore[method-assign]
+        monkeypatch.setattr(store.services[name], "barrier", lambda deadline: advance(2_000))
     await store.admins[COPY].confirm(store.deadline, replace=True, addresses=COPIES)
     assert {status(store, name) for name in GROUPS} == {GroupStatus.REPLACED}
 
@@ -495,7 +497,9 @@ async def test_a_change_of_accounts_names_the_groups_that_lack_it() -> None:
     assert users(store, "g3") == []
 
 
-async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed() -> None:
+async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The later one differs from what the group had only in another user."""
     store, copies = await started(), []
     home, g2 = store.admins[HOME].own, store.services["g2"]
@@ -510,7 +514,7 @@ async def test_two_copies_of_the_accounts_that_arrive_together_are_not_mixed() -
         await asyncio.sleep(0)
         return await propose(command, deadline)
 
-    g2.propose = propose_later
+    monkeypatch.setattr(g2, "propose", propose_later)
     for order in (reversed(copies), copies):
         own = store.admins["g2"].own
         await asyncio.gather(*(own.call("keep", *copy, deadline=store.deadline) for copy in order))

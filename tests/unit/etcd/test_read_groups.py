@@ -31,7 +31,7 @@ class Reader:
         self.barriers: list[asyncio.Future[None]] = []
         self._codes: dict[int, int] = {}
         self._bodies: dict[int, bytes] = defaultdict(bytes)
-        node.service.barrier = self._barrier
+        pytest.MonkeyPatch().setattr(node.service, "barrier", self._barrier)
 
     def _barrier(self, deadline: float) -> asyncio.Future[None]:
         self.barriers.append(asyncio.get_running_loop().create_future())
@@ -131,11 +131,11 @@ def test_each_call_gets_the_error_of_the_barrier(reader: Reader) -> None:
     assert (len(reader.barriers), reader.counted("Unavailable")) == (1, 2)
 
 
-def test_a_node_that_stops_rejects_each_call(reader: Reader) -> None:
+def test_a_node_that_stops_rejects_each_call(reader: Reader, monkeypatch: pytest.MonkeyPatch) -> None:
     def refuse(deadline: float) -> None:
         raise ShuttingDown("this node is stopping")
 
-    reader.node.service.barrier = refuse
+    monkeypatch.setattr(reader.node.service, "barrier", refuse)
     assert list(map(reader.code, reader.send(A, B))) == [Code.UNAVAILABLE] * 2
 
 
@@ -175,7 +175,9 @@ def test_a_call_that_waits_for_its_client_holds_up_no_other(reader: Reader, *, i
     assert (list(map(reader.values, others)), len(reader.barriers)) == ([[b"1"], [b"2"]], 1)
 
 
-def test_a_call_that_is_aborted_while_it_runs_cancels_no_other(reader: Reader) -> None:
+def test_a_call_that_is_aborted_while_it_runs_cancels_no_other(
+    reader: Reader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     database = reader.node.service.database
     reader.node.store.put(b"large", value := bytes(2 * SMALL_BYTES), None)
     first, second = reader.send(A, {"key": b"large"})
@@ -186,7 +188,7 @@ def test_a_call_that_is_aborted_while_it_runs_cancels_no_other(reader: Reader) -
             call.abort(Status(Code.UNAVAILABLE, "aborted"))
         return item(key, revision)
 
-    database.item = abort_first
+    monkeypatch.setattr(database, "item", abort_first)
     reader.barriers[0].set_result(None)
     assert reader.values(second) == [value]
 

@@ -5,13 +5,15 @@ from __future__ import annotations
 import asyncio
 from copy import copy
 
+import pytest
+
 from raftkv import AsyncClient, Outcome, RaftkvError
 from raftkv.testing import Sim, simulate
 from tests.support.scale import scaled
 
 
 @simulate(seeds=scaled(2), duration=10)
-async def test_each_increment_of_a_copy_has_its_own_result(sim: Sim) -> None:
+async def test_each_increment_of_a_copy_has_its_own_result(sim: Sim, monkeypatch: pytest.MonkeyPatch) -> None:
     original = sim.client()
     await original.put("begun", "")
     values: list[int] = []
@@ -29,7 +31,7 @@ async def test_each_increment_of_a_copy_has_its_own_result(sim: Sim) -> None:
     async def instances(client: AsyncClient) -> None:
         for _ in range(10):
             keys = client._caller._keys = copy(original._caller._keys)
-            keys._open = {}
+            monkeypatch.setattr(keys, "_open", {})
 
             await asyncio.gather(*(increment(client) for _ in range(3)))
             await asyncio.sleep(1)

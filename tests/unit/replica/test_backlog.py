@@ -118,11 +118,13 @@ def test_a_turn_follows_when_the_disk_of_the_leader_makes_room(monkeypatch: pyte
 
 
 @pytest.mark.parametrize("value_bytes", [4 << 20, (8 << 20) - 1000, MAX_BODY_BYTES])
-def test_a_follower_forwards_no_more_than_its_send_queue_holds(value_bytes: int) -> None:
+def test_a_follower_forwards_no_more_than_its_send_queue_holds(
+    value_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     cluster, sent = Cluster(), list[Envelope]()
     cluster.elect()
     follower = cluster.followers[0]
-    cluster.send = sent.append  # type: ignore[assignment]
+    monkeypatch.setattr(cluster, "send", sent.append)
     for number in range((48 << 20) // value_bytes):
         follower.put(b"%d" % number, bytes(value_bytes))
         follower.turn()

@@ -5,6 +5,8 @@ What the simulator found, as small cases.
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.consensus.messages import AppendEntries, Envelope, ReadIndexReply
 from raftkv.consensus.types import Limits
 from raftkv.errors import Outcome, TimedOut
@@ -12,7 +14,7 @@ from raftkv.state_machine.commands.results import PutResult
 from tests.support.replica.harness import Cluster
 
 
-def test_an_answer_slower_than_resending_is_still_taken() -> None:
+def test_an_answer_slower_than_resending_is_still_taken(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else reads would never succeed where the leader takes longer than ``resend_ms``. And it confirms
     when it was first asked for: what came since may not be in it.
     """
@@ -28,7 +30,7 @@ def test_an_answer_slower_than_resending_is_still_taken() -> None:
         else:
             send(envelope)
 
-    cluster.send = send_slowly  # type: ignore[method-assign]
+    monkeypatch.setattr(cluster, "send", send_slowly)
     asked_ms = cluster.now_ms
     follower.barrier("r")
     follower.turn()

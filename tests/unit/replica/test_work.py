@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.consensus.ready import Ready
 from raftkv.consensus.types import Index
 from raftkv.errors import NoQuorum, Outcome
@@ -23,7 +25,7 @@ def note_turns(server: Server) -> list[int]:
         taken.append(replica.last_applied - before)
         return answers
 
-    replica.apply = noting  # type: ignore[method-assign]
+    pytest.MonkeyPatch().setattr(replica, "apply", noting)
     return taken
 
 
@@ -94,7 +96,9 @@ def test_plain_puts_fill_their_batches_after_costly_commands() -> None:
     assert entries == [1, 1]
 
 
-def test_a_postponed_command_is_answered_at_its_deadline_when_no_leader_takes_it() -> None:
+def test_a_postponed_command_is_answered_at_its_deadline_when_no_leader_takes_it(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     cluster = upgraded()
     follower = cluster.followers[0]
     for ticket in range(2):
@@ -105,7 +109,7 @@ def test_a_postponed_command_is_answered_at_its_deadline_when_no_leader_takes_it
         if not follower.answers:
             send(envelope)  # type: ignore[arg-type]
 
-    cluster.send = send_until_applied  # type: ignore[method-assign]
+    monkeypatch.setattr(cluster, "send", send_until_applied)
     cluster.advance(3_000, step_ms=10)
     assert isinstance(follower.answer(0), BatchResult)
     late = follower.answer(1)

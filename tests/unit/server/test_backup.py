@@ -102,7 +102,7 @@ async def test_the_log_comes_in_parts_until_it_is_compacted(
 ) -> None:
     monkeypatch.setattr(backup_module, "EXCERPT_ENTRIES", 3)
     async with lone(tmp_path, snapshot_margin_bytes=0) as node:
-        node.machine.wall_clock = lambda: 500
+        monkeypatch.setattr(node.machine, "wall_clock", lambda: 500)
         for key in "abcde":
             await node.put(key)
         log, last = node.replica.node.log, node.replica.last_applied

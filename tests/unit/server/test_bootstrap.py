@@ -101,13 +101,15 @@ async def test_initial_members_that_restart_or_lose_disks_never_create_two_clust
         await each.stop()
 
 
-async def test_an_initial_member_that_crashed_before_it_was_told_is_let_in_later() -> None:
+async def test_an_initial_member_that_crashed_before_it_was_told_is_let_in_later(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     n1, n2, n3 = machines()
     for each in (n1, n2, n3):
         each.start()
 
     def crash() -> None:
-        n3.answer = lambda question: None  # type: ignore[method-assign]
+        monkeypatch.setattr(n3, "answer", lambda question: None)
 
     n1.begins = crash
     await advance(100)
@@ -121,7 +123,9 @@ async def test_an_initial_member_that_crashed_before_it_was_told_is_let_in_later
     assert (n3.identity.cluster_id, n3.identity.directory) == (n2.identity.cluster_id, directory)
 
 
-async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_stops() -> None:
+async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_stops(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     n1, n2, n3 = machines()
     answer, stopped = n2.answer, []
 
@@ -134,7 +138,7 @@ async def test_an_initial_member_that_is_stopped_when_it_hears_of_the_cluster_st
                 stopped.append(n2.task.cancel())
         return answer(question)
 
-    n2.answer = answer_and_stop  # type: ignore[method-assign]
+    monkeypatch.setattr(n2, "answer", answer_and_stop)
     for each in (n1, n2, n3):
         each.start()
     await advance(100)

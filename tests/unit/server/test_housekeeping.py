@@ -55,11 +55,11 @@ async def test_leases_expire_during_an_upgrade() -> None:
         assert housekeeping(table)._next_command() == Tick()
 
 
-async def test_a_restored_history_is_dated_before_the_first_write() -> None:
+async def test_a_restored_history_is_dated_before_the_first_write(monkeypatch: pytest.MonkeyPatch) -> None:
     """Else that write couldn't be undone by a time."""
     table = Table()
     table.machine.timeline.begin(0)
-    table.machine.wall_clock = lambda: 1_000_000
+    monkeypatch.setattr(table.machine, "wall_clock", lambda: 1_000_000)
     running = asyncio.create_task(housekeeping(table).run(Intervals().housekeeping_s))
     await advance(Intervals().housekeeping_s * 1000 + 1)
     running.cancel()

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from raftkv.server.bootstrap.rules import encode_answer, make_beginning, own_initial_member
 from tests.support.server.bootstrap import machines
 from tests.support.virtual_time import advance
@@ -24,7 +26,9 @@ async def test_who_was_told_of_the_cluster_does_not_call_itself_empty_any_more()
     assert answers == [None]
 
 
-async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late() -> None:
+async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     n1, n2, n3 = machines()
     n2.start()
     initial_members = [own_initial_member(each.config, each.identity) for each in (n1, n2, n3)]
@@ -33,7 +37,7 @@ async def test_a_beginning_from_before_the_creator_lost_its_disk_comes_too_late(
     assert n2.bootstrap is not None
     n2.bootstrap.answer(encode_answer(own_initial_member(n1.config, n1.identity)))
     n2.bootstrap.answer(late)
-    n1.answer = lambda question: late  # type: ignore[method-assign]
+    monkeypatch.setattr(n1, "answer", lambda question: late)
     await advance(10_000)
     assert not n2.identity.cluster_id
     assert n2.bootstrap.waiting_for["n1"] == "it has another data directory now"

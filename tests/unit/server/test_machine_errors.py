@@ -63,22 +63,26 @@ async def test_apply_error_is_printed_and_chained_live_and_in_replay(
     assert await words_after_restart(config) == ["one"]
 
 
-async def test_text_snapshot_fails_start_before_cluster_exists(tmp_path: Path) -> None:
+async def test_text_snapshot_fails_start_before_cluster_exists(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     machine: Any = Words()
-    machine.snapshot = lambda: "text"
+    monkeypatch.setattr(machine, "snapshot", lambda: "text")
     with pytest.raises(StartError, match="must return bytes, not str"):
         async with Node(configs(tmp_path, 3)[0], machine):
             pass
 
 
 @pytest.mark.parametrize("error", [None, RuntimeError("bug")], ids=["text", "exception"])
-async def test_snapshot_error_stops_node_and_keeps_log(tmp_path: Path, error: Exception | None) -> None:
+async def test_snapshot_error_stops_node_and_keeps_log(
+    tmp_path: Path, error: Exception | None, monkeypatch: pytest.MonkeyPatch
+) -> None:
     (config,) = configs(tmp_path, 1)
     node = Node(config, Words())
     await node.start()
     await node.propose(b"one")
     if error is None:
-        node.machine.snapshot = lambda: "text"
+        monkeypatch.setattr(node.machine, "snapshot", lambda: "text")
     else:
         break_method(node.machine, "snapshot", error)
     with pytest.raises(RaftkvError):

@@ -25,7 +25,9 @@ def behind(node: Lone, **members: int) -> None:
         for name, index in members.items()
     }
     role, needed_after = leader(**progress), node.snapshots.retention.needed_after
-    node.snapshots.retention.needed_after = lambda _, begin: needed_after(role, begin)  # type: ignore[method-assign]
+    pytest.MonkeyPatch().setattr(
+        node.snapshots.retention, "needed_after", lambda _, begin: needed_after(role, begin)
+    )
 
 
 async def begin_after_snapshot(node: Lone, entries: int = 50) -> int:

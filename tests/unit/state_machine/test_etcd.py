@@ -137,9 +137,9 @@ def test_parts_are_applied_once_and_leases_wait() -> None:
         assert len(driven.machine.store) == keys
 
 
-def test_the_history_begins_when_an_import_ends() -> None:
+def test_the_history_begins_when_an_import_ends(monkeypatch: pytest.MonkeyPatch) -> None:
     driven = Driven()
-    driven.machine.wall_clock = lambda: driven.time_ms
+    monkeypatch.setattr(driven.machine, "wall_clock", lambda: driven.time_ms)
     for content in (BeginImport(), ImportChanges([change(7, b"a")]), FollowImport(), FinishImport()):
         driven.time_ms += 1000
         driven.do(encoded(part(driven, content)))

@@ -191,9 +191,9 @@ def test_writes_in_one_entry_fare_as_they_do_one_by_one(commands: list[bytes], i
     assert list(one.store.changes_since(0)) == list(other.store.changes_since(0))
 
 
-def test_the_new_writes_of_a_client_reach_the_store_together() -> None:
+def test_the_new_writes_of_a_client_reach_the_store_together(monkeypatch: pytest.MonkeyPatch) -> None:
     driven, changes = Driven(), list[Any]()
-    driven.machine.store.on_changes = changes.append
+    monkeypatch.setattr(driven.machine.store, "on_changes", changes.append)
     driven.do_all([numbered_write("ada", ONE, seq, 9, encode_put(b"k", b"v")) for seq in (1, 2, 3, 4, 3, 5)])
     assert list(map(len, changes)) == [1, 3, 1]
 

@@ -88,11 +88,13 @@ def put_of(key: bytes, seq: int, *, is_numbered: bool = True) -> bytes:
 
 
 @pytest.mark.parametrize("is_numbered", [False, True])
-def test_a_run_ends_where_the_user_changes(is_numbered: bool) -> None:
+def test_a_run_ends_where_the_user_changes(is_numbered: bool, monkeypatch: pytest.MonkeyPatch) -> None:
     driven = Driven()
     driven.do(encode_as_user("ada", put_of(b"a", 1)))
     runs: list[tuple[str, int]] = []
-    driven.machine.store.on_changes = lambda changes: runs.append((driven.machine.user, len(changes)))
+    monkeypatch.setattr(
+        driven.machine.store, "on_changes", lambda changes: runs.append((driven.machine.user, len(changes)))
+    )
     puts = [put_of(b"a", seq, is_numbered=is_numbered) for seq in (2, 3, 4, 5)]
     driven.do_all([*map(encode_as_user, ["ada", "ada", "bob"], puts), puts[3]])
     assert runs == [("ada", 2), ("bob", 1), ("", 1)]

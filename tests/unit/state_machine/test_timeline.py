@@ -119,9 +119,9 @@ def test_any_number_of_setbacks_fits_into_a_snapshot() -> None:
     assert (clocks.timeline.compacted, clocks.timeline.purged) == (1, 2)
 
 
-def test_a_restored_history_begins_with_its_first_stamp() -> None:
+def test_a_restored_history_begins_with_its_first_stamp(monkeypatch: pytest.MonkeyPatch) -> None:
     old, new = Driven(), Driven()
-    old.machine.wall_clock = lambda: START + YEAR
+    monkeypatch.setattr(old.machine, "wall_clock", lambda: START + YEAR)
     old.do(encode(Put(b"k", b"1")))
     restore = new.machine.restorer()
     for chunk in initial_chunks(chunks_of(old.machine), 1000):

@@ -25,7 +25,9 @@ from tests.support.storage.samples import CLUSTER, DIRECTORY, NODE, entry, index
 
 @pytest.mark.parametrize("tear", list(Tear))
 @pytest.mark.parametrize("segment_bytes", [1 << 20, HEADER_BYTES], ids=["in a segment", "at its end"])
-def test_what_finds_no_room_is_written_once_there_is(tear: Tear, segment_bytes: int) -> None:
+def test_what_finds_no_room_is_written_once_there_is(
+    tear: Tear, segment_bytes: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Nothing of the attempts is left: neither a gap nor a second copy."""
     files = FaultyFiles()
     wal, _ = open_wal(files, segment_bytes=segment_bytes)
@@ -37,7 +39,7 @@ def test_what_finds_no_room_is_written_once_there_is(tear: Tear, segment_bytes: 
         files.is_full = len(attempts) < 3
         return True
 
-    wal.wait_for_space = wait_for_space
+    monkeypatch.setattr(wal, "wait_for_space", wait_for_space)
     files.is_full = True
     wal.commit([write(entry(2, b"x" * 3000), entry(3))])
     wal.commit([write(entry(4))])

@@ -391,7 +391,7 @@ def live_on_a_full_disk(node: Node) -> None:
         else:
             node.opened.wal.close()
         node.disk.fill(700)
-        node.start().wal.wait_for_space = make_room
+        pytest.MonkeyPatch().setattr(node.start().wal, "wait_for_space", make_room)
         node.append(900)
     node.disk.fill(0)
     assert node.opened.wal.stop()

@@ -136,7 +136,7 @@ async def test_a_closed_peer_is_lost_once_and_found_again() -> None:
         await until(lambda: [change for change in one.changes if change[1] == "out"] == links)
 
 
-async def test_a_failing_reconnect_is_no_loss_and_logged_once() -> None:
+async def test_a_failing_reconnect_is_no_loss_and_logged_once(monkeypatch: pytest.MonkeyPatch) -> None:
     with capture_logs() as lines:
         one = Node("n1", {"n2": NOWHERE})
         async with running(one):
@@ -148,7 +148,7 @@ async def test_a_failing_reconnect_is_no_loss_and_logged_once() -> None:
                 attempts.append(next_s())
                 return 0.0
 
-            link._backoff.next_s = counted  # type: ignore[method-assign]
+            monkeypatch.setattr(link._backoff, "next_s", counted)
             await until(lambda: len(attempts) >= 10)
     assert one.lost == []
     assert one.changes == []
@@ -222,7 +222,7 @@ async def test_a_failing_handler_closes_the_link_and_is_reported(monkeypatch: py
     def fail(envelopes: object) -> None:
         raise fault
 
-    one.network._listener._on_envelopes = fail
+    monkeypatch.setattr(one.network._listener, "_on_envelopes", fail)
     async with running(one, two):
         await until(lambda: one.connected() and two.connected())
         two.network.send([envelope("n2", "n1")])

@@ -147,7 +147,7 @@ def count_attempts(node: Node) -> list[float]:
         attempts.append(next_s())
         return attempts[-1] / 100
 
-    link._backoff.next_s = counted  # type: ignore[method-assign]
+    pytest.MonkeyPatch().setattr(link._backoff, "next_s", counted)
     return attempts
 
 

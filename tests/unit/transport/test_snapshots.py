@@ -200,7 +200,7 @@ async def test_nobody_there() -> None:
             await sender.send_snapshot(N1, OFFER, given())
 
 
-async def test_what_was_received_is_freed_when_the_connection_breaks() -> None:
+async def test_what_was_received_is_freed_when_the_connection_breaks(monkeypatch: pytest.MonkeyPatch) -> None:
     """It may be most of a large store, and nodes seldom collect garbage."""
     receiving, parts = Receiver(), weakref.WeakSet[Any]()
 
@@ -211,7 +211,7 @@ async def test_what_was_received_is_freed_when_the_connection_breaks() -> None:
         parts.add(part := Part())
         return part
 
-    receiving.offered = offered  # type: ignore[method-assign]
+    monkeypatch.setattr(receiving, "offered", offered)
     encoder = StreamEncoder()
     head = f"POST {SNAPSHOT_PATH} HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000\r\n\r\n"
     async with pair(receiving) as (_, address):

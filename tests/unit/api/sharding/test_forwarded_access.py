@@ -182,7 +182,7 @@ def test_only_the_certificate_of_a_node_needs_no_quorum_after_a_start(
     service = groups.home.service
     show_certificate(monkeypatch, groups.home, certificate)
     service.staleness, service.barrier_error = None, NoQuorum("no leader")
-    service.database.accounts._is_settled = False
+    monkeypatch.setattr(service.database.accounts, "_is_settled", False)
     groups.headers = []
     assert groups.ask(groups.home, "GET", "/openapi.json").status == status
 

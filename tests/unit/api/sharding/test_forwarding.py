@@ -37,7 +37,9 @@ def test_headers(groups: Groups, client: Connection) -> None:
     ] * 2
 
 
-def test_no_error_becomes_a_part_of_the_value(groups: Groups, client: Connection) -> None:
+def test_no_error_becomes_a_part_of_the_value(
+    groups: Groups, client: Connection, monkeypatch: pytest.MonkeyPatch
+) -> None:
     others: Any = groups.home.service.other_groups
     send = others.send
 
@@ -48,7 +50,7 @@ def test_no_error_becomes_a_part_of_the_value(groups: Groups, client: Connection
     async def send_and_break_off(*arguments: Any) -> Any:
         return (await send(*arguments))._replace(pieces=break_off())
 
-    others.send = send_and_break_off
+    monkeypatch.setattr(others, "send", send_and_break_off)
     with client:
         client.send(request_bytes("GET", f"/v1/kv/{KEY}"))
         assert b"".join(client.lines()).endswith(VALUE[:100])

@@ -155,7 +155,7 @@ def test_a_move_does_not_restart_a_wait(groups: Groups, loop: MemoryLoop) -> Non
 @pytest.mark.parametrize("entry", ["home", "other"])
 @pytest.mark.parametrize("has_since", [False, True])
 def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
-    groups: Groups, entry: str, has_since: bool
+    groups: Groups, entry: str, has_since: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     revision = groups.ask(groups.home, "PUT", f"/v1/kv/{KEY}", b"old").json["revision"]
     groups.ask(groups.home, "PUT", "/v1/kv/unrelated", b"")
@@ -171,7 +171,7 @@ def test_a_poll_reports_the_first_change_after_a_move_and_nothing_else(
         await barrier(deadline)
 
     if not has_since:
-        groups.other.service.barrier = write_first  # type: ignore[method-assign]
+        monkeypatch.setattr(groups.other.service, "barrier", write_first)
     poll = groups.send(getattr(groups, entry), "GET", f"/v1/kv/{KEY}{query}&consistency=lease")
     groups.home.wait(lambda: len(groups.home.service.hub) == 1)
     groups.move("g2")

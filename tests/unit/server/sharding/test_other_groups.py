@@ -50,9 +50,9 @@ def now() -> float:
 
 
 @pytest.fixture
-async def group() -> AsyncIterator[Group]:
+async def group(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Group]:
     others = HttpGroups(None, lambda: [ROOT_TOKEN, "the-next-one"], 4)
-    others.own_identity = lambda: OWN
+    monkeypatch.setattr(others, "own_identity", lambda: OWN)
     async with Node().listening() as first, Node().listening() as second:
         yield Group(first, second, others)
         await others.close()
@@ -136,10 +136,12 @@ async def test_without_an_incarnation_only_that_group_of_that_store_is_asked(gro
     assert (len(group.first.asked), len(group.second.asked)) == (0, 1)
 
 
-async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(group: Group) -> None:
+async def test_a_write_on_a_closed_idle_connection_may_have_been_applied(
+    group: Group, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The node is asked again, but its refusal says nothing about the first copy."""
     keeping = replace(group, others=HttpGroups(None, lambda: [ROOT_TOKEN], 16))
-    keeping.others.own_identity = lambda: OWN
+    monkeypatch.setattr(keeping.others, "own_identity", lambda: OWN)
     assert await keeping.status_of(REPEATABLE) == 200
     group.first.status = group.second.status = 503
     group.first.requests_to_drop = 1
